@@ -109,7 +109,7 @@ class SimDisk:
         self.busy_until = 0  # when all started syncs complete, in virtual ns
         #: Called when the set of durable directory entries changes.
         self.on_namespace_change: Callable[[], None] | None = None
-        #: Called when a file is about to be synced.
+        #: Called when a file, or a directory with changes, is about to be synced.
         self.on_sync: Callable[[], None] | None = None
         #: The file system of the host's user programs, which is separate from ``files``. None: not used yet.
         self.mounted: Mounted | None = None
@@ -232,6 +232,8 @@ class SimDisk:
         """Make all earlier changes to a directory's entries durable, unless the disk is lying."""
         if self.lying:
             return
+        if self.on_sync is not None and self._journal.owned_by(directory):
+            self.on_sync()
         now = self.program_now()
         commit = partial(
             self._commit_names, self._journal.owned_by(directory), self._logged.get(directory, 0)

@@ -36,6 +36,8 @@ from tercet.net.storage.wal import Storage, StorageFailed
 from tercet.net.tls.commands import certs
 from tercet.net.world import World
 from tercet.sim.host_os.paths import current_file_system
+from tercet.sim.simulation import Simulation
+from tercet.sim.world.journal import MODELS, Model
 from tercet.sim.world.world import SimWorld
 
 
@@ -176,12 +178,16 @@ def test_vote_survives_a_power_cut_after_an_interrupted_first_start() -> None:
         pass
 
     async def vote(world: World) -> None:
-        storage, _ = await Storage.open(world, "/var/data", Identity(1, 2), directory="/logs/wal")
+        storage, _ = await Storage.open(
+            world, "/var/data", Identity(1, 2), directory="/logs/wal", segment_bytes=4096
+        )
         await storage.append(HardState(7, 2), ())
 
     async def check(world: World) -> None:
         assert world.disk.exists("/var/data/member")
-        _, recovered = await Storage.open(world, "/var/data", Identity(1, 2), directory="/logs/wal")
+        _, recovered = await Storage.open(
+            world, "/var/data", Identity(1, 2), directory="/logs/wal", segment_bytes=4096
+        )
         assert recovered.hard_state == HardState(7, 2)
 
     assert interrupt_and_repeat(nothing, vote, check) > 10
@@ -203,3 +209,33 @@ def test_migration_survives_a_power_cut_after_an_interrupted_attempt() -> None:
         assert world.disk.list("/data/member/wal.etcd")
 
     assert interrupt_and_repeat(create_etcd_directory, migrate, check) > 20
+
+
+@pytest.mark.parametrize("model", MODELS)
+def test_member_starts_after_a_power_cut_at_any_step_of_its_first_start(model: Model) -> None:
+    async def start_twice(simulation: Simulation, crash_at: int) -> bool:
+        """Return whether the power failed before the first start had finished."""
+        sim = simulation.sim
+        host = sim.host("n1")
+        host.arm("disk", crash_at)
+        simulation.cluster.start()
+        await sim.sleep(0.1)
+        is_interrupted = not host.up and "start.counted" not in host.points
+        host.disarm()
+        sim.restart("n1")
+        with trio.fail_after(5):
+            while simulation.cluster.leader() is None:
+                await sim.sleep(0.1)
+        return is_interrupted
+
+    lost_names = 0
+    for crash_at in count(1):
+        simulation = Simulation(crash_at, members=1, options={"wal_segment_bytes": 4096}, file_system=model)
+        is_interrupted = simulation.run(start_twice, simulation, crash_at)
+        assert simulation.sim.failures == []
+        assert simulation.violations() == []
+        lost_names += simulation.sim.host("n1").points.get("disk.lost-name", 0)
+        if not is_interrupted:
+            break
+    assert crash_at > 25
+    assert lost_names > 0

@@ -12,7 +12,12 @@ from tercet.core import raft
 from tercet.core.mvcc.changelog import ChangeLog
 from tercet.core.mvcc.chunk_map import ChunkMap
 from tercet.sim.checkers import restart
+from tercet.sim.cluster import Cluster
+from tercet.sim.simulation import Simulation
+from tercet.sim.world.disk import SimDisk
+from tercet.sim.world.world import SimWorld
 
+from ...simulated_cluster import run_checked
 from .. import load
 
 _restart = raft.restart
@@ -58,6 +63,33 @@ def test_planted_recovery_bug_is_detected(
     (found,) = load.run(1, schedule=(), knobs={}, clients=1, until=4.0)[0].violations
     assert found.property == rule
     assert words in found.detail
+
+
+def test_copies_lose_power_before_a_directory_sync(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only then can a copy lose the final name of a new WAL segment. It does so under POSIX rules."""
+    models = []
+    power_cut = SimDisk.power_cut
+
+    def observe(self: SimDisk, mode: str | None = None) -> str:
+        segments = {path for path in self.files if path.endswith(".wal")}
+        chosen = power_cut(self, mode)
+        if not segments <= self.files.keys():
+            models.append(self.model)
+        return chosen
+
+    monkeypatch.setattr(SimDisk, "power_cut", observe)
+    monkeypatch.setitem(restart.RATES, "an fsync", 1.0)
+    monkeypatch.setattr(restart, "_DAMAGE_RATE", 0.0)
+
+    async def rotate(sim: SimWorld, cluster: Cluster) -> None:
+        sim.adopt("c1")
+        async with cluster.client("c1") as client:
+            for _ in range(25):
+                await client.put(b"key", bytes(3000))
+
+    simulation = Simulation(1, members=1, options={"wal_segment_bytes": 4096}, file_system="common")
+    run_checked(simulation, lambda: rotate(simulation.sim, simulation.cluster))
+    assert set(models) == {"posix"}
 
 
 def test_recovery_of_copies_does_not_change_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
