@@ -28,7 +28,7 @@ from .faults.fault_atlas import SimFaultAtlas
 from .faults.nemesis import OperatorInjector
 from .faults.operator import Operator
 from .faults.sim_nemesis import SimNemesis
-from .timeline import ElectionEvent, RestartEvent, SnapshotEvent, Timeline
+from .timeline import ElectionEvent, FaultEvent, RestartEvent, SnapshotEvent, Timeline
 from .trace_recorder import Recording
 from .violation import Checker, Violation
 from .world.journal import Model
@@ -198,9 +198,11 @@ class Simulation:
         destructive = [kind for kind in self.nemesis.fired if Trait.DESTRUCTIVE in KINDS[kind].traits]
         members = {*self.cluster.names, *self.cluster.nodes}
         return [
-            interval.kind
-            for interval in self.nemesis.intervals
-            if interval.kind in destructive and not members.isdisjoint(interval.targets)
+            event.fault
+            for event in self.timeline.events
+            if isinstance(event, FaultEvent)
+            and event.fault in destructive
+            and not members.isdisjoint(event.targets)
         ]
 
     def report_crashes(self) -> None:
