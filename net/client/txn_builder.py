@@ -184,6 +184,11 @@ async def run_txn(
     for op in (*then, *otherwise):
         if not isinstance(op, TxnOp):
             raise TypeError(f"expected an operation such as Key('a').put('1'), got {op!r}")
+    if when and not then and not otherwise:
+        # A member evaluates a txn without operations on its own state, which may be stale. One linearizable
+        # read makes it wait for a read index, and this one needs no further permission.
+        done = await client.txn(when, [Get(when[0].key, count_only=True)])
+        return TxnResult(done.succeeded, done.header.revision, ())
     done = await client.txn(when, [op.operation for op in then], [op.operation for op in otherwise])
     ops = then if done.succeeded else otherwise
     revision = done.header.revision

@@ -36,6 +36,8 @@ PATH = "/etcdserverpb.Watch/Watch"
 RETRY_SECONDS = 0.1
 #: An idle watch with ``track_progress`` requests a progress notification at this interval.
 PROGRESS_SECONDS: Final = 5.0
+#: The start of the reason with which a member rejects a watch if it has no quorum to check the token.
+_UNAVAILABLE: Final = "rpc error: code = Unavailable "
 _RENEWALS_MAX = 5  # token renewals before an auth error is raised
 
 
@@ -140,7 +142,11 @@ class Watch:
             except TercetError:
                 message = None
             response = None if message is None else rpc.WatchResponse.FromString(message)
-            if response is None or (response.canceled and self._client.lacks_token(response.cancel_reason)):
+            if (
+                response is None
+                or response.cancel_reason.startswith(_UNAVAILABLE)
+                or (response.canceled and self._client.lacks_token(response.cancel_reason))
+            ):
                 await self._reconnect()
                 continue
             batch = self._read(response)
@@ -200,10 +206,10 @@ class Watch:
                 message = None
             except TercetError:
                 message = None
-            if message is None:
+            response = None if message is None else rpc.WatchResponse.FromString(message)
+            if response is None or response.cancel_reason.startswith(_UNAVAILABLE):
                 await self._reconnect()
                 continue
-            response = rpc.WatchResponse.FromString(message)
             if self._client.lacks_token(response.cancel_reason) and renewals < _RENEWALS_MAX:
                 renew, renewals = True, renewals + 1
                 self._close_stream()

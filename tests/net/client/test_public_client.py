@@ -443,3 +443,30 @@ def test_retried_fenced_put_is_no_conflict_if_its_first_attempt_was_applied(
             assert await db.get("a") == "mine"
 
     with_cluster(test)
+
+
+def test_txn_with_only_conditions_is_linearizable() -> None:
+    """A member treats a txn without operations as serializable, as etcd does."""
+
+    async def test(setting: ClusterEnv) -> None:
+        sim = setting.sim
+        follower = next(name for name in setting.cluster.names if name != setting.cluster.leader())
+        others = [name for name in setting.cluster.names if name != follower]
+        is_missing = [tercet.Key("key").missing]
+        async with (
+            tercet.connect(setting.cluster.client_url(follower), timeout=1) as stale,
+            tercet.connect(map(setting.cluster.client_url, others)) as db,
+        ):
+            result = await stale.txn(when=is_missing)
+            assert result.succeeded and result.results == ()
+            for name in others:
+                sim.pause(name)
+            with pytest.raises(tercet.TercetError):
+                await stale.txn(when=is_missing)
+            for name in others:
+                sim.resume(name)
+            await db.put("key", "", idempotent=True)
+            result = await db.txn(when=is_missing)
+            assert not result.succeeded and result.results == ()
+
+    with_cluster(test, members=3)

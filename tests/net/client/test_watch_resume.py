@@ -10,9 +10,11 @@ import pytest
 import trio
 
 import tercet
+from tercet.core import rpc_errors
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.jepsen_like.mutations.client_watches import IGNORES_RESTORE, NO_PROGRESS
 from tercet.net.client.rpc.watch import PROGRESS_SECONDS, orders_requested_progress
+from tercet.net.server.services import watch as watch_service
 from tercet.net.startup.restore import RestoreOptions, restore
 from tercet.net.world import World
 
@@ -284,5 +286,29 @@ def test_cancelled_entry_to_a_watch_closes_its_stream() -> None:
                     raise AssertionError("the response cannot have arrived yet")
             connection = db._client._current
             assert connection is not None and connection.idle
+
+    with_cluster(test)
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_watch_continues_if_a_member_times_out_while_it_checks_the_token(
+    is_cancelled: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The member rejects the watch in a response, not with a status. A cancelled read receives it later."""
+    create = watch_service._Stream._create
+    reasons = [watch_service._as_reason(rpc_errors.TIMEOUT)]
+
+    def time_out_once(stream: Any, request: rpc.WatchCreateRequest, reason: str) -> None:
+        create(stream, request, reasons.pop() if reasons else reason)
+
+    async def test(setting: ClusterEnv) -> None:
+        async with setting.connect() as db, db.watch("key") as changes:
+            monkeypatch.setattr(watch_service._Stream, "_create", time_out_once)
+            disconnect(setting)
+            await db.put("key", "new", idempotent=True)
+            while is_cancelled and reasons:
+                assert await next_within(setting, changes, 0.1001) is None
+            event = await next_within(setting, changes)
+            assert event is not None and event.value == "new" and not reasons
 
     with_cluster(test)

@@ -34,7 +34,7 @@ _STEPS: Final = (8, 18)
 _RELATIONS: Final = (operator.eq, operator.ne, operator.lt, operator.gt)
 #: A read at an old revision finds it compacted, or, if serializable, a member that has not reached it.
 _NO_SUCH_REVISION: Final = (rpc_errors.COMPACTED, rpc_errors.FUTURE_REVISION)
-#: What the retries of an idempotent write meet after its first response was lost.
+#: The faults for the retries of an idempotent write whose first response was lost.
 _AT_RETRY: Final = ((), (CallFault.REJECT,), (CallFault.REFUSE, CallFault.REJECT), (CallFault.REFUSE,) * 40)
 _CONCURRENT_WRITES: Final = 5
 _CONCURRENT_FAULTS: Final = (*BEFORE_REQUEST, CallFault.DRAIN, CallFault.CLOSE, *[CallFault.FAIL] * 12)

@@ -155,7 +155,7 @@ def _check_deadline(session: Session, lease: Lease) -> float:
 
 
 def _check_ended(session: Session, lease: Lease) -> None:
-    """Check that a lease whose scope has ended says so."""
+    """Check that a lease whose scope has ended reports that."""
     session.feature.check_equal(
         "(lost, remaining) after a lease's scope", (lease.lost, lease.remaining), (True, 0)
     )

@@ -16,7 +16,6 @@ from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto.rpc_pb2 import ResponseHeader
 from tercet.net.client.rpc import ClusterRestored, Compacted, KeepaliveParams, Unreachable, WatchCancelled
-from tercet.net.client.rpc.retry import wants_token
 from tercet.net.client.values import Event
 from tercet.net.common.tasks import in_background
 
@@ -32,7 +31,7 @@ __all__ = ["KEEPALIVE", "Streams"]
 #: With the default timeouts, a client notices a half-open connection only after a run has ended.
 KEEPALIVE: Final = KeepaliveParams(dial=0.5, ping_after=0.4, ping_timeout=0.4, wait_for_settings=True)
 _STREAMS_MAX: Final = 3
-_HEALED_SECONDS: Final = 10.0  # for a stream to deliver what it owes, after all faults have healed
+_HEALED_SECONDS: Final = 10.0  # for a stream to catch up, after all faults have healed
 _GLANCES_SECONDS: Final = (0.0005, 0.002, 0.02, 0.101, 0.103, 0.15)  # a watch reconnects after 0.1 s
 _OPENING_FAULTS: Final = (*AFTER_REQUEST, *BEFORE_REQUEST, CallFault.STALL)
 _FAR_AHEAD: Final = 1_000_000_000  # revisions
@@ -87,8 +86,8 @@ class _Stream(ABC):
     def _may_raise(self, error: TercetError) -> bool:
         if isinstance(error, Unreachable):
             return not self.is_open
-        if isinstance(error, WatchCancelled):  # etcd 3.4 reports an invalid token as a missing permission
-            return wants_token(str(error)) or "permission denied" in str(error)
+        if isinstance(error, WatchCancelled):  # a member may reject several new tokens in a row
+            return "code = Unavailable" not in str(error)
         return isinstance(error, RpcError) and error.code != Status.UNAVAILABLE and is_inconclusive(error)
 
 
