@@ -174,8 +174,8 @@ def test_only_known_modules_use_trio_internals() -> None:
         "net/real/client_world.py",
         "sim/engine/fast_scheduler.py",
         "sim/engine/seeds.py",
+        "sim/host_os/isolation/rebinding.py",
         "sim/host_os/preemption.py",
-        "sim/host_os/rebinding.py",
     ]
 
 

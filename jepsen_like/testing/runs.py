@@ -10,8 +10,8 @@ from typing import TypeAlias
 import msgspec
 
 from tercet.net.statemachine.base import StateMachine
+from tercet.sim.host_os.isolation.watchdog import ProgramHung
 from tercet.sim.host_os.preemption import Preemption, Preemptor
-from tercet.sim.host_os.watchdog import ProgramHung
 from tercet.sim.testbed.nemesis import HostIo
 from tercet.sim.testbed.world import SimulatedWorld
 from tercet.sim.timeline import TimelineEvent

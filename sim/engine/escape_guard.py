@@ -49,7 +49,7 @@ _READERS = frozenset({
     "coverage.sysmon",  # from Python 3.14, it reads a source file when it meets the first branch in it
     "tercet.net.tls.load_pem",  # passes a certificate to OpenSSL in a temporary file
 })  # fmt: skip
-_SQLITE_STAND_IN = "tercet.sim.host_os.sqlite"  # opens databases on the simulated disk
+_SQLITE_STAND_IN = "tercet.sim.host_os.databases.sqlite"  # opens databases on the simulated disk
 _CLOCKS = (
     "time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns", "process_time",
     "process_time_ns", "thread_time", "thread_time_ns", "sleep", "clock_gettime", "clock_gettime_ns",

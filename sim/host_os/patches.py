@@ -26,31 +26,16 @@ import trio
 
 from ..engine.escape_guard import harness, is_guarded_thread, refuse
 from ..world.host import ProcessDied
-from . import (
-    buffering,
-    descriptors,
-    directories,
-    environment,
-    file_objects,
-    files,
-    finalizers,
-    hashes,
-    locks,
-    memory_map,
-    metadata,
-    polling,
-    shutdown,
-    signals,
-    sockets,
-    sqlite,
-    thread_locks,
-    threads,
-    trio_api,
-)
+from . import trio_api
+from .databases import sqlite
+from .fs import directories, file_objects, files, locks, memory_map, metadata
+from .io import buffering, descriptors, polling
+from .isolation.real_calls import unlisted_calls
+from .isolation.rebinding import References
+from .isolation.watchdog import watch
 from .kernel import FIRST_DESCRIPTOR, Kernel, current_kernel, current_process, end_call
-from .real_calls import unlisted_calls
-from .rebinding import References
-from .watchdog import watch
+from .network import sockets
+from .process import environment, finalizers, hashes, shutdown, signals, thread_locks, threads
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -366,7 +351,7 @@ _NUMBERED: Final = (
     "threading.Thread threading.Event queue.Queue concurrent.futures.Future asyncio.tasks._GatheringFuture"
     " asyncio.StreamReader asyncio.StreamWriter asyncio.Queue asyncio.Event asyncio.BaseTransport"
     " asyncio.selector_events._SelectorTransport socketserver.BaseRequestHandler"
-    " tercet.sim.host_os.sockets.Socket tercet.sim.host_os.trio_api.TrioSocket trio.SocketStream"
+    " tercet.sim.host_os.network.sockets.Socket tercet.sim.host_os.trio_api.TrioSocket trio.SocketStream"
 )
 
 

@@ -57,7 +57,7 @@ _PREEMPTIONS_MAX, _EVENTS_MAX = 1000, 50_000
 _IN_CODE: Final = ("enter-", "after-")
 _ITERATION: Final = "after-iteration"
 #: Modules that call the code under test on its own behalf: its main function, and its constructors.
-_WRAPPERS: Final = ("tercet.sim.testbed.host", "tercet.sim.host_os.hashes")
+_WRAPPERS: Final = ("tercet.sim.testbed.host", "tercet.sim.host_os.process.hashes")
 _imports_in_progress: Final = vars(importlib._bootstrap)["_module_locks"]
 
 

@@ -17,11 +17,12 @@ from typing import Any, TypeVar
 import trio
 
 from ..engine.escape_guard import refuse
-from . import signals, sockets
-from .descriptors import find, number_of
+from .io.descriptors import find, number_of
 from .kernel import current_kernel, os_error, until
-from .sockets import Socket
-from .threads import run_in_thread
+from .network import sockets
+from .network.sockets import Socket
+from .process import signals
+from .process.threads import run_in_thread
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 

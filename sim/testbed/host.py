@@ -21,9 +21,9 @@ import trio
 from tercet.net.common.exception_groups import only_leaf
 from tercet.net.world import World
 
-from ..host_os import shutdown, signals
 from ..host_os.kernel import current_kernel
-from ..host_os.threads import run_in_thread
+from ..host_os.process import shutdown, signals
+from ..host_os.process.threads import run_in_thread
 from ..world.host import Process, ProcessDied
 from ..world.world import SimWorld
 

@@ -29,8 +29,8 @@ from ..engine.escape_guard import Escape
 from ..engine.seeds import stream
 from ..faults.catalog import KINDS, LEADER, Fault, Schedule
 from ..host_os import patches
+from ..host_os.isolation.watchdog import ProgramHung, blocked_threads
 from ..host_os.preemption import Preempt, Preemption
-from ..host_os.watchdog import ProgramHung, blocked_threads
 from ..schedules import require_valid_schedule
 from ..simulation import Simulation
 from ..timeline import ErrorEvent, LostWriteEvent, PreemptionEvent, TimelineEvent

@@ -11,7 +11,8 @@ entries, and that of a file persists its attributes. A power cut keeps any subse
 that a change never persists without those that made it possible: the earlier changes of the same names, and
 those that emptied a removed directory. Moves of directories persist in order, or they could form a cycle.
 
-The files of members (``sim.world.disk``) and of programs (``sim.host_os.file_system``) both use this journal.
+The files of members (``sim.world.disk``) and of programs (``sim.host_os.fs.file_system``) both use
+this journal.
 """
 
 from __future__ import annotations

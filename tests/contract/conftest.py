@@ -18,7 +18,7 @@ from tercet.net.real.world import real_world
 from tercet.net.world import World
 from tercet.sim.host_os import patches
 from tercet.sim.host_os.kernel import Kernel
-from tercet.sim.host_os.threads import run_in_thread
+from tercet.sim.host_os.process.threads import run_in_thread
 from tercet.sim.world.world import SimWorld
 
 from ..simulated_host import run_in_world

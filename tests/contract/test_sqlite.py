@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tercet.sim.host_os import sqlite_vfs
+from tercet.sim.host_os.databases import sqlite_vfs
 
 from .conftest import on_both_systems
 

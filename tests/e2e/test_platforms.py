@@ -63,9 +63,9 @@ ALLOWED = {
 }
 #: These simulate ``sendfile``, ``pathconf`` and ``pthread_sigmask``, which no program can call on Windows.
 ALLOWED |= {
-    "sim/host_os/descriptors.py: os.pread",
-    "sim/host_os/metadata.py: os.pathconf_names",
-    *(f"sim/host_os/signals.py: signal.SIG_{how}" for how in ("BLOCK", "UNBLOCK", "SETMASK")),
+    "sim/host_os/io/descriptors.py: os.pread",
+    "sim/host_os/fs/metadata.py: os.pathconf_names",
+    *(f"sim/host_os/process/signals.py: signal.SIG_{how}" for how in ("BLOCK", "UNBLOCK", "SETMASK")),
 }
 
 

@@ -35,7 +35,7 @@ from tercet.net.startup.restore import RestoreOptions, restore
 from tercet.net.storage.wal import Storage, StorageFailed
 from tercet.net.tls.commands import certs
 from tercet.net.world import World
-from tercet.sim.host_os.paths import current_file_system
+from tercet.sim.host_os.fs.paths import current_file_system
 from tercet.sim.simulation import Simulation
 from tercet.sim.world.journal import MODELS, Model
 from tercet.sim.world.world import SimWorld

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import trio
 
-from tercet.sim.host_os.paths import current_file_system
+from tercet.sim.host_os.fs.paths import current_file_system
 from tercet.sim.testbed.world import SimulatedWorld
 from tercet.sim.world.journal import MODELS, Model
 

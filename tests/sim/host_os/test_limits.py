@@ -27,8 +27,8 @@ import pytest
 
 import tercet
 from tercet.sim.engine.escape_guard import Escape
-from tercet.sim.host_os import watchdog
-from tercet.sim.host_os.watchdog import ProgramHung
+from tercet.sim.host_os.isolation import watchdog
+from tercet.sim.host_os.isolation.watchdog import ProgramHung
 from tercet.sim.testbed.world import SimulatedWorld
 
 from .test_programs import run

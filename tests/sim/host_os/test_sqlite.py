@@ -21,7 +21,7 @@ from hypothesis import settings
 
 import tercet
 from tercet.sim.engine.escape_guard import Escape
-from tercet.sim.host_os import sqlite_vfs
+from tercet.sim.host_os.databases import sqlite_vfs
 from tercet.sim.host_os.kernel import current_kernel
 from tercet.sim.testbed.world import SimulatedWorld
 

@@ -29,9 +29,9 @@ import tercet
 from tercet.jepsen_like.testing.plan import TestPlan, read_plan
 from tercet.jepsen_like.testing.runs import Setup, SimulationResult, run_test
 from tercet.sim.engine.escape_guard import Escape
-from tercet.sim.host_os import watchdog
+from tercet.sim.host_os.isolation import watchdog
 from tercet.sim.host_os.preemption import Preempt, Preemptor
-from tercet.sim.host_os.thread_locks import Deadlock
+from tercet.sim.host_os.process.thread_locks import Deadlock
 from tercet.sim.testbed.world import SimTimeout, SimulatedWorld
 
 from .thread_bugs import BUGS, MODULE_LOCK, in_threads, lock_order

@@ -40,9 +40,9 @@ from typing import Any, Final, Literal, TypeAlias
 
 import trio
 
-from ..engine import escape_guard
-from ..world.host import CURRENT_PROCESS, Process, ProcessDied
-from .kernel import FIRST_DESCRIPTOR, Kernel, current_kernel, current_process
+from ...engine import escape_guard
+from ...world.host import CURRENT_PROCESS, Process, ProcessDied
+from ..kernel import FIRST_DESCRIPTOR, Kernel, current_kernel, current_process
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import outcome
 import trio
 
-from .kernel import (
+from ..kernel import (
     HostThread,
     block,
     current_kernel,

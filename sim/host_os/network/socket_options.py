@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from tercet.net.common.portable import unix_family
 
-from ..engine.escape_guard import refuse
-from .kernel import os_error
+from ...engine.escape_guard import refuse
+from ..kernel import os_error
 from .transports import Transport
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks

@@ -14,10 +14,10 @@ from typing import Any, TypeVar
 
 import trio
 
-from ..engine.escape_guard import is_importing
-from ..world.host import Process, ProcessDied
+from ...engine.escape_guard import is_importing
+from ...world.host import Process, ProcessDied
+from ..kernel import current_kernel, current_process
 from .finalizers import current_owners, register_for_module
-from .kernel import current_kernel, current_process
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 

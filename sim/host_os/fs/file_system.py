@@ -16,11 +16,11 @@ from typing import Final, NamedTuple
 
 from tercet.net.common.portable import credentials
 
-from ..engine.engine import SECOND
-from ..engine.seeds import stream
-from ..world.journal import Journal
-from ..world.world import SimMachine
-from .nodes import Attributes, Directory, Node
+from ...engine.engine import SECOND
+from ...engine.seeds import stream
+from ...world.journal import Journal
+from ...world.world import SimMachine
+from ..nodes import Attributes, Directory, Node
 
 __all__ = ["HOME", "FileSystem"]
 

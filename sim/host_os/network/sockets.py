@@ -18,12 +18,12 @@ from operator import index
 from socket import AF_INET, SOCK_DGRAM, SOCK_STREAM, SOL_SOCKET, AddressFamily, SocketKind
 from typing import Any, Final
 
-from ..engine.escape_guard import is_guarded_thread, refuse
-from ..world.network import ANY, LOOPBACK, unix_port
-from .buffering import add_layers
-from .descriptors import refuse_real, release, scatter, writable_view
-from .directories import socket_name
-from .kernel import (
+from ...engine.escape_guard import is_guarded_thread, refuse
+from ...world.network import ANY, LOOPBACK, unix_port
+from ..fs.directories import socket_name
+from ..io.buffering import add_layers
+from ..io.descriptors import refuse_real, release, scatter, writable_view
+from ..kernel import (
     FIRST_DESCRIPTOR,
     block,
     current_kernel,

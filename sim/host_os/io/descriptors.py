@@ -15,9 +15,9 @@ from contextlib import ExitStack, suppress
 from operator import index
 from typing import Any, Final, NoReturn
 
-from ..engine.escape_guard import harness, is_guarded_thread, refuse
-from ..world.host import CURRENT_PROCESS, Process
-from .kernel import FIRST_DESCRIPTOR, Description, Kernel, block, current_kernel, os_error, system_call
+from ...engine.escape_guard import harness, is_guarded_thread, refuse
+from ...world.host import CURRENT_PROCESS, Process
+from ..kernel import FIRST_DESCRIPTOR, Description, Kernel, block, current_kernel, os_error, system_call
 from .pipes import Pipe, PipeEnd
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks

@@ -8,7 +8,7 @@ import stat
 from collections import deque
 from typing import Final
 
-from .kernel import POLLERR, POLLHUP, POLLIN, POLLOUT, Description, os_error
+from ..kernel import POLLERR, POLLHUP, POLLIN, POLLOUT, Description, os_error
 
 __all__ = ["Pipe", "PipeEnd"]
 

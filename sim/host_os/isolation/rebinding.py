@@ -15,7 +15,7 @@ from contextlib import suppress
 from types import FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
 
-from .hashes import can_number
+from ..process.hashes import can_number
 
 __all__ = ["Reference", "References"]
 

@@ -12,13 +12,11 @@ import stat
 from typing import Any, Final
 from zlib import crc32
 
-from ..engine.engine import SECOND
-from ..engine.escape_guard import refuse
-from ..world.inode import Inode
-from . import descriptors
-from .directories import begin_disk_call, remove, require_creatable, use_disk
-from .file_system import FileSystem
-from .kernel import (
+from ...engine.engine import SECOND
+from ...engine.escape_guard import refuse
+from ...world.inode import Inode
+from ..io import descriptors
+from ..kernel import (
     FIRST_DESCRIPTOR,
     current_kernel,
     current_process,
@@ -28,8 +26,10 @@ from .kernel import (
     system_call,
     until,
 )
+from ..nodes import Directory, Node
+from .directories import begin_disk_call, remove, require_creatable, use_disk
+from .file_system import FileSystem
 from .metadata import drop_privileges, status
-from .nodes import Directory, Node
 from .paths import (
     NodeDescription,
     Place,

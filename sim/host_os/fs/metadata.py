@@ -10,11 +10,11 @@ import stat
 import sys
 from typing import Any, Final
 
-from ..engine.engine import SECOND
-from ..engine.escape_guard import refuse
+from ...engine.engine import SECOND
+from ...engine.escape_guard import refuse
+from ..kernel import current_kernel, os_error, report_io, system_call
+from ..nodes import Attributes, Node
 from .file_system import FileSystem
-from .kernel import current_kernel, os_error, report_io, system_call
-from .nodes import Attributes, Node
 from .paths import (
     NAME_MAX,
     PATH_MAX,

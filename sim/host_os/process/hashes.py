@@ -15,8 +15,8 @@ from itertools import count
 from typing import Any
 from zlib import crc32
 
-from ..engine.escape_guard import is_guarded_thread
-from .kernel import current_kernel
+from ...engine.escape_guard import is_guarded_thread
+from ..kernel import current_kernel
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 

@@ -18,10 +18,10 @@ from typing import Any, Final
 
 import time_machine
 
-from ..engine.escape_guard import is_guarded_thread, is_importing
-from ..world.clock import HostClock
-from ..world.host import CURRENT_PROCESS
-from .kernel import Kernel, current_kernel, current_process, machine_of
+from ...engine.escape_guard import is_guarded_thread, is_importing
+from ...world.clock import HostClock
+from ...world.host import CURRENT_PROCESS
+from ..kernel import Kernel, current_kernel, current_process, machine_of
 
 __all__ = [
     "add_log_handler", "clock_ns", "host_dates", "monotonic_ns",

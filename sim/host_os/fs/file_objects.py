@@ -18,12 +18,11 @@ from operator import index
 from types import FrameType
 from typing import Any, Final
 
-from ..engine.escape_guard import harness, is_guarded_thread, refuse
-from ..world.host import Process
-from . import descriptors
-from .buffering import BUFFER_CLASSES, StandInType, add_layers
-from .files import OpenFile, find_file, open_descriptor, real_file, status
-from .kernel import (
+from ...engine.escape_guard import harness, is_guarded_thread, refuse
+from ...world.host import Process
+from ..io import descriptors
+from ..io.buffering import BUFFER_CLASSES, StandInType, add_layers
+from ..kernel import (
     FIRST_DESCRIPTOR,
     Kernel,
     current_kernel,
@@ -32,6 +31,7 @@ from .kernel import (
     os_error,
     system_call,
 )
+from .files import OpenFile, find_file, open_descriptor, real_file, status
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 

@@ -20,11 +20,10 @@ from functools import partial
 from operator import index
 from typing import Any, Final
 
-from ..engine.escape_guard import harness, is_guarded_thread, refuse
-from ..world.inode import SECTOR, Inode
-from .descriptors import find, refuse_real
-from .files import OpenFile
-from .kernel import (
+from ...engine.escape_guard import harness, is_guarded_thread, refuse
+from ...world.inode import SECTOR, Inode
+from ..io.descriptors import find, refuse_real
+from ..kernel import (
     FIRST_DESCRIPTOR,
     Kernel,
     current_kernel,
@@ -33,6 +32,7 @@ from .kernel import (
     report_io,
     system_call,
 )
+from .files import OpenFile
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 

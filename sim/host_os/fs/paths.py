@@ -13,10 +13,10 @@ import stat
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
-from ..world.world import SimMachine
+from ...world.world import SimMachine
+from ..kernel import Description, Kernel, current_kernel, current_process, machine_of, os_error
+from ..nodes import Directory, Node
 from .file_system import HOME, FileSystem
-from .kernel import Description, Kernel, current_kernel, current_process, machine_of, os_error
-from .nodes import Directory, Node
 
 __all__ = [
     "NAME_MAX", "PATH_MAX", "NodeDescription", "Place", "Resolver", "current_file_system", "find_node",

@@ -28,10 +28,10 @@ from weakref import WeakKeyDictionary
 import msgspec
 import trio
 
-from ..engine.engine import seconds_to_ns
-from ..engine.escape_guard import is_guarded_thread
-from ..world.host import CURRENT_PROCESS, Process, ProcessDied
-from .kernel import (
+from ...engine.engine import seconds_to_ns
+from ...engine.escape_guard import is_guarded_thread
+from ...world.host import CURRENT_PROCESS, Process, ProcessDied
+from ..kernel import (
     HostThread,
     Kernel,
     WaitQueue,
@@ -42,7 +42,7 @@ from .kernel import (
     until,
     with_slack,
 )
-from .preemption import HARNESS, LIBRARY, ORIGINS, SIMULATOR, TESTED, locate, tested_frame
+from ..preemption import HARNESS, LIBRARY, ORIGINS, SIMULATOR, TESTED, locate, tested_frame
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 

@@ -13,9 +13,9 @@ import sqlite3
 import tempfile
 from functools import partial
 
-from ..engine.escape_guard import harness
-from .files import find_file, open_descriptor
-from .kernel import current_kernel
+from ...engine.escape_guard import harness
+from ..fs.files import find_file, open_descriptor
+from ..kernel import current_kernel
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 

@@ -12,11 +12,11 @@ import struct
 from socket import SO_BROADCAST, SO_LINGER, SO_SNDBUF, SOCK_DGRAM, SOCK_STREAM, SOL_SOCKET
 from typing import Any, Final, TypeAlias
 
-from ..engine.escape_guard import refuse
-from ..world.connection import CAPACITY, Endpoint
-from ..world.datagram import BROADCAST, SimDatagramSocket
-from ..world.network import ANY, LOOPBACK, ConnectionAttempt, NetworkPort, SimListener
-from .kernel import POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP, Description, current_kernel, os_error
+from ...engine.escape_guard import refuse
+from ...world.connection import CAPACITY, Endpoint
+from ...world.datagram import BROADCAST, SimDatagramSocket
+from ...world.network import ANY, LOOPBACK, ConnectionAttempt, NetworkPort, SimListener
+from ..kernel import POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP, Description, current_kernel, os_error
 
 __all__ = ["Address", "Channel", "TcpTransport", "Transport", "UdpTransport", "channel_pair"]
 

@@ -19,9 +19,9 @@ import struct
 from operator import index
 from typing import Any, Final, NamedTuple
 
-from ..world.host import Process
-from . import descriptors
-from .kernel import Description, WaitQueue, block, current_kernel, current_process, os_error
+from ...world.host import Process
+from ..io import descriptors
+from ..kernel import Description, WaitQueue, block, current_kernel, current_process, os_error
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 

@@ -14,9 +14,8 @@ from collections.abc import Iterable
 from operator import index
 from typing import Any, Final
 
-from ..engine.escape_guard import is_guarded_thread, refuse
-from .descriptors import number_of, release, require_standard_stream
-from .kernel import (
+from ...engine.escape_guard import is_guarded_thread, refuse
+from ..kernel import (
     FIRST_DESCRIPTOR,
     POLLERR,
     POLLHUP,
@@ -31,6 +30,7 @@ from .kernel import (
     os_error,
     system_call,
 )
+from .descriptors import number_of, release, require_standard_stream
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 

@@ -20,12 +20,12 @@ from itertools import count
 from typing import Any, Final
 from urllib.parse import parse_qsl, quote, unquote
 
-from ..engine.escape_guard import is_guarded_thread, refuse
-from ..world.host import Process, ProcessDied
+from ...engine.escape_guard import is_guarded_thread, refuse
+from ...world.host import Process, ProcessDied
+from ..kernel import Kernel, WaitQueue, block, current_kernel, current_process, system_call
+from ..process.threads import sleep
 from . import sqlite_trusted, sqlite_vfs
-from .kernel import Kernel, WaitQueue, block, current_kernel, current_process, system_call
 from .sqlite_vfs import pending
-from .threads import sleep
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 

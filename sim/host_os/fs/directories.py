@@ -15,11 +15,11 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final, NoReturn
 
-from ..engine.escape_guard import refuse
+from ...engine.escape_guard import refuse
+from ..kernel import current_kernel, current_process, os_error, report_io, system_call
+from ..nodes import Directory, Node
 from .file_system import FileSystem
-from .kernel import current_kernel, current_process, os_error, report_io, system_call
 from .metadata import look_up, status
-from .nodes import Directory, Node
 from .paths import (
     PATH_MAX,
     Place,

@@ -20,9 +20,9 @@ from typing import Any, Final, NoReturn, TypeVar
 
 import trio
 
-from ..engine.escape_guard import refuse
-from ..world.host import Process, ProcessDied
-from .kernel import ProcessState, block, current_kernel, current_process, os_error, system_call
+from ...engine.escape_guard import refuse
+from ...world.host import Process, ProcessDied
+from ..kernel import ProcessState, block, current_kernel, current_process, os_error, system_call
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 

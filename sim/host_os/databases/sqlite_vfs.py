@@ -23,12 +23,13 @@ from functools import cache
 from itertools import count
 from typing import Any, Final
 
-from ..engine.escape_guard import is_guarded_thread, refuse
-from ..engine.seeds import stream
-from ..world.host import Process, ProcessDied
-from . import environment, files, metadata, threads
-from .kernel import Kernel, current_kernel, current_process, machine_of
-from .nodes import Node
+from ...engine.escape_guard import is_guarded_thread, refuse
+from ...engine.seeds import stream
+from ...world.host import Process, ProcessDied
+from ..fs import files, metadata
+from ..kernel import Kernel, current_kernel, current_process, machine_of
+from ..nodes import Node
+from ..process import environment, threads
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 

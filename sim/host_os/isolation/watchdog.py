@@ -22,9 +22,9 @@ from typing import Any, Final
 
 from tercet.net.real.user_code import raise_in_thread
 
-from ..engine import escape_guard
-from .kernel import HostThread, Kernel
-from .thread_locks import current_locks
+from ...engine import escape_guard
+from ..kernel import HostThread, Kernel
+from ..process.thread_locks import current_locks
 
 __all__ = ["ProgramHung", "blocked_threads", "watch"]
 

@@ -1,0 +1,1 @@
+"""Files and directories: paths, metadata, open files, locks and memory maps."""

@@ -1,0 +1,1 @@
+"""Descriptors of any kind: their common calls, pipes, polling and buffering."""

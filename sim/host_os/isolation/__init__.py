@@ -1,0 +1,1 @@
+"""Keep a run and the real host apart: allowed calls, earlier references to real functions, and hangs."""

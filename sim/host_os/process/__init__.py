@@ -1,0 +1,1 @@
+"""Processes and threads: clocks, signals, locks, finalizers and shutdown."""
