@@ -6,6 +6,7 @@ runs no code of the member.
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Iterator
 from functools import cache, partial
 from types import FunctionType, MethodType
@@ -13,12 +14,20 @@ from typing import Any, Final, TypeVar
 
 from trio.lowlevel import Task
 
+from tercet.net.call import UnaryTask
+from tercet.net.server.services.declare import Rule
+
 from ..world.host import Process
 
-__all__ = ["Components", "attributes_of", "local_variables", "name_of", "owner_of"]
+__all__ = ["Components", "local_variables", "name_of", "owner_of"]
 
 T = TypeVar("T")
 
+_PACKAGE: Final = "tercet.net."
+#: The other objects through which one component refers to another.
+_LINKS: Final = (MethodType, partial, FunctionType, dict, tuple)
+#: The objects that lead to the handlers of requests. They are most of what a search visits.
+_HANDLERS: Final = (MethodType, partial, FunctionType, tuple, UnaryTask, Rule)
 #: The tables of RPC handlers are smaller. A larger dict holds data, not components.
 _TABLE_SIZE_MAX: Final = 100
 
@@ -27,9 +36,12 @@ class Components:
     """The components of the member in ``process``, which must have started and must not have stopped.
 
     Objects that belong to one connection or request are included only if they existed at construction.
+
+    Args:
+        with_handlers: Include the services that only a table of handlers refers to. This is much slower.
     """
 
-    def __init__(self, process: Process) -> None:
+    def __init__(self, process: Process, *, with_handlers: bool = True) -> None:
         assert process.core_task is not None and process.core_task.parent_nursery is not None
         #: The process of the member.
         self.process = process
@@ -37,7 +49,7 @@ class Components:
         self.by_class: dict[type, list[Any]] = {}
         # The ancestor of all tasks of the member.
         self._root = process.core_task.parent_nursery.parent_task
-        self._search(list(local_variables(self._root)))
+        self._search(list(local_variables(self._root)), () if with_handlers else _HANDLERS)
 
     def __getitem__(self, kind: type[T]) -> T:
         """Return the component of a class that a member has only one object of."""
@@ -52,53 +64,33 @@ class Components:
                 tasks += nursery.child_tasks
         return tasks
 
-    def _search(self, stack: list[Any]) -> None:
+    def _search(self, roots: list[object], skipped: tuple[type, ...]) -> None:
+        # This runs at each start of a member, so the garbage collector's traversal does most of the work.
         visited: set[int] = set()
-        while stack:
-            value = stack.pop()
-            kind: type = type(value)
-            if not _is_followed(kind) or id(value) in visited:
-                continue
-            visited.add(id(value))
-            if kind is MethodType:
-                stack.append(value.__self__)
-            elif kind is partial:
-                stack += (value.func, *value.args)
-            elif kind is FunctionType:
-                stack += _closure_of(value)
-            elif kind is dict:
-                if len(value) <= _TABLE_SIZE_MAX:
-                    stack += value.values()
-            else:
-                self.by_class.setdefault(kind, []).append(value)
-                stack += attributes_of(value).values()
+        values = roots
+        while values:
+            parents: list[object] = []
+            for value in values:
+                kind: type = type(value)
+                if not _is_followed(kind) or kind in skipped or id(value) in visited:
+                    continue
+                visited.add(id(value))
+                if isinstance(value, FunctionType):
+                    if value.__module__.startswith(_PACKAGE):
+                        parents += value.__closure__ or ()
+                elif isinstance(value, dict | tuple):
+                    if len(value) <= _TABLE_SIZE_MAX:
+                        parents.append(value)
+                else:
+                    parents.append(value)
+                    if kind not in _LINKS:
+                        self.by_class.setdefault(kind, []).append(value)
+            values = gc.get_referents(*parents)
 
 
 @cache
 def _is_followed(kind: type) -> bool:
-    return kind in (MethodType, partial, FunctionType, dict) or kind.__module__.startswith("tercet.net.")
-
-
-def _closure_of(function: FunctionType) -> Iterator[object]:
-    if function.__module__.startswith("tercet.net."):
-        for cell in function.__closure__ or ():
-            try:
-                yield cell.cell_contents
-            except ValueError:  # the variable has no value yet
-                continue
-
-
-@cache
-def _slots_of(kind: type) -> tuple[str, ...]:
-    return tuple(slot for base in kind.__mro__ for slot in vars(base).get("__slots__", ()))
-
-
-def attributes_of(component: object) -> dict[str, Any]:
-    """Return the instance attributes of an object by name, including its slots."""
-    kind: type = type(component)
-    attributes = {slot: getattr(component, slot, None) for slot in _slots_of(kind)}
-    attributes.update(getattr(component, "__dict__", ()))
-    return attributes
+    return kind in _LINKS or kind.__module__.startswith(_PACKAGE)
 
 
 def local_variables(task: Task) -> Iterator[object]:

@@ -110,7 +110,8 @@ class LivenessChecker:
         elif type(event) is SnapshotSent:
             clock.snapshots.discard(event.member)
         assert isinstance(effects, Effects)
-        clock.on_effects(effects)
+        if effects.send or effects.send_after_persist:
+            clock.on_effects(effects)
         target = 0 if state.leadership is None else state.leadership.transfer_target
         if target != clock.transfer_target:  # a transfer that replaces another restarts the timeout
             clock.transfer_target = target

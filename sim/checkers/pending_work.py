@@ -52,7 +52,7 @@ from ..world.host import Process
 from ..world.world import SimWorld
 from .components import Components, local_variables, name_of, owner_of
 
-__all__ = ["BACKGROUND_TASKS", "PendingWorkChecker", "peer_calls_of"]
+__all__ = ["BACKGROUND_TASKS", "OPTIONAL_TASKS", "PendingWorkChecker", "peer_calls_of"]
 
 #: The tasks that run for as long as their member does.
 BACKGROUND_TASKS: Final = frozenset({
@@ -66,6 +66,8 @@ BACKGROUND_TASKS: Final = frozenset({
     "WatchService._monitor_leader", "WatchService._monitor_permissions", "WatchService.run",
     "_Member._run_tasks",
 })  # fmt: skip
+#: Likewise, but they return immediately if their feature is disabled.
+OPTIONAL_TASKS: Final = frozenset({"ClientServer._keep_alive", "Compactor.run", "CorruptionCheck._repeat"})
 
 _STEPS_PER_SAMPLE: Final = 16  # of all members, between two searches for lost wake-ups
 _TICKS_PER_AUDIT: Final = 10  # of one member, between two comparisons of its counters
@@ -118,7 +120,8 @@ class PendingWorkChecker:
         if name in self._starting and self._starting[name][1] < self._sim.engine.now:
             process, _ = self._starting.pop(name)
             if process.alive:
-                self._members[name] = _Member(Components(process), self._sim.engine.now)
+                components = Components(process, with_handlers=False)
+                self._members[name] = _Member(components, self._sim.engine.now)
         member = self._members.get(name)
         # Only the first of several ticks in one iteration finds the effects of earlier steps executed.
         if member is None or not member.is_running or member.ticked_at == self._sim.engine.now:
@@ -180,7 +183,8 @@ class _Member:
         # When the node had last checked its requests for timeouts, as of the last tick.
         self._swept_at = -inf
         # The background tasks.
-        self._background = {task for task in components.tasks() if name_of(task) in BACKGROUND_TASKS}
+        names = BACKGROUND_TASKS | OPTIONAL_TASKS
+        self._background = {task for task in components.tasks() if name_of(task) in names}
         # The object whose method each other task runs, as of the last audit.
         self._owners: dict[Task, object] = {}
         # The call slots of the inbound peer connections, by a task that ends with the connection.

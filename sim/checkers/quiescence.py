@@ -36,7 +36,7 @@ from ..cluster import Cluster
 from ..violation import Checker, Violation
 from ..world.connection import Endpoint
 from .components import Components, name_of, owner_of
-from .pending_work import BACKGROUND_TASKS, peer_calls_of
+from .pending_work import BACKGROUND_TASKS, OPTIONAL_TASKS, peer_calls_of
 
 __all__ = ["PENDING_WORK", "QuiescenceChecker"]
 
@@ -101,11 +101,10 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
 })  # fmt: skip
 
 #: The tasks that may remain besides ``BACKGROUND_TASKS``: those of optional features and of peer connections.
-_OTHER_TASKS: Final = frozenset({
-    "ApplyVersionMonitor.run", "ClientServer._keep_alive", "Compactor.run", "CorruptionCheck._repeat",
-    "ConnectionLimiter._serve_connection", "PeerServer._close_when_idle", "Peers._dial_until_removed",
-    "Peers._ping", "until_error",
-})  # fmt: skip
+_OTHER_TASKS: Final = OPTIONAL_TASKS | {
+    "ApplyVersionMonitor.run", "ConnectionLimiter._serve_connection", "PeerServer._close_when_idle",
+    "Peers._dial_until_removed", "Peers._ping", "until_error",
+}  # fmt: skip
 _LISTED_MAX: Final = 8  # items in the detail of a violation
 _TICKS_LATE_MAX: Final = 5
 

@@ -42,7 +42,8 @@ def check_progress(before: RaftState, event: object, effects: Effects, after: Ra
     new = after.leadership
     if old is None or new is None:
         return
-    if after.config.max_uncommitted_bytes:
+    is_changed = effects.entries or after.commit_index != before.commit_index
+    if after.config.max_uncommitted_bytes and (is_changed or new.uncommitted_bytes != old.uncommitted_bytes):
         _check_uncommitted_bytes(before, effects, after, new.uncommitted_bytes - old.uncommitted_bytes)
     if effects.configuration is None and (new.progress is not old.progress or effects.entries):
         _check_followers(before, old, effects, after, new)
@@ -64,8 +65,9 @@ def check_progress(before: RaftState, event: object, effects: Effects, after: Ra
 
 def _may_send(state: RaftState) -> bool:
     """Return whether a leader's vote is durable. A sole voter is elected before that."""
-    is_sole_voter = is_quorum(state.configuration, (state.config.node_id,))
-    return not is_sole_voter or state.log.term_at(state.persisted_index) == state.current_term
+    if state.log.term_at(state.persisted_index) == state.current_term:
+        return True
+    return not is_quorum(state.configuration, (state.config.node_id,))
 
 
 def _proposed_bytes(entries: Iterable[Entry], term: int) -> int:

@@ -15,7 +15,7 @@ from tercet.net.peers.snapshot_receive import SnapshotReceiver
 from tercet.net.server.machines.router import Router
 from tercet.net.storage.committer import Committer
 from tercet.net.world import World
-from tercet.sim.checkers.components import Components, attributes_of
+from tercet.sim.checkers.components import Components
 from tercet.sim.checkers.quiescence import PENDING_WORK, QuiescenceChecker
 from tercet.sim.simulation import Simulation
 
@@ -174,7 +174,9 @@ def releasable_attributes(component: object) -> Iterator[str]:
     """Yield the locks of a component, and the attributes that its module reduces or sets to True."""
     modules = [base.__module__ for base in type(component).__mro__ if base.__module__.startswith("tercet.")]
     source = "".join(map(source_of, modules))
-    for name, value in attributes_of(component).items():
+    slots = [slot for base in type(component).__mro__ for slot in vars(base).get("__slots__", ())]
+    for name in (*slots, *getattr(component, "__dict__", ())):
+        value = getattr(component, name, None)
         released = rf"\.{name}((\[.*\])? -= | = True|\.(pop\w*|remove|discard|clear)\()|del \w+\.{name}\["
         is_lock = isinstance(value, trio.Lock | trio.Semaphore | trio.CapacityLimiter)
         if is_lock or re.search(released, source):
