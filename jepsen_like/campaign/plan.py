@@ -67,6 +67,7 @@ __all__ = [
     "RunResult",
     "check_run",
     "mutation_named",
+    "resolve_choices",
     "resolve_plan",
     "run_plan",
     "timeline_of",
@@ -297,7 +298,7 @@ def resolve_plan(plan: Plan) -> Plan:
         ValueError: A workload is unknown, or a fault of the plan or of its workload file cannot fire.
     """
     require_workloads(plan.workloads)
-    resolved = _resolve_choices(plan)
+    resolved = resolve_choices(plan)
     require_valid_schedule(resolved.all_faults, resolved.hosts, resolved.seconds)
     for fault in resolved.all_faults:
         if fault.is_before or (fault.event and plan.is_real):
@@ -321,7 +322,7 @@ def without_impossible_faults(plan: Plan) -> Plan:
         plan = msgspec.structs.replace(plan, schedule=schedule)
 
 
-def _resolve_choices(plan: Plan) -> Plan:
+def resolve_choices(plan: Plan) -> Plan:
     if plan.script is not None:
         clients = len(plan.script.steps) + 1
         return msgspec.structs.replace(

@@ -17,7 +17,7 @@ import msgspec
 from tercet.sim.cluster import member_names
 from tercet.sim.engine.seeds import stream
 
-from ..campaign.plan import Plan, RunResult, run_plan
+from ..campaign.plan import Plan, RunResult, resolve_choices, run_plan
 from ..campaign.runner import run_campaign, shrink_run
 from ..campaign.scenarios import SCENARIOS, reach_failpoint, scenarios_named
 from .results import MutationResult
@@ -39,6 +39,7 @@ class SearchHint(msgspec.Struct, frozen=True):
     clients: int = 0
     once: bool = False  # the scenario occurs once per run, because overlapping ones would cost the quorum
     failpoint: str = ""  # instead of scenarios, a fault of this kind and the faults that lead to it
+    knobs: Mapping[str, int] = {}  # override those that the seed generates
 
 
 #: The hint for each bug. A bug without an entry is searched with all scenarios; the rule checker
@@ -107,7 +108,9 @@ SEARCH_HINTS: Final[Mapping[str, SearchHint]] = MappingProxyType(
         "keys-only-lease": SearchHint("all", (3,), "lock"),
         "unreported-loss": SearchHint("all", (3,), "lock"),
         "unwatched-key": SearchHint("all", (3,), "lock"),
-        "snapshot-ahead-of-metadata": SearchHint("scenarios:left-behind", (3,), "register"),
+        "snapshot-ahead-of-metadata": SearchHint(
+            "scenarios:left-behind", (3,), "register", knobs={"sim.world.backend.THREAD_DELAY_MS": 200}
+        ),
         "serve-before-replay": SearchHint("scenarios:power-loss-all,rolling-crash", (3,)),
         "progress-below-start": SearchHint("scenarios:left-behind,slow-watchers", (3,), "watch", 100),
     }
@@ -182,7 +185,7 @@ def _plans(mutation: str, first_seed: int, seeds: int, seconds: float | None) ->
             schedule = tuple(
                 sorted(reach_failpoint(stream(seed, "scenarios"), hint.failpoint, names, names[-1], 0))
             )
-        yield Plan(
+        plan = Plan(
             seed=seed,
             nodes=nodes,
             schedule=schedule,
@@ -193,3 +196,7 @@ def _plans(mutation: str, first_seed: int, seeds: int, seconds: float | None) ->
             faults=hint.scenarios,
             mutation=mutation,
         )
+        if hint.knobs:
+            plan = resolve_choices(plan)
+            plan = msgspec.structs.replace(plan, knobs={**(plan.knobs or {}), **hint.knobs})
+        yield plan
