@@ -67,7 +67,7 @@ class Simulation:
         upgrade: Fields that change in a rolling restart.
         listeners: Called after every step of every member, after the checkers.
         trace: Receives the encoded trace of all members (``core.trace``) incrementally. None records none.
-        full_log: Store every record of the engine in ``sim.engine.log``.
+        full_log: Store every record of the engine in ``Engine.log``.
         scheduler_hook: See ``Engine``.
         file_system: The crash model of all disks (``sim.world.journal``). None: the seed chooses.
         make_nemesis: Creates the nemesis.

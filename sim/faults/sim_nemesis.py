@@ -48,6 +48,8 @@ class SimNemesis(Nemesis):
 
     def on_event(self, host: str, event: str, peer: str = "") -> None:
         """Start the faults that an event triggers. ``peer`` is the other end of a message."""
+        if event not in self._triggers.events:
+            return
         for fault in self._take_due(host, event, peer):
             action = _ACTIONS[event].format(peer=peer) if event in _ACTIONS else f'reaches "{event}"'
             if has_trait(fault, Trait.ON_SEND) and event == "send" and not fault.lag:

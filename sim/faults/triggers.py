@@ -32,6 +32,8 @@ class Triggers:
 
     def __init__(self) -> None:
         self._waiting: dict[str, list[_Trigger]] = {}  # by event
+        #: The events for which a fault waits.
+        self.events = self._waiting.keys()
 
     def add(self, fault: Fault, start: int) -> None:
         """Count the events of a fault from ``fault.at`` ms after ``start``."""
@@ -52,4 +54,6 @@ class Triggers:
                 if trigger.left <= 0:
                     self._waiting[event].remove(trigger)
                     due.append(fault)
+        if due and not self._waiting[event]:
+            del self._waiting[event]
         return due
