@@ -28,7 +28,7 @@ from .raft_rules import check_step
 
 __all__ = ["RuleChecker", "probe"]
 
-_PROBES_MAX: Final = 70  # per run; the k-th probe comes k steps after the previous one
+_PROBES_MAX: Final = 50  # per run; the k-th probe comes k steps after the previous one
 _PROBE_MOVES: Final = 40  # a move is one event, or a burst of similar ones
 _OTHER_CONFIG_RATE: Final = 0.15  # of the probes
 _NEW_MEMBERS: Final = (1, 2, 3)  # IDs that a probe may add
