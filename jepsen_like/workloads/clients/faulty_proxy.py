@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from enum import Enum, auto
 from random import Random
@@ -47,6 +47,9 @@ __all__ = ["AFTER_REQUEST", "BEFORE_REQUEST", "CallFault", "EndpointFault", "Fau
 
 _PENDING_BYTES_MAX: Final = 64 << 20
 _REFRAMED_FRACTION: Final = 0.3  # of the connections
+#: The fraction of responses that ``losses_left`` applies to. The recipes make decisions in transactions.
+_LOSS_RATE: Final = 0.08
+_LOSS_RATES: Final = {"Txn": 0.25, "Call": 0.15, "CallMany": 0.3, "Subscription": 0.25, "Events": 0.15}
 
 
 class CallFault(Enum):
@@ -121,6 +124,17 @@ class FaultyProxy:
         #: Bytes to find in the responses of watches, and a replacement of the same length; None: no change.
         self.replacement: tuple[bytes, bytes] | None = None
         self.replaced = 0  # the frames that ``replacement`` has changed
+        #: The fraction of new connections whose responses are split, padded and mixed with other frames.
+        self.reframed_fraction = _REFRAMED_FRACTION
+        #: The number of random responses that may still be lost, each together with its connection.
+        self.losses_left = 0
+        #: The next response of this method is dropped, and its connection stays open; "": none. Its trailers
+        #: are dropped too, so the member must not use HPACK's dynamic table. Tercet does not, but etcd does.
+        self.ignored_method = ""
+        self.on_call: Callable[[], None] = lambda: None  # called for each call that the client starts
+        self.requests: list[bytearray] = []  # the body of each call so far, forwarded or not
+        self._delays_watches = False  # see ``delaying_watches``
+        self._outage: trio.Event | None = None  # set at the end of ``offline``; None: online
         self._net = world.net  # reaches the members
         self._nursery = nursery  # runs the links
         self._links: list[_Link] = []  # the open connections
@@ -152,6 +166,42 @@ class FaultyProxy:
                 if link.is_stalled:
                     link.hang_up()
 
+    @contextmanager
+    def offline(self) -> Iterator[None]:
+        """Close all connections. A dial that begins during the body waits for its end."""
+        outage = trio.Event()
+        self._outage = outage
+        self.close_connections()
+        try:
+            yield
+        finally:
+            self._outage = None
+            outage.set()
+
+    @contextmanager
+    def delaying_watches(self) -> Iterator[None]:
+        """Delay new watches until the body ends, so that its changes fall between a read and its watch.
+
+        The later requests of a connection wait behind its watch.
+        """
+        self._delays_watches = True
+        try:
+            yield
+        finally:
+            self._delays_watches = False
+            for link in self._links_to(""):
+                link.resume()
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether every forwarded call has ended."""
+        return all(link.is_idle for link in self._links)
+
+    @property
+    def is_sending(self) -> bool:
+        """Whether an item of ``requests`` can still grow: a stream, or a request that waits for credit."""
+        return any(link.unfinished for link in self._links)
+
     def close_connections(self) -> None:
         """Close all connections."""
         for link in self._links_to(""):
@@ -171,6 +221,8 @@ class FaultyProxy:
         """See ``Network.connect``."""
         endpoint = f"{host}:{port}"
         self.dialed.append(endpoint)
+        if self._outage is not None:
+            await self._outage.wait()
         if self._fault_of(endpoint) is EndpointFault.UNREACHABLE:
             await trio.sleep_forever()
         if self._fault_of(endpoint) is EndpointFault.DOWN:
@@ -195,6 +247,7 @@ class FaultyProxy:
 
     def _next_fault(self, method: str) -> CallFault | None:
         self.calls[method] += 1
+        self.on_call()
         if self._call_faults and method in self._methods:
             return self._call_faults.popleft()
         return None
@@ -206,11 +259,12 @@ class _Link(ReceiveLoop):
     def __init__(self, proxy: FaultyProxy, endpoint: str, upstream: Connection) -> None:
         self.remote = endpoint  # as in ``Connection``
         self.is_stalled = False  # discard everything, in both directions
+        self.unfinished: dict[int, bytearray] = {}  # the requests that the client has not ended, by stream
         self._proxy = proxy  # has the faults
         self._upstream = Channel(upstream, _PENDING_BYTES_MAX)  # to the member
         self._scope = trio.CancelScope()  # of ``run``
         self._is_http2: bool | None = None  # None: the client has sent nothing yet
-        self._reframes = proxy.rng.random() < _REFRAMED_FRACTION  # see ``http2_variants.reframed``
+        self._reframes = proxy.rng.random() < proxy.reframed_fraction  # see ``http2_variants.reframed``
         self._decoder = HeaderDecoder()  # of the client's headers
         self._from_client = b""  # an incomplete frame
         self._from_member = b""  # the same in the other direction
@@ -222,6 +276,13 @@ class _Link(ReceiveLoop):
         self._open: dict[int, str] = {}  # the method of each forwarded stream that has not ended
         self._withheld: set[int] = set()  # the streams that were not forwarded
         self._faults: dict[int, CallFault] = {}  # by stream, until the response arrives
+        self._ignored: set[int] = set()  # the streams whose responses are dropped
+        self._delayed: bytes | None = None  # the requests that wait for ``resume``; None: no delay
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether every forwarded call has ended."""
+        return not self._open
 
     async def run(self) -> None:
         """Exchange data with the member until the connection ends."""
@@ -252,6 +313,13 @@ class _Link(ReceiveLoop):
             self._scope.cancel()
             self._readable.set()
 
+    def resume(self) -> None:
+        """Forward the delayed requests."""
+        delayed = self._delayed
+        self._delayed = None
+        if delayed:
+            self._forward_requests(delayed)
+
     def end_streams(self) -> None:
         """See ``FaultyProxy.end_streams``."""
         for stream in list(self._open):
@@ -264,9 +332,7 @@ class _Link(ReceiveLoop):
         if self._is_closed:
             raise trio.ClosedResourceError
         if not (self.is_stalled or self._has_ended):
-            forwarded = self._filter_requests(data)
-            if forwarded and not self._upstream.send(forwarded):
-                self.hang_up()
+            self._forward_requests(self._filter_requests(data))
         return len(data)
 
     async def send_all(self, data: bytes) -> None:
@@ -303,6 +369,12 @@ class _Link(ReceiveLoop):
 
     # -- requests ---------------------------------------------------------------------------------
 
+    def _forward_requests(self, data: bytes) -> None:
+        if self._delayed is not None:
+            self._delayed += data
+        elif data and not self._upstream.send(data):
+            self.hang_up()
+
     def _filter_requests(self, data: bytes) -> bytes:
         """Return the part of the client's data that the member receives."""
         forwarded = []
@@ -317,9 +389,13 @@ class _Link(ReceiveLoop):
         for frame in frames:
             if frame.kind == FrameType.HEADERS:
                 self._begin_call(frame)
+            elif frame.kind == FrameType.DATA and frame.stream in self.unfinished:
+                self.unfinished[frame.stream] += frame.payload
             elif frame.kind == FrameType.RST_STREAM:
                 self._open.pop(frame.stream, None)
                 self._faults.pop(frame.stream, None)
+            if frame.ends_stream:
+                self.unfinished.pop(frame.stream, None)
             if frame.stream in self._withheld:
                 if frame.kind == FrameType.DATA and frame.payload:
                     self._deliver(window_frame(0, len(frame.payload)))
@@ -332,6 +408,8 @@ class _Link(ReceiveLoop):
         stream = headers.stream
         path = dict(self._decoder.decode(headers.payload))[b":path"]
         method = path.decode().rpartition("/")[2]
+        self.unfinished[stream] = bytearray()
+        proxy.requests.append(self.unfinished[stream])
         fault = proxy._next_fault(method)
         if proxy._fault_of(self.remote) is EndpointFault.NO_LEADER:
             self._withhold(stream, status_frame(stream, rpc_errors.NO_LEADER))
@@ -348,6 +426,8 @@ class _Link(ReceiveLoop):
             proxy.forwarded_at[method] = proxy.world.clock.monotonic()
             if fault is not None:
                 self._faults[stream] = fault
+            if method == "Watch" and proxy._delays_watches and self._delayed is None:
+                self._delayed = b""
 
     def _withhold(self, stream: int, response: bytes) -> None:
         self._withheld.add(stream)
@@ -363,7 +443,27 @@ class _Link(ReceiveLoop):
         for frame in frames:
             if self.is_stalled or self._has_ended:
                 break
-            self._forward_response(frame)
+            if not self._drop_response(frame):
+                self._forward_response(frame)
+        return True
+
+    def _drop_response(self, frame: Frame) -> bool:
+        """Apply ``ignored_method`` and ``losses_left``. Return whether the frame was dropped."""
+        proxy = self._proxy
+        is_data = frame.kind == FrameType.DATA
+        if is_data and frame.stream in self._open and frame.stream not in self._ignored:
+            method = self._open[frame.stream]
+            if method == proxy.ignored_method:
+                proxy.ignored_method = ""
+                self._ignored.add(frame.stream)
+            elif proxy.losses_left and proxy.rng.random() < _LOSS_RATES.get(method, _LOSS_RATE):
+                proxy.losses_left -= 1
+                self.hang_up()
+                return True
+        if frame.stream not in self._ignored:
+            return False
+        if is_data and frame.payload:  # the client cannot return the credit for data that it never sees
+            self._forward_requests(window_frame(0, len(frame.payload)))
         return True
 
     def _forward_response(self, frame: Frame) -> None:

@@ -10,17 +10,17 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from functools import partial
-from typing import Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 import trio
 
 from tercet.core.errors import TercetError
 from tercet.net.client.client import Client
 from tercet.net.client.observe import is_transient
-from tercet.net.client.rpc import Compacted
+from tercet.net.client.rpc import Compacted, KeepaliveParams, RpcClient
 from tercet.sim.faults.operator import LOGIN
 
-from ..clients.lossy import LossyClient
+from ..clients.faulty_proxy import FaultyProxy, open_proxy
 from .base import Anomaly, FeatureClient, Indeterminate, OpenClient
 
 __all__ = [
@@ -38,17 +38,36 @@ _RECONNECT_SECONDS: Final = 0.12  # usually enough to connect again and to read
 _READ_SECONDS: Final = 0.3  # between two reads of a condition in the cluster
 #: The timeouts after which an iteration of an observer or a subscription is cancelled and repeated.
 _CANCEL_SECONDS: Final = (0.0005, 0.002, 0.01, 0.3)
+#: A dead connection is closed within 8 s. Go servers allow one ping per 5 s.
+_KEEPALIVE: Final = KeepaliveParams(ping_after=6.0, ping_timeout=1.0)
+_FIRST_LOSSES: Final = 2  # the responses that a participant may lose before it is disturbed
+
+
+class _CountingClient(RpcClient):
+    """Counts the unary calls whose errors a recipe may hide."""
+
+    failed_calls = 0  # those that have raised an exception or were cancelled
+
+    async def call(self, *arguments: Any, **options: Any) -> Any:
+        """See ``RpcClient.call``."""
+        try:
+            return await super().call(*arguments, **options)
+        except BaseException:
+            self.failed_calls += 1
+            raise
 
 
 class Participant:
     """One client of a group.
 
     Attributes:
-        client: Injects faults into the connections of ``db``.
+        proxy: Injects faults into the connections of ``client``.
+        client: Makes the calls of ``db``.
         db: The public client.
     """
 
-    def __init__(self, client: LossyClient) -> None:
+    def __init__(self, proxy: FaultyProxy, client: _CountingClient) -> None:
+        self.proxy = proxy
         self.client = client
         self.db: Client = OpenClient(client)
 
@@ -127,14 +146,14 @@ class ClientGroup:
         with ExitStack() as faults:
             are_watches_delayed = False
             for participant in participants:
-                client = participant.client
-                client.losses_left = max(client.losses_left, 1)
+                proxy = participant.proxy
+                proxy.losses_left = max(proxy.losses_left, 1)
                 roll = rng.random()
                 if roll < 0.3:
-                    faults.enter_context(client.offline())
+                    faults.enter_context(proxy.offline())
                 elif roll < 0.55:
-                    faults.enter_context(client.delaying_watches())
-                    client.disconnect()
+                    faults.enter_context(proxy.delaying_watches())
+                    proxy.close_connections()
                     are_watches_delayed = True
             if are_watches_delayed:
                 await self.feature.clock.sleep(_RECONNECT_SECONDS)
@@ -191,10 +210,19 @@ async def open_group(
             like = feature.context.client(request_timeout=request_timeout)
             endpoints = list(like.endpoints)
             feature.rng.shuffle(endpoints)
-            like.endpoints = endpoints
-            client = LossyClient(like, LOGIN, feature.rng, feature.count_call)
+            proxy = await clients.enter_async_context(open_proxy(like.world, feature.rng))
+            proxy.reframed_fraction = 0  # it costs time, and the workloads of the client's API cover it
+            proxy.losses_left = _FIRST_LOSSES
+            proxy.on_call = feature.count_call
+            client = _CountingClient(
+                proxy.world,
+                endpoints,
+                request_timeout=like.request_timeout,
+                login=LOGIN,
+                keepalive=_KEEPALIVE,
+            )
             await clients.enter_async_context(client)
-            participants.append(Participant(client))
+            participants.append(Participant(proxy, client))
         async with trio.open_nursery() as nursery:
             group = ClientGroup(feature, participants, nursery)
             group.start(group.enforce_deadline)

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from functools import partial
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
 from tercet.core.rpc_errors import LEASE_NOT_FOUND, RpcError
+from tercet.jepsen_like.history.format import Operation
 from tercet.net.client.lease import LeaseLost
 from tercet.net.client.recipes.mutex import LockHandle
 from tercet.net.client.rpc.values import Delete, Put
 
 from ..base import FeatureClient
 
-__all__ = ["Holder", "revoke"]
+__all__ = ["Hold", "Holder", "check_exclusion", "recording_hold", "revoke"]
 
 Handle = TypeVar("Handle", bound=LockHandle)
 
@@ -26,11 +27,51 @@ async def revoke(feature: FeatureClient, lease_id: int) -> None:
         raise response
 
 
-class Holder(Generic[Handle]):
-    """Checks that a scope raises ``LeaseLost`` if it was evicted, and never while it owns its key."""
+class Hold(NamedTuple):
+    """A ``hold`` operation in the history."""
 
-    def __init__(self, feature: FeatureClient) -> None:
+    since: int  # its invocation time in ns
+    client: int  # the number of the client host
+    token: int  # the fencing token
+
+
+@contextmanager
+def recording_hold(feature: FeatureClient, name: str, held: LockHandle, way: str) -> Iterator[Hold]:
+    """Record the body as an operation that holds ``name``. ``way`` names the API that acquired it."""
+    number = feature.context.number
+    token = held.revision
+    text = f"holds {name} through {way}, with key {held.key.decode()} and token {token}"
+    operation = Operation(number, f"{feature.kind}.hold", 0, key=name, value=token, description=text)
+    with feature.recorder.interval(operation, feature.context.now) as since:
+        yield Hold(since, number, token)
+
+
+def check_exclusion(feature: FeatureClient, name: str, size: int, holds: Sequence[Hold]) -> None:
+    """Raise an ``Anomaly`` that marks all these concurrent holds, if there are more than ``size``."""
+    holders = (
+        f"client {hold.client} (since {hold.since / 1e9:.3f} s, token {hold.token})" for hold in sorted(holds)
+    )
+    feature.check(
+        len(holds) <= size,
+        f"{' and '.join(holders)} hold {name} at the same time",
+        *(hold.since for hold in holds),
+        violates="mutual exclusion",
+    )
+
+
+class Holder(Generic[Handle]):
+    """Checks that a scope raises ``LeaseLost`` if it was evicted, and never while it owns its key.
+
+    Args:
+        name: The object that the scope holds, for the history.
+        way: The API that acquires it, such as "db.lock()".
+    """
+
+    def __init__(self, feature: FeatureClient, name: str, way: str) -> None:
         self._feature = feature
+        self._name = name
+        self._way = way
+        self.operation: Hold  # from the start of the body
         #: The handle, from the start of the body.
         self.handle: Handle | None = None
         self.is_inside = False  # the body runs
@@ -56,12 +97,13 @@ class Holder(Generic[Handle]):
                 self.handle = handle
                 self.is_inside = True
                 try:
-                    yield handle
+                    with recording_hold(feature, self._name, handle, self._way) as self.operation:
+                        yield handle
                 finally:
                     self.is_inside = False
                     self._valid_until = feature.clock.monotonic() + handle.lease.remaining
-            text = f"the holder of {handle.key!r} was evicted, but its scope ended without an error"
-            feature.check(not self._must_fail, text)
+            text = f"the holder of {handle.key.decode()} was evicted, but its scope ended without an error"
+            feature.check(not self._must_fail, text, self.operation.since)
         except LeaseLost as error:
             if self.handle is None:
                 raise
@@ -70,14 +112,16 @@ class Holder(Generic[Handle]):
         finally:
             self.has_ended = True
         assert self.handle is not None
-        feature.check(self.handle.lost, f"{self.handle!r} is not lost after its scope has ended")
+        text = f"the handle of {self.handle.key.decode()} is not lost after its scope has ended"
+        feature.check(self.handle.lost, text, self.operation.since)
 
     def _check_loss(self, error: LeaseLost) -> None:
         feature = self._feature
         is_unconfirmed = error.__cause__ is not None  # the read at the exit has failed
         may_have_expired = feature.clocks_jump or feature.clock.monotonic() >= self._valid_until
         is_justified = self.may_be_evicted or is_unconfirmed or may_have_expired
-        feature.check(is_justified, f"a holder with a valid lease and key got LeaseLost: {error}")
+        text = f"a holder with a valid lease and key got LeaseLost: {error}"
+        feature.check(is_justified, text, self.operation.since)
 
     async def evict(self) -> None:
         """Delete the key, overwrite it without its lease, or revoke the lease. Raises ``Indeterminate``."""

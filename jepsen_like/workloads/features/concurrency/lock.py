@@ -20,7 +20,6 @@ from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import election_pb2 as electionpb
 from tercet.core.wire.proto import lock_pb2 as lockpb
-from tercet.jepsen_like.history.format import Operation
 from tercet.net.client.client import Client
 from tercet.net.client.conflict import Conflict
 from tercet.net.client.lease import open_lease
@@ -33,6 +32,7 @@ from tercet.sim.faults.operator import LOGIN
 from ...accepted_errors import ErrorCause, cause_of
 from ...workload import feature_workload
 from ..base import Anomaly, FeatureClient, Indeterminate
+from .holders import Hold, check_exclusion, recording_hold
 from .lock_cancel import run_lock_cancel
 from .lock_eviction import run_eviction, run_waiter_eviction
 from .lock_waiters import check_waiters
@@ -54,7 +54,7 @@ class _LockState(msgspec.Struct):
     """The ground truth about one lock, shared between clients outside the cluster."""
 
     size: int = 1  # maximum number of holders
-    inside: dict[int, tuple[int, int]] = {}  # client -> since when (ns), token
+    inside: dict[int, Hold] = {}  # by client
     highest: int = 0
     writes: list[tuple[int, int]] = []  # revision, token
     counts: set[int] = set()
@@ -202,31 +202,21 @@ async def _hold(
     number, token = feature.context.number, held.revision
     if not held.lease.remaining:  # this client was paused, and its lease is about to be lost
         return
-    text = f"holds {name} through {way}, with key {held.key.decode()} and token {token}"
-    operation = Operation(number, f"{feature.kind}.hold", 0, key=name, value=token, description=text)
-    with feature.recorder.interval(operation, feature.context.now) as since:
-        state.inside[number] = since, token
+    with recording_hold(feature, name, held, way) as hold:
+        state.inside[number] = hold
         try:
             if not feature.clocks_jump:
-                _check_exclusion(feature, name, token, state)
+                _check_acquisition(feature, name, token, state)
             state.highest = max(state.highest, token)
             await _use(feature, db, name, held, state)
         finally:
             del state.inside[number]
 
 
-def _check_exclusion(feature: FeatureClient, name: str, token: int, state: _LockState) -> None:
+def _check_acquisition(feature: FeatureClient, name: str, token: int, state: _LockState) -> None:
     """Check the holders of a lock that has just been acquired with ``token``."""
-    holders = {one: hold for one, hold in state.inside.items() if not feature.context.is_paused(one)}
-    names = (
-        f"client {one} (since {since / 1e9:.3f} s, token {own})" for one, (since, own) in holders.items()
-    )
-    feature.check(
-        len(holders) <= state.size,
-        f"{' and '.join(names)} hold {name} at the same time",
-        *(since for since, _ in holders.values()),
-        violates="mutual exclusion",
-    )
+    holds = [hold for hold in state.inside.values() if not feature.context.is_paused(hold.client)]
+    check_exclusion(feature, name, state.size, holds)
     feature.check(
         token > state.highest or state.size > 1,
         f"fencing token {token} of {name} is not above the previous token {state.highest}",

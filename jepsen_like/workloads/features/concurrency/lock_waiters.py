@@ -20,7 +20,7 @@ from tercet.net.client.values import KeyValue
 
 from ..base import Anomaly, FeatureClient
 from ..client_group import ClientGroup, Follower, Participant, expect_usage_error, open_group
-from .holders import Holder, revoke
+from .holders import Holder, check_exclusion, revoke
 
 __all__ = ["check_waiters"]
 
@@ -30,8 +30,10 @@ _LONG_WAIT_SECONDS: Final = 1e6  # it never passes, even if clocks jump
 
 
 class _Contender(Holder[LockHandle]):
-    def __init__(self, feature: FeatureClient, participant: Participant, value: str) -> None:
-        super().__init__(feature)
+    def __init__(
+        self, feature: FeatureClient, name: str, way: str, participant: Participant, value: str
+    ) -> None:
+        super().__init__(feature, name, way)
         self.participant = participant
         self.value = value  # what it publishes; "" unless it campaigns
         self.release = trio.Event()  # ends the body
@@ -65,7 +67,7 @@ class _WaitQueueModel:
             self.follower = Follower(group, db.election(self.name).leaders(), self._check_leader)
         with ExitStack() as delay:
             if self.rng.random() < 0.5:  # the first release precedes the watch of the first waiter
-                delay.enter_context(group.participants[self.size].client.delaying_watches())
+                delay.enter_context(group.participants[self.size].proxy.delaying_watches())
             await self._queue_up()
             await self._pass_on()
         while not all(contender.has_ended for contender in self.contenders):
@@ -98,13 +100,16 @@ class _WaitQueueModel:
         value = ""
         scope: AbstractAsyncContextManager[LockHandle]
         if self.size > 1:
+            way = "db.semaphore()"
             scope = db.semaphore(name, self.size, ttl=_TTL, wait=wait)
         elif self.rng.random() < 0.4:
+            way = "db.lock()"
             scope = db.lock(name, ttl=_TTL, wait=wait)
         else:
+            way = "Election.campaign()"
             value = f"candidate {len(self.contenders)}"
             scope = db.election(self.name).campaign(value, ttl=_TTL, wait=wait)
-        contender = _Contender(self.feature, participant, value)
+        contender = _Contender(self.feature, self.name, way, participant, value)
         may_time_out = len(self.contenders) >= self.size and wait not in (None, _LONG_WAIT_SECONDS)
         self.contenders.append(contender)
         self.group.start(self._contend, contender, scope, may_time_out)
@@ -122,13 +127,16 @@ class _WaitQueueModel:
 
     def _check_acquisition(self, contender: _Contender, token: int) -> None:
         check = self.feature.check
-        self.feature.record("acquire", key=self.name, value=token)
-        owners = [other.handle for other in self.contenders if other.is_owner]
-        text = f"{owners} hold {self.name}, which has {self.size} slots"
-        check(len(owners) <= self.size, text, violates="mutual exclusion")
-        check(token not in self.evicted_tokens, f"a waiter acquired {self.name} although it was evicted")
+        since = contender.operation.since
+        holds = [other.operation for other in self.contenders if other.is_owner]
+        check_exclusion(self.feature, self.name, self.size, holds)
+        text = f"a waiter acquired {self.name} although it was evicted"
+        check(token not in self.evicted_tokens, text, since)
         if self.size == 1 and contender.is_owner:
-            check(token > self.highest_token, f"token {token} of {self.name} follows {self.highest_token}")
+            text = (
+                f"fencing token {token} of {self.name} is not above the previous token {self.highest_token}"
+            )
+            check(token > self.highest_token, text, since)
             self.highest_token = token
 
     def _check_leader(self, leader: KeyValue[str] | None) -> None:
@@ -221,14 +229,15 @@ class _WaitQueueModel:
                 await handle.proclaim("deposed")
             else:
                 await self.observer.db.put(f"{self.name}.last", "", held=handle, idempotent=True)
-            raise Anomaly(f"the evicted holder {handle!r} has made a fenced write", violates="fencing")
+            text = f"the evicted holder of {self.name} with token {handle.revision} has made a fenced write"
+            raise Anomaly(text, evicted.operation.since, violates="fencing")
         if evicted.has_ended:
             await expect_usage_error(self.feature, LeaseLost, "check() after the scope", handle.check)
 
 
 def _is_watching(participant: Participant) -> bool:
     """Return whether a contender watches its predecessor, or its own key if it has acquired."""
-    return participant.client.watches > 0
+    return participant.proxy.calls["Watch"] > 0
 
 
 def _has_acquired(contender: _Contender) -> bool:

@@ -18,7 +18,7 @@ from ...workload import feature_workload
 from ..base import FeatureClient
 from ..client_group import ClientGroup, Participant, open_group
 from .barriers import check_barrier
-from .holders import Holder
+from .holders import Holder, check_exclusion
 from .leadership import following_leadership
 from .registries import check_registry
 
@@ -127,7 +127,7 @@ class _QueueModel:
     async def _work(self, worker: Participant) -> None:
         queue = worker.db.queue(self.name)
         while True:
-            holder: Holder[Job[str]] = Holder(self.feature)
+            holder: Holder[Job[str]] = Holder(self.feature, f"a job of {self.name}", "Queue.take()")
             self.holders.append(holder)
             with suppress(_JobFailedError):
                 async with holder.hold(queue.take(ttl=_TTL)) as job:
@@ -145,9 +145,9 @@ class _QueueModel:
         self.first_tokens[job.value] = min(job.revision, self.first_tokens.get(job.value, job.revision))
         if holder.is_owner:
             check(job.value not in self.removed, f"{job.value!r} was delivered again after it was done")
-            owners = [other.handle for other in self.holders if other.is_owner]
-            count = sum(other is not None and other.value == job.value for other in owners)
-            check(count == 1, f"{count} workers hold {job.value!r}", violates="mutual exclusion")
+            owners = [other for other in self.holders if other.is_owner]
+            holds = [other.operation for other in owners if other.handle and other.handle.value == job.value]
+            check_exclusion(self.feature, f"{job.value!r} of {self.name}", 1, holds)
 
     async def _process(self, holder: Holder[Job[str]]) -> None:
         await self.may_work.wait()

@@ -180,10 +180,10 @@ class _RegistryModel:
     async def _check_draining(self) -> None:
         """Check ``wait_removed``, with which ``tercet ctl register`` delays the shutdown of a service."""
         feature = self.feature
-        client = self.plain.participant.client
+        participant = self.plain.participant
         key = self.feature.name().encode()
         reports: list[str] = []
-        registration = Registration(client, key, b"", _TTL, None, reports.append)
+        registration = Registration(participant.client, key, b"", _TTL, None, reports.append)
         self.group.begin_step("the removal of an entry")
         feature.check(not await registration.wait_removed(), "an entry was removed before it was written")
         async with registration.hold():
@@ -191,7 +191,7 @@ class _RegistryModel:
         reports.clear()
 
         async def interrupt() -> None:
-            with client.offline():
+            with participant.proxy.offline():
                 await feature.clock.sleep(self.rng.choice((0.0, 1.2, _TTL + 0.1)))
 
         self.group.start(interrupt)

@@ -89,6 +89,7 @@ class _CallModel:
         self.feature = group.feature
         self.rng = group.feature.rng
         self.client = group.participants[0].client
+        self.proxy = group.participants[0].proxy
         self.db = group.participants[0].db
         self.runs: dict[int, tuple[int, ...]] = {}  # the possible numbers of runs, by token
         self.in_flight: set[int] = set()  # the tokens of the calls that have not ended
@@ -108,7 +109,7 @@ class _CallModel:
         for _ in range(_BURSTS):
             await self._burst()
             await self.group.pause()
-        self.client.ignored_method = self.rng.choice(("", "", "Call"))
+        self.proxy.ignored_method = self.rng.choice(("", "", "Call"))
         await self._check_runs(by_name=True)
         await self._check_outdated_class()
         if self.has_expired and min(sessions.SESSIONS_MAX, sessions.COMMANDS_PER_SESSION_MAX) > UNREACHED:
@@ -121,8 +122,8 @@ class _CallModel:
         """Run concurrent callers under one kind of fault."""
         self.group.begin_step("the outcome of a state machine call")
         fault = self.rng.choice(("none", "lost responses", "no response", "outage"))
-        self.client.losses_left = 3 if fault == "lost responses" else 0
-        self.client.ignored_method = "CallMany" if fault == "no response" else ""
+        self.proxy.losses_left = 3 if fault == "lost responses" else 0
+        self.proxy.ignored_method = "CallMany" if fault == "no response" else ""
         # Without a response, the interesting callers are those that leave after their batch was sent.
         cancellations = (None, 0.05) if fault == "no response" else _CANCEL_SECONDS
         actions = [partial(self._call_twice, cancellations)] * self.rng.choice((3, 4, 6, 8))
@@ -131,10 +132,10 @@ class _CallModel:
 
     async def _interrupt(self) -> None:
         """Go offline before the responses arrive. If the limit on sessions is small, evict this one."""
-        self.client.ignored_method = "CallMany"
+        self.proxy.ignored_method = "CallMany"
         await self.feature.clock.sleep(self.rng.choice((0.002, 0.03, 0.03)))
-        with self.client.offline():
-            self.client.ignored_method = ""
+        with self.proxy.offline():
+            self.proxy.ignored_method = ""
             if sessions.SESSIONS_MAX < UNREACHED:
                 for _ in range(sessions.SESSIONS_MAX):
                     await expect(
@@ -146,19 +147,22 @@ class _CallModel:
         while True:
             await self.feature.clock.sleep(_TICK_SECONDS)
             waiting = set(self.in_flight)
-            sent = len(self.client.sent)
+            sent = len(self.proxy.requests)
             for _ in range(_IDLE_TICKS):  # one sleep would not do, because this host can be paused
-                if not (waiting and self.client.is_idle and sent == len(self.client.sent)):
+                if not (waiting and self._is_idle() and sent == len(self.proxy.requests)):
                     break
                 await self.feature.clock.sleep(_TICK_SECONDS)
                 waiting &= self.in_flight
             else:
                 unsent = [token for token in sorted(waiting) if not self._was_sent(token)]
-                is_stuck = bool(unsent) and self.client.is_idle and sent == len(self.client.sent)
+                is_stuck = bool(unsent) and self._is_idle() and sent == len(self.proxy.requests)
                 self.feature.check(not is_stuck, f"the calls {unsent} wait although no request is in flight")
 
+    def _is_idle(self) -> bool:
+        return self.client.current_connection is not None and self.proxy.is_idle
+
     def _was_sent(self, token: int) -> bool:
-        return any(b"%d" % token in message for message in self.client.sent)
+        return any(b"%d" % token in request for request in self.proxy.requests)
 
     async def _call_twice(self, cancellations: Sequence[float | None]) -> None:
         """Make two calls, each with a timeout from ``cancellations``. The second joins the next batch."""
@@ -171,7 +175,8 @@ class _CallModel:
             with trio.CancelScope() if seconds is None else self.feature.clock.timeout(seconds) as scope:
                 await self._call(token)
             self.in_flight.remove(token)
-            if scope.cancelled_caught and not self._was_sent(token):
+            # The call may be in the part of a batch that waits for flow-control credit.
+            if scope.cancelled_caught and not (self.proxy.is_sending or self._was_sent(token)):
                 self.runs[token] = (0,)  # a cancelled call must not be sent later
 
     async def _call(self, token: int) -> None:

@@ -217,7 +217,7 @@ async def check_subscription(feature: FeatureClient) -> None:
     known = _known(feature)
     async with open_group(feature, 1, request_timeout=_TIMEOUT_SECONDS) as group:
         (participant,) = group.participants
-        participant.client.losses_left = 4
+        participant.proxy.losses_left = 4
         readers = [_Reader(group, known, since) for since in (None, feature.rng.randint(0, known.last))]
         for reader in readers:
             group.start(reader.run)
