@@ -155,7 +155,7 @@ class Simulation:
     def start_new_history(self) -> None:
         """Kill all members and wipe their disks, so that they can start empty or from a backup.
 
-        Such a cluster contradicts its past by design. So the checkers finish the history so far, and new
+        Such a cluster contradicts its log by design. So the checkers finish the history so far, and new
         ones observe the members that start from now on. ``violations`` has the results of both. A restored
         log does not begin at its first entry, so the new checkers cannot compare states with a replay.
         """

@@ -58,7 +58,7 @@ Schedule: TypeAlias = tuple[Fault, ...]
 
 
 class Environment(Flag):
-    """What a run has. "all" selects every kind of fault whose needs it meets."""
+    """The parts of a run. "all" selects every kind of fault whose needs it meets."""
 
     SIMULATOR = auto()  # otherwise the hosts are real processes
     MEMBERS = auto()
