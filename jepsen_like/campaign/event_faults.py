@@ -47,6 +47,8 @@ REACTIONS: Final[Mapping[str, tuple[_Step, ...]]] = {
     "reset-and-overload": (_Step("reset"), _Step("overload", LEADER, 400)),
     "outage": (_Step("reset"), _Step("power-cut-all", "", 3000)),
     "reset-peers": (_Step("reset-peers"),),
+    # The leader keeps its role, but its followers cannot forward anything until they have dialed it again.
+    "refuse-forwards": (_Step("refuse", LEADER, 250), _Step("reset-peers", LEADER)),
     "half-open": (_Step("half-open"),),
     "isolate": (*_ISOLATE, _LEAD_AGAIN),
     "deaf": (_Step("deaf", duration=_ELECTION_MS), _LEAD_AGAIN),
@@ -125,6 +127,7 @@ EVENTS: Final[Mapping[str, _Event]] = {
     "entry LEASE_EXPIRE": _Event(_COMMITTED, counts=3, workloads=("lease",)),
     "loop.applied": _Event(_COMMITTED, counts=30, weight=2),
     "read requested": _Event("isolate deaf pause kill hand-over slow-reads slow-apply", counts=10, members=2),
+    "read forwarded": _Event("refuse-forwards refuse-forwards reset-peers", counts=10, weight=2, members=2),
     "log truncated": _Event(f"{_CRASH} tear lead", _ISOLATE, weight=2, members=3),
     "vote granted": _Event("kill power-cut crash-twice slow-disk isolate", _TRANSFER, 2, members=2),
     "leader elected": _Event("kill isolate deaf slow-disk slow-apply hand-over", _TRANSFER, members=2),

@@ -309,7 +309,8 @@ class _Member:
         if reads._rounds:
             yield _Wait("a ReadIndex round is neither confirmed nor retried", min(reads._rounds))
         elif reads._waiting and node.leader_id:
-            yield _Wait("reads wait without a ReadIndex round", reads._context)
+            # A dropped round is retried at the next tick. A later leader change would hide a longer wait.
+            yield _Wait("reads wait without a ReadIndex round", reads._context, seconds=0.5)
         if reads._waiting and reads._waiting[0][1] < node._now:
             yield _Wait("a read is past its deadline", reads._waiting[0][1])
         if self._server.flusher.dirty:  # the limits on responses apply only to flushed connections

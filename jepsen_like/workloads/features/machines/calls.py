@@ -18,7 +18,7 @@ from .timers import Bell, check_timers
 __all__ = ["run_calls"]
 
 _WEIGHTS: Final = {
-    check_session: 3, check_keys: 3, check_fencing: 2, check_subscriptions: 5, check_timers: 3,
+    check_session: 3, check_keys: 3, check_fencing: 4, check_subscriptions: 5, check_timers: 3,
     check_invalid_requests: 2,
 }  # fmt: skip
 _PERMISSIONS_CHECKED: Final = "g/machine-calls/permissions"
