@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import groupby
-from typing import ClassVar, Final, Literal, TypeAlias, TypeVar
+from os.path import basename
+from typing import ClassVar, Final, Literal, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
 
@@ -28,6 +29,7 @@ __all__ = [
     "PreemptionEvent",
     "RestartEvent",
     "SnapshotEvent",
+    "SourceLine",
     "Timeline",
     "TimelineEvent",
     "ViolationEvent",
@@ -44,6 +46,17 @@ E = TypeVar("E", bound="TimelineEvent")
 _ORDINARY_KINDS: Final = ("note", "call", "member")
 _TEXT_MAX: Final = 400  # characters of one line
 _RUNNING: dict[Engine, Timeline] = {}
+
+
+class SourceLine(NamedTuple):
+    """A line of a program. ``file`` is a real path, and ``number`` starts at 1."""
+
+    file: str
+    number: int
+    function: str
+
+    def __str__(self) -> str:
+        return f"{self.function} at {basename(self.file)}:{self.number}"
 
 
 class _Event(msgspec.Struct, kw_only=True, tag=True, omit_defaults=True):

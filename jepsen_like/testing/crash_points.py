@@ -11,7 +11,7 @@ Crash-Consistency Bugs with Bounded Black-Box Crash Testing" (CrashMonkey), OSDI
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Hashable, Iterable, Iterator
+from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
 from itertools import chain, zip_longest
 from typing import Final, NamedTuple
 
@@ -22,7 +22,14 @@ from tercet.sim.timeline import CrashEvent
 
 from .runs import SimulationResult
 
-__all__ = ["CrashPoint", "after_last_call", "crash_points", "most_varied_first", "recovery_points"]
+__all__ = [
+    "CrashPoint",
+    "after_last_call",
+    "crash_points",
+    "lines_first",
+    "most_varied_first",
+    "recovery_points",
+]
 
 _DOWN_MS: Final = 20  # short, so that the rest of the test sees the restarted program
 #: After a restart, this many operations count as the recovery, and so do all from lines that only it runs.
@@ -39,7 +46,12 @@ class CrashPoint(NamedTuple):
     @property
     def site(self) -> Hashable:
         """A value that is equal for the points of one place in the code."""
-        return self.io.host, self.io.event, self.io.peer, self.io.site, self.is_before
+        return self.io.host, self.io.event, self.io.peer, self.io.site, self.io.line, self.is_before
+
+    @property
+    def line(self) -> Hashable:
+        """A value that is equal for the points of one host in one line of the user's own code."""
+        return self.io.host, self.io.line
 
     def fault(self, kind: str, lag: int = 0) -> Fault:
         """Return a fault of this kind that starts at this point, or ``lag`` ms later."""
@@ -87,6 +99,26 @@ def recovery_points(
     later = [(io, number) for io, number in _numbered(result, (host,)) if io.at >= restarted and io.site]
     unusual = [point for point in _around(later[_RECOVERY_OPERATIONS:]) if point.site not in usual_sites]
     return _around(later[:_RECOVERY_OPERATIONS]) + unusual
+
+
+def lines_first(points: Sequence[CrashPoint]) -> tuple[list[CrashPoint], list[CrashPoint]]:
+    """Return one point for each line of the user's own code, and the others in the order to try.
+
+    One line that commits a transaction or starts a framework has dozens of points in libraries. Its first
+    turn is its last point, where it has had its whole effect and the next line has had none. The lines then
+    keep taking turns, each with its points in the order of ``most_varied_first``.
+
+    Args:
+        points: In the order of time.
+    """
+    last_points = {point.line: point for point in points}
+    others: dict[Hashable, list[CrashPoint]] = {}
+    for (point,) in most_varied_first((point,) for point in points):
+        of_line = others.setdefault(point.line, [])
+        if point is not last_points[point.line]:
+            of_line.append(point)
+    turns = chain.from_iterable(zip_longest(*others.values()))
+    return [last_points[line] for line in others], [point for point in turns if point is not None]
 
 
 def most_varied_first(sequences: Iterable[tuple[CrashPoint, ...]]) -> list[tuple[CrashPoint, ...]]:

@@ -15,7 +15,7 @@ import random
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import combinations, count, cycle, repeat
+from itertools import combinations, count, cycle, islice, repeat
 from math import ceil, inf
 from typing import Final, NamedTuple
 
@@ -40,7 +40,14 @@ from tercet.sim.faults.catalog import Schedule
 from tercet.sim.host_os.preemption import Preempt
 
 from ..shrink import shrink_schedule
-from .crash_points import CrashPoint, after_last_call, crash_points, most_varied_first, recovery_points
+from .crash_points import (
+    CrashPoint,
+    after_last_call,
+    crash_points,
+    lines_first,
+    most_varied_first,
+    recovery_points,
+)
 from .hypothesis_calls import draw_integer, target_coverage
 from .placement import DrawnRandom, FaultPlacer
 from .plan import FileSystem, TestPlan, choose_preemption, in_order
@@ -57,6 +64,8 @@ _EXAMPLES_MAX: Final = 2000
 _SEARCH_CPU_SECONDS: Final = 40.0
 #: The part of the runs for crash points after which those of the recovery have their turn.
 _FIRST_CRASH_SHARE: Final = 0.7
+#: With the default budget, each kind of crash is tried at this many lines, however slow the runs are.
+_LINES_MAX: Final = 200
 _AFTER_LAST_CALL_MS: Final = 5  # longer than an fsync
 _OTHER_SEEDS: Final = 5
 _SHRINK_RUNS: Final = 60  # for each pass
@@ -130,6 +139,8 @@ class Search:
         self._shard, self._summary = shard, summary
         self._stages = stages_for(baseline, kinds, file_system)
         self._points = crash_points(baseline, baseline.hosts[members:])  # campaigns crash the members
+        #: The user has set no budget, so the search may exceed it to crash at every line.
+        self._covers_all_lines = False
 
     def with_hypothesis(
         self, user_settings: settings, name: str, seed: object = None, seconds: float | None = None
@@ -144,6 +155,7 @@ class Search:
         """
         baseline = self._baseline
         has_many_runs = baseline.has_threads or bool(self._kinds and baseline.activity)
+        self._covers_all_lines = seconds is None and user_settings.max_examples == _HYPOTHESIS_EXAMPLES
         if seconds is not None:
             budget = _Budget(inf, seconds)
         elif has_many_runs and not self._members and user_settings.max_examples == _HYPOTHESIS_EXAMPLES:
@@ -230,8 +242,10 @@ class Search:
     ) -> SimulationResult | None:
         """Crash at each point, and then at the points of each recovery, in ``length`` of the budget."""
         begin, usual_sites = budget.spent, {point.site for point in all_points}
-        first = most_varied_first((point,) for point in all_points)
-        first = first[self._shard.number - 1 :: self._shard.total]
+        of_lines, others = lines_first(all_points)
+        first = [(point,) for point in (*of_lines, *others)][self._shard.number - 1 :: self._shard.total]
+        line_count = len(of_lines[self._shard.number - 1 :: self._shard.total])
+        runs_required = min(line_count, _LINES_MAX) if self._covers_all_lines else 0
         second: dict[object, tuple[CrashPoint, ...]] = {}
         # A kill has one outcome, and the baseline's seed leads to the same point. The seed also decides what
         # a power cut loses, so each of those gets another seed, and the points are tried repeatedly.
@@ -239,22 +253,32 @@ class Search:
         seeds = count() if is_power_cut else repeat(self._baseline.plan.seed)
         labels = stage.crash, f"{stage.crash} during recovery"
         self._summary.add_seen(labels[0], map(_identity, first))
+        self._summary.add_points(point for (point,) in first)
+
+        def try_one(points: tuple[CrashPoint, ...], charged: _Budget | None) -> SimulationResult:
+            faults = tuple(point.fault(stage.crash) for point in points)
+            result = self._count(self._crash_plan(stage, faults, next(seeds)), charged)
+            if sum(event.kind == "fault" for event in result.timeline) >= len(points):
+                self._summary.add_tried(labels[len(points) - 1], _identity(points))
+                self._summary.add_crash(points[0])
+            if len(points) == 1:
+                for later in recovery_points(result, points[0].io.host, usual_sites):
+                    second[_identity((*points, later))] = (*points, later)
+            return result
 
         def try_each(sequences: Iterator[tuple[CrashPoint, ...]], part: float) -> Iterator[SimulationResult]:
             while budget.spent < begin + length * part and (points := next(sequences, None)) is not None:
-                faults = tuple(point.fault(stage.crash) for point in points)
-                yield (result := self._count(self._crash_plan(stage, faults, next(seeds)), budget))
-                if sum(event.kind == "fault" for event in result.timeline) >= len(points):
-                    self._summary.add_tried(labels[len(points) - 1], _identity(points))
-                if len(points) == 1:
-                    for one in recovery_points(result, points[0].io.host, usual_sites):
-                        second[_identity((*points, one))] = (*points, one)
+                yield try_one(points, budget)
 
         def results() -> Iterator[SimulationResult]:
             for point in after_last_call(all_points) if budget.spent < begin + length else ():
                 fault = point.fault(stage.crash, _AFTER_LAST_CALL_MS)
                 yield self._count(self._crash_plan(stage, (fault,), next(seeds)), budget)
             remaining = cycle(first) if is_power_cut else iter(first)
+            for points in islice(remaining, runs_required):
+                # Runs beyond the share are extra, or a large program would get no random runs.
+                yield try_one(points, budget if budget.spent < begin + length else None)
+            yield from try_each(islice(remaining, line_count - runs_required), 1.0)
             yield from try_each(remaining, _FIRST_CRASH_SHARE)
             yield from try_each(iter(most_varied_first(second.values())), 1.0)
             yield from try_each(remaining, 1.0)

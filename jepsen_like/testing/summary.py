@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
+from typing import Final
 
+from tercet.sim.timeline import SourceLine
+
+from .crash_points import CrashPoint
 from .runs import SimulationResult
 from .stages import POWER_CUTS
 
 __all__ = ["Summary"]
+
+#: The line counts more kinds of fault than this, instead of naming them.
+_FAULT_NAMES_MAX: Final = 4
 
 
 class Summary:
@@ -20,6 +27,8 @@ class Summary:
         self._file_systems: set[str] = set()
         self._seen: dict[str, set[Hashable]] = {}
         self._tried: dict[str, set[Hashable]] = {}
+        self._points: set[CrashPoint] = set()  # those of the run without faults
+        self._crashed: set[CrashPoint] = set()  # those of them at which any kind of crash has happened
 
     def add_run(self, result: SimulationResult) -> None:
         """Count a run, unless ``hypothesis.assume`` has discarded it."""
@@ -41,18 +50,48 @@ class Summary:
         """Record that ``crash`` has happened at a point."""
         self._tried.setdefault(crash, set()).add(point)
 
+    def add_points(self, points: Iterable[CrashPoint]) -> None:
+        """Record crash points of the run without faults."""
+        self._points.update(points)
+
+    def add_crash(self, point: CrashPoint) -> None:
+        """Record that some kind of crash has happened at one of the points of ``add_points``."""
+        self._crashed.add(point)
+
     def __str__(self) -> str:
         parts = [f"{self.runs:,} run{'s' * (self.runs != 1)}"]
+        points = f"{len(self._crashed):,} of {len(self._points):,} crash points"
+        if lines := _lines_of(self._points):
+            crashed = f"{len(_lines_of(self._crashed)):,} of {len(lines):,}"
+            parts.append(f"crashed at {crashed} lines of your code that write or send ({points})")
+        elif self._points:
+            parts.append(f"crashed at {points}")
+        if len(self._fired) > _FAULT_NAMES_MAX:
+            parts.append(f"{len(self._fired)} kinds of fault fired")
+        else:
+            parts.append(f"faults that fired: {', '.join(sorted(self._fired)) or 'none'}")
+        if self._file_systems and "posix" not in self._file_systems:
+            parts.append("power cuts assumed ext4 or XFS")
+        if self._trusted:
+            parts.append(f"trusted, not simulated: {', '.join(sorted(self._trusted))}")
+        return "; ".join(parts)
+
+    def details(self) -> list[str]:
+        """Return lines with what ``str(summary)`` only counts."""
+        lines = []
         points = [
             f"{crash} {len(self._tried.get(crash, ())):,} of {len(seen):,}"
             for crash, seen in self._seen.items()
             if seen
         ]
         if points:
-            parts.append(f"crash points tried: {', '.join(points)}")
-        if self._file_systems:
-            parts.append(f"power cuts assumed {'POSIX' if 'posix' in self._file_systems else 'ext4 or XFS'}")
-        parts.append(f"faults that fired: {', '.join(sorted(self._fired)) or 'none'}")
-        if self._trusted:
-            parts.append(f"trusted, not simulated: {', '.join(sorted(self._trusted))}")
-        return "; ".join(parts)
+            lines.append(f"crash points tried: {', '.join(points)}")
+        if missed := _lines_of(self._points) - _lines_of(self._crashed):
+            lines.append(f"lines without a crash: {', '.join(map(str, sorted(missed)))}")
+        if len(self._fired) > _FAULT_NAMES_MAX:
+            lines.append(f"faults that fired: {', '.join(sorted(self._fired))}")
+        return lines
+
+
+def _lines_of(points: Iterable[CrashPoint]) -> set[SourceLine]:
+    return {point.io.line for point in points if point.io.line is not None}

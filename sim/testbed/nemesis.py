@@ -16,9 +16,10 @@ from ..faults.kind import grace_period
 from ..faults.nemesis import OperatorInjector
 from ..faults.sim_nemesis import SimNemesis
 from ..host_os.kernel import Kernel, current_process
-from ..timeline import NoteEvent, Timeline
+from ..timeline import NoteEvent, SourceLine, Timeline
 from ..world.host import CURRENT_PROCESS, Process
 from .call_site import call_site, describe_call_site
+from .own_code import responsible_line
 
 __all__ = ["HostIo", "TestbedNemesis"]
 
@@ -37,6 +38,8 @@ class HostIo(NamedTuple):
     is_datagram: bool
     #: For a program's write or sync, the name of the call and a hash of the source lines that made it.
     site: tuple[str, int] | None = None
+    #: For a program's write, sync or send, the line of the user's own code that caused it, if there is one.
+    line: SourceLine | None = None
 
 
 class TestbedNemesis(SimNemesis):
@@ -103,13 +106,16 @@ class TestbedNemesis(SimNemesis):
         """Record a message, or a member's disk operation, and start the faults that it triggers."""
         is_datagram = event == "datagram"
         event = "send" if is_datagram else event
-        self._record(HostIo(self.timeline.now(), host, event, peer, is_datagram))
+        is_sent_by_program = event == "send" and host not in self._cluster.names
+        line = responsible_line(self.kernel) if is_sent_by_program else None
+        self._record(HostIo(self.timeline.now(), host, event, peer, is_datagram, line=line))
         self.on_event(host, event, peer)
         if event == "send" and self._active:
             self._note_delay(host, peer)
 
     def _on_file_io(self, host: str, event: str, call: str, path: str) -> None:
-        self._record(HostIo(self.timeline.now(), host, event, "", False, (call, call_site())))
+        line = responsible_line(self.kernel)
+        self._record(HostIo(self.timeline.now(), host, event, "", False, (call, call_site()), line))
         for fault in self._take_due(host, event, ""):
             action = f"{host} calls {call} on {path}{describe_call_site()}"
             if fault.is_before:

@@ -162,7 +162,8 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
     while simulation.generated and simulation.seconds and time.monotonic() - begun < simulation.seconds:
         simulation.repetition += 1
         item.runtest()
-    item.user_properties.append((_SUMMARY, str(simulation.summary)))
+    details = simulation.summary.details() if item.config.getoption("verbose") > 0 else []
+    item.user_properties.append((_SUMMARY, "\n  ".join([str(simulation.summary), *details])))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -171,9 +171,8 @@ def replace_atomically(saved: list[int]) -> None:
 def test_pass_reports_what_it_covered(capsys: pytest.CaptureFixture[str]) -> None:
     assert search(replace_atomically, 90, faults="kill,power-cut") == ""
     assert re.fullmatch(
-        r"\S+ passed: 91 runs; crash points tried: kill 10 of 10, kill during recovery \d+ of \d+, "
-        r"power-cut 10 of 10, power-cut during recovery \d+ of \d+; power cuts assumed POSIX; "
-        r"faults that fired: kill, power-cut\n",
+        r"\S+ passed: 91 runs; crashed at 3 of 3 lines of your code that write or send "
+        r"\(10 of 10 crash points\); faults that fired: kill, power-cut\n",
         capsys.readouterr().err,
     )
 
@@ -216,10 +215,11 @@ async def test_given(world, number):
 
 def test_shards_divide_the_crash_points_and_a_failure_replays_without_them(tmp_path: Path) -> None:
     (tmp_path / "test_sharded.py").write_text(SHARDED)
-    output = run_pytest(tmp_path, "-p", "xdist.plugin", "-n", "1", "--tercet-shards", "2", "-k", "files")
-    assert len(re.findall(r"test_files\[False-shard[12]of2\]: 21 runs; [^;]* kill 3 of 3", output)) == 2, (
-        output
+    output = run_pytest(
+        tmp_path, "-p", "xdist.plugin", "-n", "1", "--tercet-shards", "2", "-k", "files", "-vv"
     )
+    covered = r"test_files\[False-shard[12]of2\]: 21 runs; .*\n  crash points tried: kill 3 of 3"
+    assert len(re.findall(covered, output)) == 2, output
     test, plan = re.findall(r"pytest '(\S+)' --tercet-replay '([^']+)'", output)[0]
     assert test == "test_sharded.py::test_files[True]"
     assert "1 failed" in run_pytest(tmp_path, test, "--tercet-replay", plan)

@@ -1,0 +1,116 @@
+"""The search gives each line of the user's own code its turn, however many crash points libraries add."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib.util
+import json
+import linecache
+from collections.abc import AsyncIterator, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import settings
+
+import tercet
+from tercet.jepsen_like.testing import search
+from tercet.jepsen_like.testing.plan import TestPlan
+from tercet.jepsen_like.testing.runs import Setup, run_test
+
+#: Like a database, it makes its calls from many lines.
+LIBRARY = "from pathlib import Path\ndef save(name):\n" + "    Path(name).write_text('x')\n" * 10
+
+
+def install(directory: Path, url: str | None = None) -> Any:
+    """Install ``LIBRARY`` as pip does, and return the module. ``url`` is that of a local project."""
+    metadata = directory / "storage-1.0.dist-info"
+    metadata.mkdir(parents=True)
+    (metadata / "RECORD").write_text("storage.py,,\n")
+    if url is not None:
+        (metadata / "direct_url.json").write_text(json.dumps({"url": url}))
+    (directory / "storage.py").write_text(LIBRARY)
+    spec = importlib.util.spec_from_file_location("storage", directory / "storage.py")
+    assert spec is not None and spec.loader is not None
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+def lines_that_write(program: Callable[[], object]) -> set[str]:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        await world.clients[0].run(program)
+
+    result = run_test(test, Setup(members=0, clients=1, limit=10), TestPlan())
+    assert result.error is None
+    lines = [io.line for io in result.activity]
+    return {"" if line is None else linecache.getline(line.file, line.number).strip() for line in lines}
+
+
+@pytest.mark.parametrize(
+    ("directory", "url", "is_own"),
+    [
+        ("site-packages", None, False),
+        ("target", None, False),
+        ("site-packages", "file:///home/conda/missing", False),
+        ("site-packages", "file:///", True),
+    ],
+)
+def test_installed_package_is_own_code_only_if_it_comes_from_a_local_project(
+    directory: str, url: str | None, is_own: bool, tmp_path: Path
+) -> None:
+    storage = install(tmp_path / directory, url)
+
+    def program() -> None:
+        storage.save("a")
+
+    assert lines_that_write(program) == {"Path(name).write_text('x')" if is_own else 'storage.save("a")'}
+
+
+def test_call_in_a_worker_thread_belongs_to_the_line_that_waits_for_it(tmp_path: Path) -> None:
+    storage = install(tmp_path)
+
+    @asynccontextmanager
+    async def lifespan() -> AsyncIterator[None]:
+        await asyncio.to_thread(storage.save, "b")
+        yield
+
+    async def main() -> None:
+        async with lifespan():
+            await asyncio.to_thread(storage.save, "c")
+
+    def program() -> None:
+        with ThreadPoolExecutor() as pool:
+            pool.submit(storage.save, "a").result()
+        asyncio.run(main())
+
+    assert lines_that_write(program) == {
+        'pool.submit(storage.save, "a").result()',
+        'await asyncio.to_thread(storage.save, "b")',
+        'await asyncio.to_thread(storage.save, "c")',
+    }
+
+
+@pytest.mark.parametrize("examples", [8, 100])
+def test_short_search_crashes_at_every_line(
+    examples: int, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    storage = install(tmp_path)
+    monkeypatch.setattr(search, "_EXAMPLES_MAX", 2)  # the default budget, as for a test with slow runs
+
+    def program() -> None:
+        storage.save("a")
+        storage.save("b")
+        storage.save("c")
+        storage.save("d")
+        storage.save("e")
+
+    @settings(database=None, derandomize=True, max_examples=examples)
+    @tercet.simulate(clients=1, faults="kill")
+    async def test(world: tercet.SimulatedWorld) -> None:
+        await world.clients[0].run(program)
+
+    test()
+    assert "crashed at 5 of 5 lines of your code that write or send" in capsys.readouterr().err
