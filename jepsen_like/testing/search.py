@@ -362,9 +362,9 @@ def _quiet(user_settings: settings, examples: int) -> settings:
 
 
 def for_simulations(user_settings: settings) -> settings:
-    """Return ``user_settings`` without deadlines, health checks for slow or large examples, and the explain
-    phase."""
+    """Return ``user_settings`` without deadlines, the explain phase, and health checks that do not apply."""
     checks = [*user_settings.suppress_health_check, HealthCheck.too_slow, HealthCheck.data_too_large]
+    checks.append(HealthCheck.function_scoped_fixture)  # each run gets new ones
     phases = [phase for phase in user_settings.phases if phase is not Phase.explain]
     return settings(user_settings, deadline=None, suppress_health_check=checks, phases=phases)
 

@@ -28,6 +28,7 @@ from tercet.sim.host_os.preemption import Preemption
 from tercet.sim.schedules import require_valid_schedule
 
 from .failure_report import format_failure
+from .fixtures import Fixtures
 from .plan import FileSystem, TestPlan, read_plan
 from .runs import Setup, SimulationResult, run_test
 from .search import Search, Shard, for_simulations
@@ -58,8 +59,10 @@ def simulate(
 ) -> Callable[[AsyncTest], Callable[..., None]]:
     """Run an async test in many simulated worlds, and report the simplest one in which it fails.
 
-    The test receives a ``SimulatedWorld`` in its parameter ``world``; its other parameters are ordinary
-    fixtures. Hypothesis generates the worlds, so its settings apply: put ``@settings(max_examples=500)``
+    The test receives a ``SimulatedWorld`` in its parameter ``world``; its other parameters are
+    fixtures, and each run gets new function-scoped ones.
+
+    Hypothesis generates the worlds, so its settings apply: put ``@settings(max_examples=500)``
     above this decorator. If ``max_examples`` is Hypothesis's default of 100, a test without members that has
     threads, or faults and I/O, goes on until it has made 2,000 runs or used 40 CPU seconds. A test that
     passes prints one line that says what the search covered.
@@ -144,11 +147,12 @@ class DecoratedTest:
         self.hypothesis_seed: object = None  # from ``@hypothesis.seed``
         self.forced_seed: object = None  # from ``--hypothesis-seed``
         self.generated: tuple[str, ...] = ()  # the parameters that ``@given`` supplies
+        self.fixtures: Fixtures | None = None  # None outside pytest
         self.is_registered = False  # with Hypothesis
 
-    def run(self, test: AsyncTest, settings: hypothesis.settings) -> None:
+    def run(self, test: AsyncTest, arguments: dict[str, Any], settings: hypothesis.settings) -> None:
         """Search for a failure and raise its error, with the failure report as the last note."""
-        play = partial(run_test, test, self.setup)
+        play = partial(self._play, test, arguments)
         summary = self.summary or Summary()
         found = self._find(play, settings, summary)
         if found is None:
@@ -164,6 +168,24 @@ class DecoratedTest:
             error.add_note(note)
         error.add_note(format_failure(shown, self._commands(shown, error, trace), found))
         raise error.with_traceback(_trim_traceback(error))
+
+    def _play(
+        self,
+        test: AsyncTest,
+        arguments: dict[str, Any],
+        plan: TestPlan,
+        trace: Callable[[bytes], None] | None = None,
+    ) -> SimulationResult:
+        """Run the test once, with its own fixtures and generated data."""
+        fixtures = {} if self.fixtures is None else self.fixtures.for_next_run()
+        own = {name: fixtures.get(name, value) for name, value in arguments.items()}
+        for name in self.generated:  # one example runs in several worlds, and each may consume its input
+            own[name] = _copy_containers(arguments[name])
+
+        async def once(world: object) -> None:
+            await test(**own, world=world)
+
+        return run_test(once, self.setup, plan, trace)
 
     def _commands(self, result: SimulationResult, error: BaseException, trace: list[bytes]) -> list[str]:
         """Save the page and the trace of a failure, and return the commands that replay and open it."""
@@ -268,13 +290,7 @@ def _wrapped(test: AsyncTest, simulation: DecoratedTest) -> Callable[..., None]:
         settings = getattr(run, "_hypothesis_internal_use_settings", None) or hypothesis.settings()
         simulation.hypothesis_seed = getattr(run, "_hypothesis_internal_use_seed", None)
         given = dict(zip((one.name for one in others), args, strict=False)) | fixtures
-
-        async def once(world: object) -> None:
-            # One example runs in several worlds, and the test may consume its input in each.
-            copies = {name: _copy_containers(given[name]) for name in simulation.generated}
-            await test(**given | copies, world=world)
-
-        simulation.run(once, settings)
+        simulation.run(test, given, settings)
 
     # pytest shows the outermost function's source, so point that at the test.
     location = {"co_filename": test.__code__.co_filename, "co_firstlineno": test.__code__.co_firstlineno}
@@ -297,9 +313,9 @@ def register_with_hypothesis(test: Any) -> None:
     if simulation.is_registered:  # pytest collects a parametrized test several times
         return
     simulation.is_registered = True
+    user_settings = getattr(test, "_hypothesis_internal_use_settings", None) or hypothesis.settings()
+    test._hypothesis_internal_use_settings = for_simulations(user_settings)
     if is_hypothesis_test(test):
-        user_settings = test._hypothesis_internal_use_settings
-        test._hypothesis_internal_use_settings = for_simulations(user_settings)
         simulation.generated = tuple(getattr(test.hypothesis, "_given_kwargs", ()))
     else:
         test.is_hypothesis_test = True

@@ -156,6 +156,8 @@ def _replacement(name: str, original: Callable[..., Any]) -> Callable[..., Any]:
 def _hook(event: str, args: tuple[Any, ...]) -> None:
     if _escapes is None or not event.startswith(_FORBIDDEN) or event in _HARMLESS or not is_guarded_thread():
         return
+    if event == "open" and _reads_time_zone(*args[:2]):
+        return
     walk: FrameType | None = sys._getframe(1)
     if event.startswith("sqlite3.connect") and sys._getframe(1).f_globals.get("__name__") == _SQLITE_STAND_IN:
         return
@@ -165,6 +167,12 @@ def _hook(event: str, args: tuple[Any, ...]) -> None:
             return
         walk = walk.f_back
     refuse(f"{event}({args[0]!r})" if args and isinstance(args[0], str | int) else event)
+
+
+def _reads_time_zone(path: object, mode: object) -> bool:
+    """The C module of ``zoneinfo`` keeps the real ``io.open`` from its import."""
+    directories = getattr(sys.modules.get("zoneinfo"), "TZPATH", ())
+    return mode == "r" and isinstance(path, str) and path.startswith(directories)
 
 
 def refuse(what: str, hint: str | None = None) -> NoReturn:

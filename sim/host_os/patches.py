@@ -18,7 +18,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from functools import cache, partial, update_wrapper
 from itertools import count
-from types import FunctionType
+from types import FunctionType, MethodDescriptorType
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -30,19 +30,33 @@ from . import trio_api
 from .databases import sqlite
 from .fs import directories, file_objects, files, locks, memory_map, metadata
 from .io import buffering, descriptors, polling
+from .isolation import mocking
 from .isolation.real_calls import unlisted_calls
 from .isolation.rebinding import References
 from .isolation.watchdog import watch
 from .kernel import FIRST_DESCRIPTOR, Kernel, current_kernel, current_process, end_call
-from .network import sockets
-from .process import environment, finalizers, hashes, shutdown, signals, thread_locks, threads
+from .network import sockets, tls
+from .process import (
+    alarms,
+    environment,
+    finalizers,
+    hashes,
+    queries,
+    shutdown,
+    signals,
+    thread_locks,
+    threads,
+)
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["STAND_INS", "installed"]
+__all__ = ["STAND_INS", "installed", "prepare"]
 
 #: Code that uses the real disk on behalf of the test runner or of Tercet itself.
-_REAL_DISK_USERS: Final = ("_pytest.", "hypothesis.", "coverage.", "linecache", "tercet.net.tls.load_pem")
+_REAL_DISK_USERS: Final = (
+    "_pytest.", "hypothesis.", "coverage.", "linecache", "tercet.net.tls.load_pem",
+    "zoneinfo.",  # it caches each zone, so its calls would make the first run differ from later ones
+)  # fmt: skip
 _IMPORT_SYSTEM: Final = ("importlib._bootstrap", "_frozen_importlib")
 #: The built-in module whose functions ``os`` exports. Programs can also call them there.
 _SYSTEM_MODULE: Final = sys.modules[os.name]
@@ -133,6 +147,16 @@ def _returns(value: object) -> Callable[..., object]:
     return lambda *_, **__: value
 
 
+def _initialize_mime_types(files: Any = None) -> None:
+    """Read the system's tables without a simulated call, because only the first run needs to."""
+    mimetypes = sys.modules["mimetypes"]
+    if files is None or not mimetypes.inited:
+        with harness():
+            mimetypes.init()
+    if files is not None:
+        mimetypes.init.__wrapped__(files)
+
+
 def _seconds(read_ns: Callable[..., int]) -> Callable[..., float]:
     return lambda *args: read_ns(*args) / 1e9
 
@@ -174,12 +198,39 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "os.getppid": _returns(1),
     "os.uname": environment.uname,
     "platform.node": lambda: current_process().host.name,
-    "platform._uname_cache": _Fresh(lambda: None),
-    "os.cpu_count os.process_cpu_count": _returns(4),
-    "os.sched_getaffinity": lambda pid: set(range(4)),
     "os.sched_yield": lambda: threads.sleep(0),
     "socket.gethostname": lambda: current_process().host.name,
+    # Queries about the machine
+    "platform._uname_cache platform._os_release_cache": _Fresh(lambda: None),
+    "platform._platform_cache": _Fresh(dict),
+    "platform._Processor.get": _returns(""),  # unknown, as on Debian
+    "platform._syscmd_file": queries.describe_executable,
+    "ctypes.util._findSoname_ldconfig": queries.find_shared_library,
+    "ctypes.util._findLib_gcc ctypes.util._findLib_ld": _returns(None),  # as without a compiler
+    "mimetypes.init": _initialize_mime_types,
+    "os.cpu_count os.process_cpu_count": _returns(queries.CPU_COUNT),
+    "os.sched_getaffinity": queries.of_process(lambda: set(range(queries.CPU_COUNT))),
+    "os.sched_getscheduler": queries.of_process(lambda: 0),  # SCHED_OTHER
+    "os.sched_getparam": queries.of_process(lambda: _SYSTEM_MODULE.sched_param(0)),
+    "os.getpriority": queries.priority,
+    "os.getloadavg": _returns((0.0, 0.0, 0.0)),
+    "os.sysconf": queries.configuration,
+    "resource.getrusage": queries.resource_usage,
+    "socket.if_nameindex": lambda: list(queries.INTERFACES),
+    "socket.if_nametoindex": queries.interface_index,
+    "socket.if_indextoname": queries.interface_name,
+    # The tools with which a test replaces functions
+    **{
+        f"_pytest.monkeypatch.MonkeyPatch.{method}": mocking.recorded(method)
+        for method in ("setattr", "delattr", "setitem", "delitem", "syspath_prepend")
+    },
+    "_pytest.monkeypatch.MonkeyPatch.chdir": mocking.change_directory,
+    "_pytest.monkeypatch.MonkeyPatch.undo": mocking.undo,
+    "unittest.mock._patch.start unittest.mock._patch_dict.start": mocking.start_patch,
     # Signals and exit handlers
+    "signal.alarm": alarms.alarm,
+    "signal.setitimer": alarms.set_timer,
+    "signal.getitimer": alarms.get_timer,
     "signal.signal": signals.set_handler,
     "signal.getsignal": signals.get_handler,
     "signal.set_wakeup_fd": signals.set_wakeup_descriptor,
@@ -231,6 +282,13 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "socket.gethostbyname": sockets.gethostbyname,
     "socket.gethostbyaddr socket.gethostbyname_ex": sockets.gethostbyaddr,
     "urllib.request.getproxies": dict,  # the machine's proxies are not on the simulated network
+    # TLS
+    "ssl.SSLContext._wrap_socket": tls.BlockingSession,
+    "ssl.SSLContext._wrap_bio": tls.Session,
+    "ssl.SSLContext.load_cert_chain": _by_caller(tls.load_cert_chain),
+    "ssl.SSLContext.load_verify_locations": tls.load_verify_locations,
+    "ssl.SSLContext.load_dh_params": tls.load_dh_params,
+    "ssl.SSLContext.set_default_verify_paths": tls.set_default_verify_paths,
     # Descriptors
     "select.select": polling.select,
     "select.poll": polling.new_poll,
@@ -332,7 +390,6 @@ STAND_INS: Final[Mapping[str, Any]] = {
     **_refused(
         "os.fork os.forkpty os.system os.execv os.execve os.posix_spawn os.posix_spawnp", _NO_PROCESSES
     ),
-    **_refused("signal.alarm signal.setitimer", "timer signals are not simulated; use threading.Timer"),
     **_refused("signal.sigwaitinfo signal.sigtimedwait", "it is not simulated; use signal.sigwait"),
     **_refused("os.setuid os.seteuid os.setgid os.setegid os.chroot", "it would change the test's process"),
     **_refused("multiprocessing.shared_memory.SharedMemory.__init__", _NO_PROCESSES),
@@ -383,6 +440,9 @@ class _Patches:
         self._originals: dict[int, Any] = {}  # by the ``id`` of the replacement
         self._known: dict[int, Any] = {}  # both
         self._references = References(self._known)
+        self._genuine: list[tuple[str, Any, str, Any]] = []  # the package, owner, attribute and original
+        #: The owner, the attribute and the value of each function that the test has replaced before the run.
+        self._doubles: list[tuple[Any, str, Any]] = []
         self._unresolved = {name: stand_in for names, stand_in in STAND_INS.items() for name in names.split()}
         self._unresolved |= _refused(" ".join(unlisted_calls(self._unresolved)), _REAL_SYSTEM)
         self._numbered = [
@@ -391,6 +451,11 @@ class _Patches:
 
     def resolve(self) -> None:
         """Add the rows whose packages are available, and search new modules. Nothing may be replaced yet."""
+        self._doubles = []
+        for package, owner, attribute, original in self._genuine:
+            value = vars(owner).get(attribute, original)
+            if value is not original and mocking.is_test_double(value, package):
+                self._doubles.append((owner, attribute, value))
         for name in list(self._unresolved):
             package, (path, _, attribute) = name.partition(".")[0], name.rpartition(".")
             if package not in sys.stdlib_module_names and package not in sys.modules:
@@ -402,6 +467,11 @@ class _Patches:
             except (ImportError, AttributeError):
                 continue
             if not isinstance(stand_in, _Fresh):
+                if mocking.is_test_double(original, package):  # a later run will see the real function
+                    self._doubles.append((owner, attribute, vars(owner).get(attribute, original)))
+                    self._unresolved[name] = stand_in
+                    continue
+                self._genuine.append((package, owner, attribute, vars(owner).get(attribute, original)))
                 stand_in = self._replacements.get(id(original)) or self._pair(owner, original, stand_in)
             self.rows.append((owner, attribute, stand_in))
             if owner is os and getattr(_SYSTEM_MODULE, attribute, None) is original:
@@ -412,7 +482,8 @@ class _Patches:
         if isinstance(stand_in, _Class):
             replacement = stand_in.value
         else:
-            replacement = _replacement(original, stand_in, isinstance(original, FunctionType))
+            is_method = isinstance(original, FunctionType | MethodDescriptorType)
+            replacement = _replacement(original, stand_in, is_method)
         if not isinstance(owner, type):
             self._replacements[id(original)], self._originals[id(replacement)] = replacement, original
             self._known |= {id(original): original, id(replacement): replacement}
@@ -429,6 +500,7 @@ class _Patches:
                 (kind, "__init__", hashes.numbering(vars(kind)["__init__"])),
             ]
         rows += [(owner, name, _value(replacement)) for owner, name, replacement in self.rows]
+        rows += self._doubles
         for name in _CAPABILITIES:
             functions = getattr(os, name)
             rows.append((os, name, functions | {self._replacements.get(id(one), one) for one in functions}))
@@ -467,6 +539,26 @@ def _rebind(references: list[Any], new: Mapping[int, Any]) -> None:
 
 
 @contextmanager
+def _without_uvloop() -> Iterator[None]:
+    """Make ``import uvloop`` fail in the body. Programs that can use it then fall back to asyncio's loop."""
+    modules: dict[str, Any] = sys.modules
+    imported = modules.get("uvloop", _INHERITED)
+    modules["uvloop"] = None
+    try:
+        yield
+    finally:
+        if imported is _INHERITED:
+            modules.pop("uvloop", None)
+        else:
+            modules["uvloop"] = imported
+
+
+def prepare() -> None:
+    """Find the functions to replace, and the references to them, before a test's fixtures can hide any."""
+    _patches().resolve()
+
+
+@contextmanager
 def installed(kernel: Kernel) -> Iterator[None]:
     """Simulate the operating system for the run in the body, and watch it. Restore everything afterwards."""
     _patches().resolve()
@@ -496,7 +588,7 @@ async def _running(kernel: Kernel) -> AsyncIterator[None]:
     Kernel.current, sys.unraisablehook = kernel, report_unless_dead
     try:
         with _patches().applied(), thread_locks.simulated_locks(kernel):
-            with finalizers.current_owners().tracking():
+            with _without_uvloop(), mocking.undone_afterwards(), finalizers.current_owners().tracking():
                 async with trio.open_nursery() as kernel.nursery:
                     try:
                         yield

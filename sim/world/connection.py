@@ -29,9 +29,21 @@ CAPACITY = 262_144  # maximum bytes in flight or unread, per direction
 TCP_TIMEOUT = 15 * SECOND  # a connection times out after this long without an ACK
 _NOTE_DELIVERY = 0x20
 _NOTE_FAILURE = 0x21
+#: The type and version of a handshake record, and of the ChangeCipherSpec that precedes an encrypted one.
+_TLS_HANDSHAKE_STARTS = (b"\x16\x03\x01", b"\x16\x03\x03", b"\x14\x03\x03")
 _CHUNK_GAP = 50_000  # ns between the two parts of a split delivery
 _PIECES_PER_SECOND = 10  # segments per second on a bandwidth-limited link
 _PACKET_BYTES = 1460  # minimum segment size on such a link
+
+
+def is_tls_handshake(data: bytes) -> bool:
+    """Return whether ``data`` consists of whole TLS records, the first of which belongs to a handshake."""
+    if not data.startswith(_TLS_HANDSHAKE_STARTS):
+        return False
+    position = 0
+    while position < len(data):  # each record has a type, a version and a length (RFC 8446, section 5.1)
+        position += 5 + int.from_bytes(data[position + 3 : position + 5])
+    return position == len(data)
 
 
 class _Segment:
@@ -53,9 +65,11 @@ class Pipe:
         "blocked_since",
         "buffer",
         "buffered",
+        "carries_tls",
         "dead",
         "engine",
         "eof",
+        "handshake_bytes",
         "in_flight",
         "last",
         "link",
@@ -87,6 +101,9 @@ class Pipe:
         self.buffer: deque[bytes] = deque()
         self.buffered = 0
         self.eof = False
+        #: OpenSSL's entropy is real, so the run must not depend on the bytes, or on the size of a signature.
+        self.carries_tls = False
+        self.handshake_bytes = 0  # the unread bytes up to the end of the latest TLS handshake message
         self.reader = Waiter(receiver.process)
         self.writer = Waiter(sender.process)
 
@@ -97,8 +114,12 @@ class Pipe:
         in_flight = self.in_flight
         self.outstanding += len(data)
         link = self.link
+        if self.carries_tls and is_tls_handshake(data):
+            self.handshake_bytes = self.outstanding
         if data and (link.source.on_io or link.message_faults) and (fault := link.announce()):
             self._launch_with_fault(now, data, fault)
+        elif self.handshake_bytes and self.handshake_bytes == self.outstanding:
+            self._launch(now, data, fin)
         elif rate := self.link.bytes_per_second:  # split, so that early bytes arrive before later ones
             size = max(_PACKET_BYTES, rate // _PIECES_PER_SECOND)
             for start in range(0, len(data) or 1, size):
@@ -109,7 +130,8 @@ class Pipe:
             self._launch(now, data, fin)
 
     def _launch(self, now: int, data: bytes, fin: bool) -> None:
-        arrival = self.link.arrival(len(data), alone=not self.in_flight)
+        size = _PACKET_BYTES if self.carries_tls and is_tls_handshake(data) else len(data)
+        arrival = self.link.arrival(size, alone=not self.in_flight)
         if arrival < self.last:
             arrival = self.last
         self.last = arrival
@@ -146,6 +168,8 @@ class Pipe:
                 buffer.append(joined[limit:])
         self.buffered -= len(found)
         self.outstanding -= len(found)
+        if self.handshake_bytes:
+            self.handshake_bytes = max(self.handshake_bytes - len(found), 0)
         if self.starved:
             self.starved = False
             self.engine.after(self.back.delay(), self._window)
@@ -227,7 +251,8 @@ class Pipe:
                 receiver.reset_peer()
                 return False
             data = segment.data
-            cut = self.link.split_point(len(data)) if self.link.split_rate else 0
+            can_split = self.link.split_rate and self.handshake_bytes <= self.buffered
+            cut = self.link.split_point(len(data)) if can_split else 0
             if cut:
                 segment.data, data = data[cut:], data[:cut]
                 segment.arrival = now + _CHUNK_GAP
@@ -239,7 +264,8 @@ class Pipe:
             if data:
                 self.buffer.append(data)
                 self.buffered += len(data)
-                self.engine.note(_NOTE_DELIVERY, receiver.process.host.index, crc32(data))
+                checksum = 0 if self.carries_tls else crc32(data)
+                self.engine.note(_NOTE_DELIVERY, receiver.process.host.index, checksum)
             if segment.fin and not cut:
                 self.eof = True
         if self.buffer or self.eof:
@@ -285,6 +311,16 @@ class Endpoint:
     def readable(self) -> bool:
         """Whether ``receive`` would return or raise immediately."""
         return bool(self._in.buffer) or self._in.eof or bool(self._error)
+
+    @property
+    def has_unread_handshake(self) -> bool:
+        """Whether the peer has sent a TLS handshake message that has not been read. Its size is random."""
+        return self._in.handshake_bytes > 0
+
+    def start_tls(self) -> None:
+        """Leave the connection's further bytes out of the digest, and deliver handshake messages whole."""
+        self._in.carries_tls = True
+        self._out.carries_tls = True
 
     # -- the port ---------------------------------------------------------------------------------
 
@@ -357,7 +393,8 @@ class Endpoint:
                 while not (self.readable or self._closed):
                     await pipe.reader.wait()
                 await trio.lowlevel.checkpoint_if_cancelled()
-                cut = pipe.link.split_point(pipe.buffered) if pipe.link.split_rate else 0
+                can_split = pipe.link.split_rate and not pipe.handshake_bytes
+                cut = pipe.link.split_point(pipe.buffered) if can_split else 0
                 try:
                     data = self._read(min(cut or RECEIVE_BYTES, RECEIVE_BYTES))
                 except OSError as problem:

@@ -22,10 +22,12 @@ __all__ = [
     "disable_assert_rewriting",
     "pytest_addoption",
     "pytest_cmdline_main",
+    "pytest_fixture_setup",
     "pytest_generate_tests",
     "pytest_itemcollected",
     "pytest_runtest_call",
     "pytest_runtest_setup",
+    "pytest_runtest_teardown",
     "pytest_terminal_summary",
     "tercet_cluster",
     "tercet_spare_cluster",
@@ -133,9 +135,13 @@ def _simulation_of(item: pytest.Item) -> Any:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if (simulation := _simulation_of(item)) is None:
         return
+    from tercet.jepsen_like.testing.fixtures import Fixtures
     from tercet.jepsen_like.testing.search import Shard
     from tercet.jepsen_like.testing.summary import Summary
+    from tercet.sim.host_os import patches
 
+    patches.prepare()
+    simulation.fixtures = Fixtures(item)
     option = item.config.getoption
     simulation.name, simulation.shard = item.nodeid, Shard()  # the name includes the parameters
     parameters = getattr(getattr(item, "callspec", None), "params", {})
@@ -150,6 +156,19 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     cache = getattr(item.config, "cache", None)  # None with -p no:cacheprovider
     simulation.folder = None if cache is None else cache.mkdir("tercet")
     simulation.render_page = _render_page
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: pytest.FixtureRequest) -> None:
+    # Only the node of a function-scoped fixture is the test.
+    simulation = _simulation_of(request.node) if request.scope == "function" else None
+    if simulation is not None and simulation.fixtures is not None:
+        simulation.fixtures.add(fixturedef, request)
+
+
+def pytest_runtest_teardown(item: pytest.Item) -> None:
+    if (simulation := _simulation_of(item)) is not None:
+        simulation.fixtures = None
 
 
 @pytest.hookimpl(wrapper=True, trylast=True)

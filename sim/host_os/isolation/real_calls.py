@@ -19,19 +19,19 @@ __all__ = ["unlisted_calls"]
 _ALLOWED: Final = {
     "os": """
         WCOREDUMP WEXITSTATUS WIFCONTINUED WIFEXITED WIFSIGNALED WIFSTOPPED WSTOPSIG WTERMSIG confstr ctermid
-        device_encoding fspath getegid geteuid getgid getgrouplist getgroups getloadavg getlogin getpriority
+        device_encoding fspath getegid geteuid getgid getgrouplist getgroups getlogin
         getresgid getresuid getuid major makedev minor putenv register_at_fork sched_get_priority_max
-        sched_get_priority_min sched_getparam sched_getscheduler sched_rr_get_interval strerror sysconf
+        sched_get_priority_min sched_rr_get_interval strerror
         unsetenv waitstatus_to_exitcode
     """,
     "time": "clock_getres get_clock_info gmtime localtime mktime strftime strptime tzset",
-    "signal": "default_int_handler getitimer strsignal",
+    "signal": "default_int_handler strsignal",
     "socket": """
         CMSG_LEN CMSG_SPACE getdefaulttimeout getprotobyname getservbyname getservbyport htonl htons
-        if_indextoname if_nameindex if_nametoindex inet_aton inet_ntoa inet_ntop inet_pton ntohl ntohs
+        inet_aton inet_ntoa inet_ntop inet_pton ntohl ntohs
         setdefaulttimeout
     """,
-    "resource": "getpagesize getrlimit getrusage",
+    "resource": "getpagesize getrlimit",
     "syslog": "LOG_MASK LOG_UPTO",
     "termios": "tcgetattr tcgetwinsize",
     "fcntl": "",

@@ -8,7 +8,6 @@ import errno
 import io
 import os
 import socket
-import ssl
 import struct
 import warnings
 from collections.abc import Callable, Iterable
@@ -269,6 +268,8 @@ class Socket(socket.socket):
             raise ValueError("negative buffersize in recv")
         if not size and self.type == SOCK_STREAM:
             return b"", None
+        if transport.is_listening():
+            raise os_error(errno.ENOTCONN if transport.path is None else errno.EINVAL)
         self._wait("socket.recv", transport.readable, flags)
         data, sender = transport.receive(size, bool(flags & _MSG_PEEK))
         if (
@@ -392,8 +393,6 @@ def _new_transport(family: int, kind: int) -> Transport:
 
 def new_socket(kind: Any, *_: object, **__: object) -> socket.socket:
     """Stand in for ``socket.socket.__new__``, also for a program's subclasses."""
-    if ssl.SSLSocket in kind.__mro__:
-        refuse("SSLContext.wrap_socket", "OpenSSL would use a real socket; TLS works with asyncio and Trio")
     return _socket.socket.__new__(_simulated_class(kind))
 
 

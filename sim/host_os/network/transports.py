@@ -13,7 +13,7 @@ from socket import SO_BROADCAST, SO_LINGER, SO_SNDBUF, SOCK_DGRAM, SOCK_STREAM, 
 from typing import Any, Final, TypeAlias
 
 from ...engine.escape_guard import refuse
-from ...world.connection import CAPACITY, Endpoint
+from ...world.connection import CAPACITY, Endpoint, is_tls_handshake
 from ...world.datagram import BROADCAST, SimDatagramSocket
 from ...world.network import ANY, LOOPBACK, ConnectionAttempt, NetworkPort, SimListener
 from ..kernel import POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP, Description, current_kernel, os_error
@@ -205,6 +205,8 @@ class TcpTransport(Transport):
         """Return how many of ``size`` available bytes to read. The seed can end the read after any packet."""
         if self._seen > self._received or (peer := endpoint.arriving_from(_PACKET_GAP)) is None:
             return size
+        if endpoint.has_unread_handshake:
+            return size
         if size <= _SEGMENT_BYTES and (len(peer.send_ends) < 2 or peer.send_ends[-2] <= self._received):
             return size  # one packet
         segment = _LOOPBACK_SEGMENT_BYTES if peer.process.host is self.process.host else _SEGMENT_BYTES
@@ -230,6 +232,8 @@ class TcpTransport(Transport):
         endpoint = self._endpoint
         if endpoint is None or endpoint.error or self._shut_writing:
             raise os_error(self.take_error() or errno.EPIPE)
+        if is_tls_handshake(data):
+            endpoint.start_tls()
         certain = min(self.options.get((SOL_SOCKET, SO_SNDBUF), _SEND_BUFFER_BYTES), _SEND_BUFFER_BYTES)
         if len(data) > certain and self._choices.random() < 0.5:
             data = data[: self._choices.randrange(certain, len(data))]

@@ -41,6 +41,9 @@ def _clock() -> HostClock | None:
     thread = None if Kernel.current is None else Kernel.current.thread
     if thread is not None:
         thread.charge()
+        # An alarm must be able to end a loop that only watches the clock.
+        if thread.state.caught_signals and thread.thread is thread.main:
+            thread.state.run_signal_handlers()
     process = CURRENT_PROCESS.get(None) if thread is None else thread.process
     return None if process is None else machine_of(process).clock
 

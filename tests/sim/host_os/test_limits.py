@@ -12,8 +12,6 @@ import posix
 import py_compile
 import select
 import signal
-import socket
-import ssl
 import subprocess
 import threading
 import time
@@ -39,11 +37,6 @@ def select_real_file() -> None:
         select.select([file], [], [])
 
 
-def wrap_socket() -> None:
-    with socket.socket() as sock:
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_socket(sock, server_hostname="web")
-
-
 REFUSED: dict[str, Callable[[], object]] = {
     "subprocess.Popen": lambda: subprocess.run(["true"], capture_output=True),
     "subprocess.Popen (asyncio)": lambda: asyncio.run(asyncio.create_subprocess_exec("true")),
@@ -54,9 +47,8 @@ REFUSED: dict[str, Callable[[], object]] = {
     "os._exit": lambda: os._exit(0),
     "BaseProcess.start": lambda: multiprocessing.get_context("spawn").Process(target=print).start(),
     "ProcessPoolExecutor": lambda: ProcessPoolExecutor(),
-    "wrap_socket": wrap_socket,
     "SharedMemory": lambda: SharedMemory("absent"),
-    "signal.setitimer": lambda: signal.setitimer(signal.ITIMER_VIRTUAL, 0),
+    "signal.setitimer": lambda: signal.setitimer(signal.ITIMER_VIRTUAL, 1e6),
     "time.clock_settime": lambda: time.clock_settime(time.CLOCK_MONOTONIC, 0),  # Linux rejects this clock
     "os.nice": lambda: os.nice(0),
     "os.nice (posix)": lambda: posix.nice(0),

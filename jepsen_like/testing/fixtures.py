@@ -1,0 +1,59 @@
+"""Give each run of a simulated test its own function-scoped fixtures, as if it were a test of its own.
+
+pytest has no public way to set a fixture up again. This module is the only one that uses its internals.
+"""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+__tracebackhide__ = True  # pytest shows only the test's frames
+
+__all__ = ["Fixtures"]
+
+
+class Fixtures:
+    """The function-scoped fixtures of one pytest item."""
+
+    def __init__(self, item: Any) -> None:
+        self._item = item  # a ``pytest.Function``
+        self._active: list[tuple[Any, Any]] = []  # each definition and its request, in the order of setup
+        self._is_used = False  # a run has received the current values
+
+    def add(self, definition: Any, request: Any) -> None:
+        """Note that pytest sets up a function-scoped fixture for the item."""
+        # A new ``tmp_path`` would have another name, so two runs of one plan could differ.
+        if definition.argname != "tmp_path":
+            self._active.append((definition, request))
+
+    def for_next_run(self) -> dict[str, Any]:
+        """Return the item's fixtures and parameters by name. The errors of fixtures propagate."""
+        if self._is_used:
+            self._renew()
+        self._is_used = True
+        values: dict[str, Any] = self._item.funcargs
+        return values
+
+    def _renew(self) -> None:
+        item = self._item
+        resolved = item._request._fixture_defs
+        while self._active:
+            definition, request = self._active.pop()
+            resolved.pop(definition.argname, None)
+            item.funcargs.pop(definition.argname, None)
+            definition.finish(request)
+        if "tmp_path" in resolved:
+            _empty(item._request.getfixturevalue("tmp_path"))
+        item._request._fillfixtures()
+        if "caplog" in resolved:  # its handler belongs to the item, not to the fixture
+            item._request.getfixturevalue("caplog").clear()
+
+
+def _empty(directory: Path) -> None:
+    for path in list(directory.iterdir()):
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink()

@@ -1,0 +1,325 @@
+"""TLS on simulated sockets, with the real OpenSSL.
+
+OpenSSL never gets a descriptor. It works on memory buffers, and ``BlockingSession`` moves their bytes to and
+from the simulated socket. ``ssl.SSLSocket`` itself runs unmodified on top of that.
+
+OpenSSL reads the real clock, which is years ahead of a host's. So ``Session`` checks the dates instead, and
+accepts a certificate that is valid on either clock: a fixture creates it at one, and a program at the other.
+
+Source: CPython's ``Modules/_ssl.c``. ``tests/contract/test_blocking_tls.py`` compares the two.
+"""
+
+from __future__ import annotations
+
+import _ssl
+import os
+import re
+import ssl
+import time
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any, Final
+
+from tercet.net.common.portable import private_file
+
+from ...engine.escape_guard import harness
+from ..fs.paths import real_file, real_node
+from ..kernel import block, current_process, machine_of
+from .sockets import Socket
+from .transports import Transport
+
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
+
+__all__ = [
+    "BlockingSession", "Session", "load_cert_chain", "load_dh_params", "load_verify_locations",
+    "set_default_verify_paths",
+]  # fmt: skip
+
+_Context: Final[Any] = _ssl._SSLContext  # a run replaces the methods of its subclass only
+_NO_CHECK_TIME: Final = 0x200000  # X509_V_FLAG_NO_CHECK_TIME
+#: OpenSSL's codes and messages for a certificate's dates.
+_NOT_YET_VALID: Final = (9, "certificate is not yet valid")
+_EXPIRED: Final = (10, "certificate has expired")
+_HEADER_BYTES: Final = 5  # of a record: its type, version and length (RFC 8446, section 5.1)
+_HASHED_NAME: Final = re.compile(r"[0-9a-f]{8}\.r?\d+")  # the files that OpenSSL uses in a ``capath``
+
+
+class Session:
+    """Stands in for the result of ``SSLContext._wrap_bio``, and checks the dates of the peer's chain."""
+
+    def __init__(self, context: ssl.SSLContext, *args: Any, **options: Any) -> None:
+        flags = _Context.verify_flags.__get__(context)
+        _Context.verify_flags.__set__(context, flags | _NO_CHECK_TIME)
+        try:
+            openssl = _Context._wrap_bio(context, *args, **options)  # it copies the flags
+        finally:
+            _Context.verify_flags.__set__(context, flags)
+        self._openssl = openssl  # has all other methods and attributes
+        self._clock = machine_of(current_process()).clock  # of the host that verifies
+        self._has_shaken_hands = False  # the handshake is complete, and its chain was accepted
+        #: The peer has sent no certificate yet. A client can still do so after the handshake.
+        self._awaits_chain = context.verify_mode != ssl.CERT_NONE and not flags & _NO_CHECK_TIME
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._openssl, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name.startswith("_"):
+            super().__setattr__(name, value)
+        else:
+            setattr(self._openssl, name, value)
+
+    def do_handshake(self) -> None:
+        self._openssl.do_handshake()
+        self._check_dates()
+        self._has_shaken_hands = True
+
+    def read(self, *args: Any) -> Any:
+        if not self._has_shaken_hands:
+            self.do_handshake()
+        result = self._openssl.read(*args)
+        self._check_dates()
+        return result
+
+    def write(self, data: Any) -> Any:
+        if not self._has_shaken_hands:
+            self.do_handshake()
+        return self._openssl.write(data)
+
+    def _check_dates(self) -> None:
+        """Raise ``SSLCertVerificationError`` if a certificate of the peer is valid on neither clock."""
+        if not self._awaits_chain:
+            return
+        chain = self._openssl.get_verified_chain()
+        if not chain:
+            return
+        host_time = self._clock.wall_ns() / 1e9
+        with harness():
+            real_time = time.time()
+        for certificate in chain:
+            fields = certificate.get_info()
+            begin = ssl.cert_time_to_seconds(fields["notBefore"])
+            end = ssl.cert_time_to_seconds(fields["notAfter"])
+            if not (begin <= host_time <= end or begin <= real_time <= end):
+                raise _verification_error(*(_EXPIRED if end < real_time else _NOT_YET_VALID))
+        self._awaits_chain = False
+
+
+def _verification_error(code: int, message: str) -> ssl.SSLCertVerificationError:
+    text = f"[SSL: CERTIFICATE_VERIFY_FAILED] certificate verify failed: {message}"
+    error = ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, text)
+    error.library = "SSL"
+    error.reason = "CERTIFICATE_VERIFY_FAILED"
+    error.verify_code = code
+    error.verify_message = message
+    return error
+
+
+class BlockingSession:
+    """Stands in for the result of ``SSLContext._wrap_socket``.
+
+    As in CPython, the socket's timeout limits each whole operation, and a non-blocking socket raises
+    ``SSLWantReadError`` or ``SSLWantWriteError``. One thread may read while another one writes.
+    """
+
+    def __init__(self, context: ssl.SSLContext, sock: Socket, *args: Any, **options: Any) -> None:
+        self._socket = weakref.ref(sock)  # which owns this object
+        self._incoming = ssl.MemoryBIO()  # received bytes that OpenSSL has not consumed
+        self._outgoing = ssl.MemoryBIO()  # bytes that OpenSSL has just produced
+        self._session = Session(context, self._incoming, self._outgoing, *args, **options)
+        self._unsent = bytearray()  # produced bytes that the socket has not accepted yet
+        self._header = b""  # the received part of the next record's header
+        self._missing = 0  # the bytes that the current record's body still lacks
+        self._interrupted_write: int | None = None  # the size of a write that the caller has to repeat
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._session, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name.startswith("_"):
+            super().__setattr__(name, value)
+        else:
+            setattr(self._session, name, value)
+
+    def do_handshake(self) -> None:
+        call = self._begin("handshake")
+        self._perform(call, self._session.do_handshake)
+        # OpenSSL ignores that a client has left before the server could send its session tickets.
+        with suppress(ConnectionError):
+            self._flush(call)
+
+    def read(self, *args: Any) -> Any:
+        call = self._begin("read")
+        result = self._perform(call, self._session.read, *args)
+        with suppress(OSError):  # the next operation fails too, and the data must not be lost
+            self._send(call.transport)
+        return result
+
+    def write(self, data: Any) -> int:
+        call = self._begin("write")
+        if self._interrupted_write is None:
+            self._interrupted_write = self._perform(call, self._session.write, data)
+        elif memoryview(data).nbytes < self._interrupted_write:
+            raise ssl.SSLError(ssl.SSL_ERROR_SSL, "[SSL: BAD_LENGTH] bad length")
+        size = self._interrupted_write
+        self._flush(call)
+        self._interrupted_write = None
+        return size
+
+    def shutdown(self) -> Socket:
+        call = self._begin("read")
+        self._perform(call, self._session.shutdown)
+        self._flush(call)
+        return call.socket
+
+    def _begin(self, operation: str) -> _Call:
+        sock = self._socket()
+        if sock is None:
+            raise ssl.SSLError(ssl.SSL_ERROR_SSL, "Underlying socket connection gone")
+        return _Call(sock, operation)
+
+    def _perform(self, call: _Call, function: Callable[..., Any], *args: Any) -> Any:
+        """Call a function of OpenSSL, and exchange bytes with the peer until it has a result."""
+        transport = call.transport
+
+        def can_progress() -> bool:
+            return transport.readable() or (bool(self._unsent) and transport.writable())
+
+        while True:
+            try:
+                return function(*args)
+            except ssl.SSLWantReadError:
+                pass
+            except ssl.SSLError as error:
+                # After a rejected date, OpenSSL has produced the end of a successful handshake, not an alert.
+                if getattr(error, "verify_code", None) in (_EXPIRED[0], _NOT_YET_VALID[0]):
+                    self._outgoing.read()
+                with suppress(OSError):
+                    self._send(transport)
+                raise
+            # The peer may have sent an alert before it closed the connection. The read reports either.
+            with suppress(BrokenPipeError):
+                self._send(transport)
+            if transport.readable():
+                self._receive(transport)
+            else:
+                call.wait(can_progress, ssl.SSL_ERROR_WANT_READ)
+
+    def _send(self, transport: Transport) -> None:
+        """Send as much as the socket accepts without waiting."""
+        self._unsent += self._outgoing.read()
+        while self._unsent and transport.writable():
+            del self._unsent[: transport.write(bytes(self._unsent))]
+
+    def _flush(self, call: _Call) -> None:
+        self._send(call.transport)
+        while self._unsent:
+            call.wait(call.transport.writable, ssl.SSL_ERROR_WANT_WRITE)
+            self._send(call.transport)
+
+    def _receive(self, transport: Transport) -> None:
+        """Read at most to the end of a record. ``select`` must see the next, and ``unwrap`` what follows."""
+        data = transport.read(self._missing or _HEADER_BYTES - len(self._header))
+        if not data:
+            self._incoming.write_eof()
+            return
+        self._incoming.write(data)
+        if self._missing:
+            self._missing -= len(data)
+            return
+        self._header += data
+        if len(self._header) == _HEADER_BYTES:
+            self._missing = int.from_bytes(self._header[-2:])
+            self._header = b""
+
+
+class _Call:
+    """One operation on a TLS socket, with its deadline. Creating it begins a system call."""
+
+    def __init__(self, sock: Socket, operation: str) -> None:
+        self.socket = sock  # kept alive during the operation
+        self.transport = Socket.transport(sock)  # the kernel's side of the socket
+        self._operation = operation  # "handshake", "read" or "write"
+        self._timeout = sock.gettimeout()  # in seconds; None: no limit
+        self._clock = machine_of(self.transport.process).clock  # measures the timeout
+        self._began = self._clock.monotonic_ns()  # on that clock
+
+    def wait(self, ready: Callable[[], bool], code: int) -> None:
+        """Block until ``ready()``. A non-blocking socket raises the ``SSLError`` for ``code`` instead."""
+        if self._timeout == 0:
+            if code == ssl.SSL_ERROR_WANT_READ:
+                raise ssl.SSLWantReadError(code, "The operation did not complete (read)")
+            raise ssl.SSLWantWriteError(code, "The operation did not complete (write)")
+        left = self._timeout
+        if left is not None:
+            left -= (self._clock.monotonic_ns() - self._began) / 1e9
+        call = f"SSLSocket.{self._operation}"
+        if not block(call, lambda: self.socket.fileno() < 0 or ready(), left, self.transport.changed):
+            raise TimeoutError(f"The {self._operation} operation timed out")
+        Socket.transport(self.socket)  # raises if another thread has closed it
+
+
+# -- files ----------------------------------------------------------------------------------------
+
+
+@contextmanager
+def _readable_by_openssl(path: Any) -> Iterator[str | None]:
+    """Yield a real path with the contents that the caller's host has at ``path``, or None for None."""
+    real = None if path is None else real_file(path)
+    if path is None or real is not None:
+        yield real
+        return
+    with open(os.fspath(path), "rb") as file:
+        data = file.read()
+    copy = ExitStack()
+    with harness():
+        real = copy.enter_context(private_file(data))
+    try:
+        yield real
+    finally:
+        with harness():
+            copy.close()
+
+
+def load_cert_chain(
+    context: ssl.SSLContext, certfile: Any, keyfile: Any = None, password: Any = None
+) -> None:
+    """Stand in for ``SSLContext.load_cert_chain``."""
+    with _readable_by_openssl(certfile) as certificate, _readable_by_openssl(keyfile) as key:
+        _Context.load_cert_chain(context, certificate, key, password)
+
+
+def load_dh_params(context: ssl.SSLContext, path: Any, /) -> None:
+    """Stand in for ``SSLContext.load_dh_params``."""
+    with _readable_by_openssl(path) as parameters, harness():
+        _Context.load_dh_params(context, parameters)
+
+
+def load_verify_locations(
+    context: ssl.SSLContext, cafile: Any = None, capath: Any = None, cadata: Any = None
+) -> None:
+    """Stand in for ``SSLContext.load_verify_locations``. A simulated ``capath`` is read immediately."""
+    directory = None if capath is None else real_node(capath)
+    with _readable_by_openssl(cafile) as file:
+        if capath is None or directory is not None or file is not None or cadata is not None:
+            _Context.load_verify_locations(context, file, directory and directory.real, cadata)
+    if capath is None or not os.path.isdir(capath):
+        return
+    for name in sorted(os.listdir(os.fsdecode(capath))):
+        path = os.path.join(os.fsdecode(capath), name)
+        if _HASHED_NAME.fullmatch(name) and real_file(path) is None and os.path.isfile(path):
+            load_verify_locations(context, path)
+
+
+def set_default_verify_paths(context: ssl.SSLContext) -> None:
+    """Stand in for ``SSLContext.set_default_verify_paths``. Its variables can name simulated files."""
+    _Context.set_default_verify_paths(context)
+    file = os.environ.get("SSL_CERT_FILE")
+    directory = os.environ.get("SSL_CERT_DIR")
+    with suppress(OSError):  # as in OpenSSL
+        if file and real_file(file) is None:
+            load_verify_locations(context, cafile=file)
+    with suppress(OSError):
+        if directory and real_node(directory) is None:
+            load_verify_locations(context, capath=directory)

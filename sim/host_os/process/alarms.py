@@ -1,0 +1,136 @@
+"""``signal.alarm`` and ``signal.setitimer``: one timer for each process, on its host's monotonic clock.
+
+The real timer of the test process, which pytest-timeout uses, is not involved.
+
+Sources: the Linux manual pages alarm(2) and setitimer(2).
+"""
+
+from __future__ import annotations
+
+import errno
+import math
+import os
+import signal
+from operator import index
+from typing import Final
+
+from ...engine.escape_guard import refuse
+from ...world.host import Process
+from ..kernel import current_kernel, machine_of, system_call
+from .signals import send
+
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
+
+__all__ = ["alarm", "get_timer", "set_timer"]
+
+_ITIMER_REAL: Final = 0
+_CPU_TIMERS: Final = (1, 2)  # ITIMER_VIRTUAL and ITIMER_PROF
+_MICROSECOND: Final = 1000  # in ns; the resolution of these calls
+_PERIOD_MIN: Final = 50_000  # in ns; Linux merges the signals that a process cannot handle in time
+
+
+class _Alarm:
+    """The timer of one process, from when it is set until it is stopped or has fired for the last time."""
+
+    def __init__(self, process: Process, delay: int, interval: int) -> None:
+        self.interval = interval  # in ns; 0: it fires once
+        self._process = process  # receives SIGALRM
+        self._clock = machine_of(process).clock  # of its host
+        self._timer = self._clock.start_timer(delay, self)  # for the next signal
+        process.on_end[_Alarm] = self.stop
+        self._table = _alarms()  # has this object while it runs
+        self._table[process] = self
+
+    def stop(self) -> None:
+        self._clock.stop_timer(self._timer)
+        self._process.on_end.pop(_Alarm, None)
+        del self._table[self._process]
+
+    def remaining(self) -> int:
+        """Return the ns until the next signal. Linux reports at least 1 µs for a running timer."""
+        return max(self._timer.deadline - self._clock.monotonic_ns(), _MICROSECOND)
+
+    def fire(self) -> bool:
+        process = self._process
+        if not process.alive or self._table.get(process) is not self:
+            return False
+        if process.host.blocked:
+            process.host.defer(self)
+            return False
+        if self.interval:
+            period = max(self.interval, _PERIOD_MIN)
+            late = self._clock.monotonic_ns() - self._timer.deadline  # after a pause
+            self._timer = self._clock.start_timer(period - late % period, self)
+        else:
+            self.stop()
+        send(process, getattr(signal, "SIGALRM"))  # noqa: B009 - not on Windows
+        return True
+
+
+class _Alarms(dict[Process, _Alarm]):
+    """The running timers of a run."""
+
+
+def _alarms() -> _Alarms:
+    return current_kernel().singleton(_Alarms)
+
+
+def _setting(running: _Alarm | None) -> tuple[float, float]:
+    if running is None:
+        return 0.0, 0.0
+    return running.remaining() // _MICROSECOND / 1e6, running.interval / 1e9
+
+
+def _nanoseconds(seconds: float) -> int:
+    if math.isnan(seconds):
+        raise ValueError("Invalid value NaN (not a number)")
+    if seconds < 0:
+        raise _invalid_argument()
+    return math.ceil(round(seconds * 1e6, 3)) * _MICROSECOND
+
+
+def _invalid_argument() -> OSError:
+    kind: type[OSError] = getattr(signal, "ItimerError")  # noqa: B009 - not on Windows
+    return kind(errno.EINVAL, os.strerror(errno.EINVAL))
+
+
+def get_timer(which: int, /) -> tuple[float, float]:
+    """Stand in for ``signal.getitimer``."""
+    process = system_call()
+    if index(which) in _CPU_TIMERS:
+        return 0.0, 0.0
+    if which != _ITIMER_REAL:
+        raise _invalid_argument()
+    return _setting(_alarms().get(process))
+
+
+def set_timer(which: int, seconds: float, interval: float = 0.0, /) -> tuple[float, float]:
+    """Stand in for ``signal.setitimer``.
+
+    Raises:
+        Escape: The timer would count CPU time, or the caller is the test function.
+    """
+    delay = _nanoseconds(seconds)
+    period = _nanoseconds(interval)
+    process = system_call()
+    if index(which) in _CPU_TIMERS:
+        if delay:
+            refuse("signal.setitimer", "CPU time is not simulated; use ITIMER_REAL")
+        return 0.0, 0.0
+    if which != _ITIMER_REAL:
+        raise _invalid_argument()
+    if delay and process is process.host.process:
+        refuse("signal.setitimer", "the test function handles no signals; run this code on a host")
+    running = _alarms().get(process)
+    previous = _setting(running)
+    if running is not None:
+        running.stop()
+    if delay:
+        _Alarm(process, delay, period)
+    return previous
+
+
+def alarm(seconds: int, /) -> int:
+    """Stand in for ``signal.alarm``. The remaining seconds are rounded, but never to 0."""
+    remaining, _ = set_timer(_ITIMER_REAL, index(seconds) % (1 << 32))
+    return max(int(remaining + 0.5), 1) if remaining else 0

@@ -1,0 +1,105 @@
+"""Stand-ins for queries about the machine that would start a subprocess, or whose results would vary."""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import time
+from collections.abc import Callable
+from importlib import import_module
+from typing import Any, Final
+
+from ...engine.escape_guard import harness
+from ..kernel import os_error
+from .signals import group_of
+
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
+
+__all__ = [
+    "CPU_COUNT", "INTERFACES", "configuration", "describe_executable", "find_shared_library",
+    "interface_index", "interface_name", "of_process", "priority", "resource_usage",
+]  # fmt: skip
+
+CPU_COUNT: Final = 4
+#: The indexes and names of a host's network interfaces.
+INTERFACES: Final = ((1, "lo"), (2, "eth0"))
+_RESIDENT_KIB: Final = 65_536
+_RUSAGE_CHILDREN: Final = -1
+_PRIO_PROCESS: Final = 0
+_real_sysconf: Final[Any] = getattr(os, "sysconf", None)
+
+
+def configuration(name: str | int, /) -> Any:
+    """Stand in for ``os.sysconf``. Half of the memory is free."""
+    names = getattr(os, "sysconf_names")  # noqa: B009 - not on Windows
+    number = names.get(name, name)
+    if number in (names.get("SC_NPROCESSORS_ONLN"), names.get("SC_NPROCESSORS_CONF")):
+        return CPU_COUNT
+    if number == names.get("SC_AVPHYS_PAGES"):
+        return _real_sysconf("SC_PHYS_PAGES") // 2
+    return _real_sysconf(name)
+
+
+def resource_usage(who: int, /) -> Any:
+    """Stand in for ``resource.getrusage``. The user time is that of ``time.process_time``."""
+    if who == _RUSAGE_CHILDREN:
+        first_fields = (0.0, 0.0, 0)
+    else:
+        first_fields = (time.process_time(), 0.0, _RESIDENT_KIB)
+    return import_module("resource").struct_rusage((*first_fields, *[0] * 13))
+
+
+def of_process(result: Callable[[], object]) -> Callable[[int], object]:
+    """Return a stand-in for a query whose argument is a PID. It raises ``OSError`` for an unknown one."""
+
+    def query(pid: int, /) -> object:
+        group_of(pid)
+        return result()
+
+    return query
+
+
+def priority(which: int, who: int) -> int:
+    """Stand in for ``os.getpriority``."""
+    if which == _PRIO_PROCESS:
+        group_of(who)
+    return 0
+
+
+def interface_index(name: str | bytes, /) -> int:
+    """Stand in for ``socket.if_nametoindex``."""
+    for number, known in INTERFACES:
+        if known == os.fsdecode(name):
+            return number
+    raise OSError("no interface with this name")
+
+
+def interface_name(number: int, /) -> str:
+    """Stand in for ``socket.if_indextoname``."""
+    for known, name in INTERFACES:
+        if known == number:
+            return name
+    raise os_error(errno.ENXIO)
+
+
+def describe_executable(target: str, default: str = "") -> str:
+    """Stand in for the run of ``file`` in ``platform.architecture``."""
+    try:
+        with open(target, "rb") as file:
+            header = file.read(5)
+    except OSError:
+        return default
+    descriptions = {b"\x7fELF\x01": "ELF 32-bit executable", b"\x7fELF\x02": "ELF 64-bit executable"}
+    return descriptions.get(header, default)
+
+
+def find_shared_library(name: str) -> str | None:
+    """Stand in for the run of ``ldconfig -p`` in ``ctypes.util.find_library``, which prints this file."""
+    try:
+        with harness(), open("/etc/ld.so.cache", "rb") as file:
+            cache = os.fsdecode(file.read())
+    except OSError:
+        return None
+    names = re.findall(rf"[\0/](lib{re.escape(name)}\.so[.\d]*)(?=\0)", cache)
+    return max(names, key=lambda name: list(map(int, re.findall(r"\d+", name))), default=None)
