@@ -6,6 +6,7 @@ Code that needs a fact reads a field of an event. ``text`` is for people, and no
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import groupby
@@ -27,6 +28,7 @@ __all__ = [
     "LostWriteEvent",
     "NoteEvent",
     "PreemptionEvent",
+    "ProgramCallEvent",
     "RestartEvent",
     "SnapshotEvent",
     "SourceLine",
@@ -34,16 +36,18 @@ __all__ = [
     "TimelineEvent",
     "ViolationEvent",
     "current_timeline",
+    "fold_repeated_calls",
     "format_timeline",
     "relevant_events",
     "shorten",
 ]
 
-EventKind: TypeAlias = Literal["note", "call", "member", "fault", "heal", "crash", "lost", "error"]
+EventKind: TypeAlias = Literal["note", "call", "program", "member", "fault", "heal", "crash", "lost", "error"]
 E = TypeVar("E", bound="TimelineEvent")
 
 #: The kinds of event that a long timeline shows only near other ones.
 _ORDINARY_KINDS: Final = ("note", "call", "member")
+_LONG_CALL_SECONDS: Final = 0.001  # the text of a longer call says when it began
 _TEXT_MAX: Final = 400  # characters of one line
 _RUNNING: dict[Engine, Timeline] = {}
 
@@ -84,6 +88,7 @@ class NoteEvent(_Event, kw_only=True):
 
     kind: ClassVar[EventKind] = "note"
     text: str
+    thread: str = ""  # that wrote it, as in ``ProgramCallEvent``; "" for a line of the simulator
 
 
 class LostWriteEvent(NoteEvent, kw_only=True):
@@ -130,6 +135,46 @@ class CallEvent(_Interval, kw_only=True):
         return self.label if self.end == self.at else f"{self.label}, until {self.end:.3f}"
 
 
+class ProgramCallEvent(_Event, kw_only=True):
+    """A file, lock or SQL call of a program. It has begun at ``began``, and ends at ``at``.
+
+    Attributes:
+        thread: The name of the process, followed by those of its thread and asyncio task, if any.
+        outcome: The result or the error, or "" for a success without an interesting result.
+        line: The line of the user's own code that caused the call, or None if there is none.
+        library_line: The line of an installed package that made the call, or None if ``line`` made it.
+        count: How many equal calls in a row this event stands for; see ``fold_repeated_calls``.
+    """
+
+    kind = "program"
+    thread: str
+    began: float
+    call: str
+    outcome: str = ""
+    has_failed: bool = False
+    line: SourceLine | None = None
+    library_line: SourceLine | None = None
+    count: int = 1
+
+    @property
+    def action(self) -> str:
+        """The call and its outcome, without the thread and the lines."""
+        text = f"{self.call} -> {self.outcome}" if self.outcome else self.call
+        if self.count > 1:
+            return f"{text}, {self.count:,} times"
+        return f"{text}, called at {self.began:.3f}" if self.at - self.began >= _LONG_CALL_SECONDS else text
+
+    @property
+    def location(self) -> str:
+        """Text such as "jobs.py:31", or "jobs.py:31 via store.py:207"."""
+        lines = (line for line in (self.line, self.library_line) if line is not None)
+        return " via ".join(f"{basename(line.file)}:{line.number}" for line in lines)
+
+    @property
+    def text(self) -> str:
+        return f"{self.thread}: {self.action}  {self.location}".rstrip()
+
+
 class FaultEvent(_Interval, kw_only=True):
     """A fault that has fired. It ends when it is healed.
 
@@ -168,11 +213,13 @@ class PreemptionEvent(FaultEvent, kw_only=True):
 
     thread: str
     location: str
+    line: SourceLine | None = None  # the innermost one of the user's own code
 
     @property
     def label(self) -> str:
         stall = f" for {self.amount} µs" if self.amount else ""
-        return f"preempt {self.thread} on {self.targets[0]}{stall} in {self.location}"
+        caller = "" if self.line is None or str(self.line) == self.location else f", called from {self.line}"
+        return f"preempt {self.thread} on {self.targets[0]}{stall} in {self.location}{caller}"
 
 
 class HealEvent(_Event, kw_only=True):
@@ -243,6 +290,7 @@ TimelineEvent: TypeAlias = (
     | ErrorEvent
     | ViolationEvent
     | CallEvent
+    | ProgramCallEvent
     | FaultEvent
     | PreemptionEvent
     | HealEvent
@@ -290,9 +338,9 @@ class Timeline:
         self.events.append(event)
         return event
 
-    def note(self, host: str, text: str, event_type: type[NoteEvent] = NoteEvent) -> None:
+    def note(self, host: str, text: str, event_type: type[NoteEvent] = NoteEvent, thread: str = "") -> None:
         """Append a note, and add it to the trace."""
-        self.add(event_type(at=self.now(), host=host, text=text))
+        self.add(event_type(at=self.now(), host=host, text=text, thread=thread))
         self._to_trace("note", f"{host} {text}".strip())
 
     def begin_call(self, host: str, call: str) -> tuple[CallEvent, Callable[[str], None]]:
@@ -351,7 +399,54 @@ def current_timeline() -> Timeline | None:
     return None if process is None else _RUNNING.get(process.host.engine)
 
 
+def fold_repeated_calls(events: Sequence[TimelineEvent]) -> list[TimelineEvent]:
+    """Replace equal calls in a row by the first, with their count.
+
+    A thread that polls for a lock or a file repeats a failing call, which is folded across other events too.
+    """
+    folded: list[TimelineEvent] = []
+    last_calls: dict[tuple[str, str], ProgramCallEvent] = {}
+    for event in events:
+        if isinstance(event, ProgramCallEvent):
+            last = last_calls.get((event.host, event.thread))
+            if last is not None and (last.has_failed or last is folded[-1]):
+                if (last.call, last.outcome, last.line) == (event.call, event.outcome, event.line):
+                    last.count += 1
+                    continue
+            event = last_calls[event.host, event.thread] = msgspec.structs.replace(event)
+        folded.append(event)
+    return folded
+
+
 def relevant_events(events: Sequence[TimelineEvent], limit: int) -> set[int]:
+    """Return the positions of at most ``limit`` calls of programs, and of at most ``limit`` other events."""
+    others = [position for position, event in enumerate(events) if event.kind != "program"]
+    chosen = _relevant_others([events[position] for position in others], limit)
+    return {others[index] for index in chosen} | _relevant_calls(events, limit)
+
+
+def _relevant_calls(events: Sequence[TimelineEvent], limit: int) -> set[int]:
+    """Choose each thread's calls that are closest to a fault, an error or the end.
+
+    The distance counts only the thread's own calls, so a busy thread does not displace a stalled one.
+    """
+    distances: dict[int, int] = {}
+    for is_backward in (True, False):
+        since: Counter[tuple[str, str]] = Counter()
+        is_anchored = is_backward  # the end of the run counts, and its start does not
+        for position in reversed(range(len(events))) if is_backward else range(len(events)):
+            event = events[position]
+            if isinstance(event, ProgramCallEvent) and is_anchored:
+                since[event.host, event.thread] += 1
+                distance = since[event.host, event.thread]
+                distances[position] = min(distance, distances.get(position, distance))
+            elif event.kind in ("fault", "crash", "error") or event.is_suspect:
+                since.clear()
+                is_anchored = True
+    return set(sorted(distances, key=lambda position: (distances[position], -position))[:limit])
+
+
+def _relevant_others(events: Sequence[TimelineEvent], limit: int) -> set[int]:
     """Return the positions of at most ``limit`` events.
 
     Suspect events and errors come first, then faults and their effects, and then the events closest to these
@@ -382,19 +477,27 @@ def format_timeline(events: Sequence[TimelineEvent], heading: str, limit: int) -
     width = max(len(events[position].host) for position in shown)
     if any(event.is_suspect for event in events):
         heading += " (> marks the calls that contradict each other)"
+    calls = [event for position in shown if isinstance(event := events[position], ProgramCallEvent)]
+    thread_width = max((len(call.thread) for call in calls), default=0)
     lines = [f"{heading}:"]
     for is_shown, positions in groupby(range(len(events)), shown.__contains__):
         group = [events[position] for position in positions]
         if is_shown or len(group) == 1:
-            lines += [_format_event(event, width) for event in group]
+            lines += [_format_event(event, width, thread_width) for event in group]
         else:
             lines.append(f"        ...  {len(group)} events omitted")
     return lines
 
 
-def _format_event(event: TimelineEvent, host_width: int) -> str:
+def _format_event(event: TimelineEvent, host_width: int, thread_width: int) -> str:
     mark = ">" if event.is_suspect else " "
-    return f"{mark} {event.at:9.3f}  {event.host:<{host_width}}  {shorten(event.text)}"
+    text = shorten(event.text)
+    if isinstance(event, ProgramCallEvent):
+        text = f"{event.thread:<{thread_width}}  {shorten(event.action)}  [{event.location}]"
+        text = text.removesuffix("  []")
+    elif isinstance(event, NoteEvent) and event.thread and thread_width:
+        text = f"{event.thread:<{thread_width}}  {text}"
+    return f"{mark} {event.at:9.3f}  {event.host:<{host_width}}  {text}"
 
 
 def shorten(text: str) -> str:

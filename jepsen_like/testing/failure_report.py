@@ -2,16 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import linecache
+from collections.abc import Callable, Sequence
+from os.path import basename
 
-from tercet.sim.timeline import FaultEvent, TimelineEvent, format_timeline
+from tercet.net.common.exception_groups import only_leaf
+from tercet.sim.timeline import (
+    FaultEvent,
+    PreemptionEvent,
+    ProgramCallEvent,
+    TimelineEvent,
+    format_timeline,
+    relevant_events,
+    shorten,
+)
 
+from .distinct_failures import DistinctFailure, raising_line
+from .plan import TestPlan
 from .runs import SimulationResult
 from .stages import describe_assumption
 
-__all__ = ["count_faults", "format_failure", "format_test_timeline"]
+__all__ = ["count_faults", "format_failure", "format_failure_list", "format_source", "format_test_timeline"]
 
 _TIMELINE_LINES_MAX = 60
+_SOURCE_LINES_MAX = 60
+_FAULTS_IN_LIST = 3  # for each failure
+_CONTEXT_LINES = 2  # before and after a quoted line
 
 
 def format_failure(result: SimulationResult, commands: list[str], found: SimulationResult) -> str:
@@ -25,13 +41,59 @@ def format_failure(result: SimulationResult, commands: list[str], found: Simulat
     lines = ["", f"Fails {count_faults(result.timeline)}{':' if faults else '.'}"]
     lines += [f"  {_span(event)}  {event.description}" for event in faults[:_TIMELINE_LINES_MAX]]
     lines += describe_assumption(result)
-    lines += format_test_timeline(result.timeline)
-    if (found.digest, found.seconds, found.timeline) != (result.digest, result.seconds, result.timeline):
+    events = result.timeline_with_calls or result.timeline
+    lines += format_test_timeline(events)
+    if source := format_source(events):
+        lines += ["Your code around these lines:", *(f"  {line}" for line in source)]
+    if not result.repeats(found):
         lines += [
             "The test is nondeterministic: the same plan produced a different run.",
             "Check for state shared between runs, set iteration order, or use of id().",
         ]
     return "\n".join([*lines, "To reproduce:", *(f"  {command}" for command in commands)])
+
+
+def format_failure_list(failures: Sequence[DistinctFailure], command: Callable[[TestPlan], str]) -> str:
+    """Return the note that lists the failures of a long search. ``command`` returns the replay of a plan."""
+    lines = [
+        "",
+        f"The search went on, and found {len(failures)} distinct failure{'s' * (len(failures) > 1)}:",
+    ]
+    for number, failure in enumerate(failures, 1):
+        result = failure.result
+        assert result.error is not None
+        error = only_leaf(result.error)
+        message = str(error).partition("\n")[0]
+        headline = shorten(f"{type(error).__name__}: {message}".removesuffix(": "))
+        line = raising_line(error)
+        place = "" if line is None else f"in {line}, "
+        faults = [event for event in result.timeline if isinstance(event, FaultEvent)]
+        lines.append(f"  {number}. {headline}")
+        lines.append(f"     {place}in {failure.runs:,} run{'s' * (failure.runs > 1)}, {count_faults(faults)}")
+        lines += [f"       {fault.description}" for fault in faults[:_FAULTS_IN_LIST]]
+        lines.append(f"     {command(result.plan)}")
+    return "\n".join(lines)
+
+
+def format_source(events: Sequence[TimelineEvent]) -> list[str]:
+    """Quote the user's lines at which the report's timeline shows a preemption or a call, file by file."""
+    shown = [events[position] for position in sorted(relevant_events(events, _TIMELINE_LINES_MAX))]
+    preempted = [event.line for event in shown if isinstance(event, PreemptionEvent)]
+    calling = [event.line for event in reversed(shown) if isinstance(event, ProgramCallEvent)]
+    cited: dict[tuple[str, int], None] = {}  # the most important first
+    for context, source_lines in ((_CONTEXT_LINES, preempted), (0, calling), (_CONTEXT_LINES, calling)):
+        for line in filter(None, source_lines):
+            for number in range(line.number - context, line.number + context + 1):
+                cited[line.file, number] = None
+    lines = []
+    previous_file = ""
+    for file, number in sorted(list(cited)[:_SOURCE_LINES_MAX]):
+        if text := linecache.getline(file, number).rstrip():
+            if file != previous_file:
+                lines.append(basename(file))
+                previous_file = file
+            lines.append(f"{number:5}  {text}")
+    return lines
 
 
 def count_faults(timeline: Sequence[TimelineEvent]) -> str:

@@ -14,7 +14,7 @@ from tercet.sim.host_os.isolation.watchdog import ProgramHung
 from tercet.sim.host_os.preemption import Preemption, Preemptor
 from tercet.sim.testbed.nemesis import HostIo
 from tercet.sim.testbed.world import SimulatedWorld
-from tercet.sim.timeline import TimelineEvent
+from tercet.sim.timeline import TimelineEvent, fold_repeated_calls
 
 from .hypothesis_calls import context_for_thread, is_rejection, observe_calls
 from .plan import TestPlan
@@ -46,6 +46,8 @@ class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float  # the test's duration in virtual time
     hosts: tuple[str, ...]  # the possible targets of faults
     timeline: list[TimelineEvent]
+    #: The timeline with the programs' file, lock and SQL calls, or None if they were not recorded.
+    timeline_with_calls: list[TimelineEvent] | None = None
     names: tuple[str, ...] = ()  # all that a fault could name, including "leader" and "test"
     shared_hosts: tuple[str, ...] = ()  # those that ran several programs at once
     active_seconds: float = 0.0  # until the test first waited for healing, or ended
@@ -59,6 +61,10 @@ class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
     notes: tuple[str, ...] = ()  # from ``hypothesis.note`` and ``data.draw``
     is_rejected: bool = False  # ``hypothesis.assume`` discarded the run, which is not an error
     has_drawn: bool = False  # the test drew data, so another run of the same plan would differ
+
+    def repeats(self, other: SimulationResult) -> bool:
+        """Return whether this run did the same as ``other``."""
+        return (self.digest, self.seconds, self.timeline) == (other.digest, other.seconds, other.timeline)
 
 
 class NotAwaited(AssertionError):
@@ -79,11 +85,17 @@ def _find_unawaited(caught: list[warnings.WarningMessage]) -> NotAwaited | None:
 
 
 def run_test(
-    test: SimulatedTest, setup: Setup, plan: TestPlan, trace: Callable[[bytes], None] | None = None
+    test: SimulatedTest,
+    setup: Setup,
+    plan: TestPlan,
+    trace: Callable[[bytes], None] | None = None,
+    *,
+    records_calls: bool = False,
 ) -> SimulationResult:
     """Run the test once. For a deterministic test, the result depends only on ``plan``.
 
-    ``trace`` receives the trace of all members and does not affect the run.
+    ``trace`` receives the trace of all members and does not affect the run. ``records_calls`` fills in
+    ``timeline_with_calls``, which is slow.
     """
     world = SimulatedWorld(
         plan.seed,
@@ -98,6 +110,7 @@ def run_test(
         trace=trace,
     )
     world._is_generated = True
+    call_log = world._record_calls() if records_calls else None
     error: BaseException | None = None
     with observe_calls() as calls, warnings.catch_warnings(record=True) as caught:
         warnings.filterwarnings("always", message=_NEVER_AWAITED, category=RuntimeWarning)
@@ -110,7 +123,7 @@ def run_test(
             if plan.preempt and hung.preempted_at - Preemptor.unsafe_sites:
                 # A preempted thread may hold a lock in C code, or be the one for which a busy loop waits.
                 Preemptor.unsafe_sites.update(hung.preempted_at)
-                return run_test(test, setup, plan, trace)
+                return run_test(test, setup, plan, trace, records_calls=records_calls)
             hung.add_note(f"To reproduce: --tercet-replay '{plan}'")
             raise
         except BaseException as raised:  # pytest.fail raises a BaseException
@@ -125,6 +138,7 @@ def run_test(
         seconds=world.now,
         hosts=(*world.members, *world.hosts),
         timeline=world.timeline,
+        timeline_with_calls=None if call_log is None else fold_repeated_calls(call_log.merged()),
         names=world._names(),
         shared_hosts=tuple(name for name, host in world.hosts.items() if host.is_shared),
         active_seconds=active_seconds,

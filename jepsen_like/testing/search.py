@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import combinations, count, cycle, islice, repeat
 from math import ceil, inf
@@ -48,6 +48,7 @@ from .crash_points import (
     most_varied_first,
     recovery_points,
 )
+from .distinct_failures import DistinctFailures, signature
 from .hypothesis_calls import draw_integer, target_coverage
 from .placement import DrawnRandom, FaultPlacer
 from .plan import FileSystem, TestPlan, choose_preemption, in_order
@@ -123,6 +124,7 @@ class Search:
         file_system: The weakest file system that the search may assume.
         shard: The shards of a search divide its crash points and seeds, and draw different random runs.
         summary: Receives each run.
+        failures: If given, it receives the failures, and the search goes on to the end of its budget.
     """
 
     def __init__(
@@ -134,9 +136,11 @@ class Search:
         file_system: FileSystem,
         shard: Shard,
         summary: Summary,
+        failures: DistinctFailures | None = None,
     ) -> None:
         self._run, self._baseline, self._kinds, self._members = run, baseline, kinds, members
         self._shard, self._summary = shard, summary
+        self._failures = failures
         self._stages = stages_for(baseline, kinds, file_system)
         self._points = crash_points(baseline, baseline.hosts[members:])  # campaigns crash the members
         #: The user has set no budget, so the search may exceed it to crash at every line.
@@ -177,7 +181,13 @@ class Search:
                     break
             if failure is not None:
                 return shrink(self._run, failure) if Phase.shrink in user_settings.phases else failure
-        return None
+        if self._failures is None or not self._failures.by_signature:
+            return None
+        failures = list(self._failures.by_signature.values())
+        if Phase.shrink in user_settings.phases:
+            for distinct in failures:  # by its type alone, one failure could shrink into another
+                distinct.result = shrink(self._run, distinct.result, signature)
+        return failures[0].result
 
     def with_seeds(self, seeds: Iterable[int], *, tries_crash_points: bool) -> SimulationResult | None:
         """Make one random run for each seed, and at most as many at crash points. Odd seeds use PCT.
@@ -218,6 +228,9 @@ class Search:
         self._summary.add_run(result)
         if budget is not None:
             budget.runs_made += not result.is_rejected
+        if result.error is not None and self._failures is not None:
+            self._failures.add(result)
+            return replace(result, error=None)  # the search goes on as after a pass
         return result
 
     # -- crash points -----------------------------------------------------------------------------
@@ -369,10 +382,17 @@ def for_simulations(user_settings: settings) -> settings:
     return settings(user_settings, deadline=None, suppress_health_check=checks, phases=phases)
 
 
-def shrink(run: RunPlan, result: SimulationResult) -> SimulationResult:
-    """Return a run with as few and as weak faults as were found to raise the same type of error."""
+def _type_of(error: BaseException) -> type:
+    return type(only_leaf(error))
+
+
+def shrink(
+    run: RunPlan, result: SimulationResult, kind_of: Callable[[BaseException], Hashable] = _type_of
+) -> SimulationResult:
+    """Return a run with as few and as weak faults as were found to raise an error of the same kind."""
     assert result.error is not None
-    smallest, kind = result, type(only_leaf(result.error))
+    smallest = result
+    kind = kind_of(result.error)
     deadline = time.process_time() + _SHRINK_CPU_SECONDS
 
     def fails(plan: TestPlan) -> bool:
@@ -380,7 +400,7 @@ def shrink(run: RunPlan, result: SimulationResult) -> SimulationResult:
         if time.process_time() > deadline:
             return False
         other = run(plan)
-        if other.error is None or type(only_leaf(other.error)) is not kind:
+        if other.error is None or kind_of(other.error) != kind:
             return False
         smallest = other
         return True

@@ -24,10 +24,11 @@ from tercet.core.errors import TercetError
 from tercet.core.suggest import unknown_name_message
 from tercet.net.statemachine.base import StateMachine
 from tercet.sim.faults.catalog import Environment, parse_kinds
-from tercet.sim.host_os.preemption import Preemption
+from tercet.sim.host_os.preemption import Preempt, Preemption
 from tercet.sim.schedules import require_valid_schedule
 
-from .failure_report import format_failure
+from .distinct_failures import DistinctFailures
+from .failure_report import format_failure, format_failure_list
 from .fixtures import Fixtures
 from .plan import FileSystem, TestPlan, read_plan
 from .runs import Setup, SimulationResult, run_test
@@ -151,23 +152,41 @@ class DecoratedTest:
         self.is_registered = False  # with Hypothesis
 
     def run(self, test: AsyncTest, arguments: dict[str, Any], settings: hypothesis.settings) -> None:
-        """Search for a failure and raise its error, with the failure report as the last note."""
+        """Search for a failure and raise its error, with the failure report in its notes."""
         play = partial(self._play, test, arguments)
         summary = self.summary or Summary()
-        found = self._find(play, settings, summary)
+        failures = DistinctFailures()
+        try:
+            found = self._find(play, settings, summary, failures)
+        except BaseException as interruption:  # such as Ctrl-C, or a program that hangs
+            self._list_failures(failures, interruption)
+            raise
         if found is None:
             if self.summary is None and not hypothesis.currently_in_test_context():
                 print(f"{self.name} passed: {summary}", file=sys.stderr)
             return
         trace: list[bytes] = []
         is_one_of_many = hypothesis.currently_in_test_context() and (self.replay is None or found.has_drawn)
-        shown = found if is_one_of_many else play(found.plan, trace=trace.append)
+        shown = found if is_one_of_many else _repeat(play, found, trace)
         error = shown.error or found.error
         assert error is not None
         for note in shown.notes:
             error.add_note(note)
         error.add_note(format_failure(shown, self._commands(shown, error, trace), found))
+        self._list_failures(failures, error)
         raise error.with_traceback(_trim_traceback(error))
+
+    def _list_failures(self, failures: DistinctFailures, error: BaseException) -> None:
+        """Add the failures of a long search to the error that ends the test."""
+        if failures.by_signature:
+            note = format_failure_list(list(failures.by_signature.values()), self._replay_command)
+            error.add_note(note)
+
+    def _test_id(self) -> str:
+        return self.name if self.summary else os.environ.get("PYTEST_CURRENT_TEST", "TEST").rpartition(" ")[0]
+
+    def _replay_command(self, plan: TestPlan) -> str:
+        return f"pytest '{self._test_id()}' --tercet-replay '{plan}' --tercet-hash-seed {_hash_seeds()}"
 
     def _play(
         self,
@@ -175,6 +194,8 @@ class DecoratedTest:
         arguments: dict[str, Any],
         plan: TestPlan,
         trace: Callable[[bytes], None] | None = None,
+        *,
+        records_calls: bool = False,
     ) -> SimulationResult:
         """Run the test once, with its own fixtures and generated data."""
         fixtures = {} if self.fixtures is None else self.fixtures.for_next_run()
@@ -185,15 +206,14 @@ class DecoratedTest:
         async def once(world: object) -> None:
             await test(**own, world=world)
 
-        return run_test(once, self.setup, plan, trace)
+        return run_test(once, self.setup, plan, trace, records_calls=records_calls)
 
     def _commands(self, result: SimulationResult, error: BaseException, trace: list[bytes]) -> list[str]:
         """Save the page and the trace of a failure, and return the commands that replay and open it."""
-        test = self.name if self.summary else os.environ.get("PYTEST_CURRENT_TEST", "TEST").rpartition(" ")[0]
-        commands = [f"pytest '{test}' --tercet-replay '{result.plan}' --tercet-hash-seed {_hash_seeds()}"]
+        commands = [self._replay_command(result.plan)]
         if self.folder is None:
             return commands
-        name = test.rpartition("::")[2]
+        name = self._test_id().rpartition("::")[2]
         if self.shard.total > 1:  # several shards can fail at the same time
             name += f" shard {self.shard.number}"
         path = self.folder / re.sub(r"[^a-zA-Z0-9]+", "-", name).strip("-")[:_FILE_NAME_MAX]
@@ -207,7 +227,11 @@ class DecoratedTest:
         return commands
 
     def _find(
-        self, play: Callable[[TestPlan], SimulationResult], settings: hypothesis.settings, summary: Summary
+        self,
+        play: Callable[[TestPlan], SimulationResult],
+        settings: hypothesis.settings,
+        summary: Summary,
+        failures: DistinctFailures,
     ) -> SimulationResult | None:
         is_example = hypothesis.currently_in_test_context()
         if self.replay is not None:
@@ -226,7 +250,10 @@ class DecoratedTest:
         summary.add_run(baseline)
         # Hypothesis already gives each shard of a test with ``@given`` other examples.
         shard = Shard() if is_example else self.shard
-        search = Search(play, baseline, self.kinds, self.setup.members, self.file_system, shard, summary)
+        collected = failures if self.seconds is not None and not is_example else None
+        search = Search(
+            play, baseline, self.kinds, self.setup.members, self.file_system, shard, summary, collected
+        )
         if is_example:
             own = _SEEDS_PER_EXAMPLE if self.seeds is None else self.seeds
             # With a fixed seed for Hypothesis, repetitions and shards would otherwise make the same runs.
@@ -236,6 +263,18 @@ class DecoratedTest:
             return search.with_seeds(self.seeds, tries_crash_points=True)
         seed = self.forced_seed if self.hypothesis_seed is None else self.hypothesis_seed
         return search.with_hypothesis(settings, self.name, seed, self.seconds)
+
+
+def _repeat(
+    play: Callable[..., SimulationResult], found: SimulationResult, trace: list[bytes]
+) -> SimulationResult:
+    """Run a failing plan again for its report, and fill in ``trace``."""
+    result = play(found.plan, trace.append, records_calls=True)
+    if result.repeats(found) or Preempt.CODE not in found.plan.preempt:
+        return result
+    # The seed preempts code only for a number of function calls, and those of the recording count too.
+    trace.clear()
+    return play(found.plan, trace.append)
 
 
 def _hash_seeds() -> str:

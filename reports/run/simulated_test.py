@@ -12,10 +12,18 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from tercet.jepsen_like.testing.failure_report import count_faults
+from tercet.jepsen_like.testing.failure_report import count_faults, format_source
 from tercet.jepsen_like.testing.runs import SimulationResult
 from tercet.net.common.exception_groups import only_leaf
-from tercet.sim.timeline import CallEvent, CrashEvent, FaultEvent, TimelineEvent, relevant_events
+from tercet.sim.timeline import (
+    CallEvent,
+    CrashEvent,
+    FaultEvent,
+    NoteEvent,
+    ProgramCallEvent,
+    TimelineEvent,
+    relevant_events,
+)
 
 from .chart import Bar, Row, Window, draw_chart, shortened
 from .report import fill_template
@@ -32,6 +40,7 @@ _CLOSE_SECONDS: Final = 0.25  # calls of a few milliseconds are legible in a cha
 _ZOOM_THRESHOLD: Final = 0.6  # a longer part of the run is legible without a chart of its own
 _MARGIN: Final = 0.15  # on each side of a zoomed chart, as a fraction of its span
 _MARGIN_SECONDS: Final = 0.008  # at least
+_THREAD_COLORS: Final = 5  # in style.css
 _LABEL_PERCENT: Final = 10  # a narrower bar has no room for text
 
 
@@ -47,13 +56,16 @@ def render_test_page(
     for window in _zoom_windows(events, whole):
         heading = f"<h2>From {window.begin:.3f} to {window.end:.3f} s</h2>"
         charts.append(heading + _chart(window, result, events))
+    table_events = result.timeline_with_calls or result.timeline
+    source = escape("\n".join(format_source(table_events)))
     parts = {
         "TITLE": escape(f"{name} fails {count_faults(result.timeline)}"),
         "HEADING": escape(f"{name} fails {count_faults(result.timeline)}").replace("_", "_<wbr>"),
         "REASON": escape(f"{type(cause).__name__}: {headline}".removesuffix(": ")),
         "DETAILS": f"<pre>{escape(details)}</pre>" if details else "",
         "CHARTS": "".join(charts),
-        "EVENTS": _table(result.timeline),
+        "EVENTS": _table(table_events),
+        "SOURCE": f"<h2>Your code</h2><pre>{source}</pre>" if source else "",
         "COMMANDS": escape("\n".join(commands)),
     }
     return fill_template("page/simulated_test.html", parts)
@@ -118,16 +130,29 @@ def _lane_bar(event: TimelineEvent, window: Window) -> Bar:
     return bar
 
 
+def _call_row(event: ProgramCallEvent, color: int) -> str:
+    """Return a row whose color and indentation show which thread made the call."""
+    text = f"<b>{escape(event.thread)}</b> {escape(event.action)} <small>{escape(event.location)}</small>"
+    cells = f"<td>{event.at:.3f} s</td><td>{escape(event.host)}</td><td><div>{text}</div></td>"
+    return f'<tr class="thread thread{color}">{cells}</tr>'
+
+
 def _table(timeline: Sequence[TimelineEvent]) -> str:
     rows, shown = [], relevant_events(timeline, _ROWS_MAX)
+    colors: dict[tuple[str, str], int] = {}  # by host and thread
     for is_shown, positions in groupby(range(len(timeline)), shown.__contains__):
         events = [timeline[position] for position in positions]
         if not is_shown:
             rows.append(f"<tr><td>…</td><td></td><td><small>{len(events)} omitted</small></td></tr>")
             continue
         for event in events:
+            if isinstance(event, ProgramCallEvent):
+                color = colors.setdefault((event.host, event.thread), len(colors) % _THREAD_COLORS)
+                rows.append(_call_row(event, color))
+                continue
             is_wrong = event.is_suspect or event.kind in ("error", "lost")
             level = "error" if is_wrong else "" if event.kind in ("call", "note", "member") else "warn"
-            cells = (f"{event.at:.3f} s", event.host, event.text)
+            author = f"{event.thread}: " if isinstance(event, NoteEvent) and event.thread else ""
+            cells = (f"{event.at:.3f} s", event.host, author + event.text)
             rows.append(f'<tr class="{level}">{"".join(f"<td>{escape(cell)}</td>" for cell in cells)}</tr>')
     return "".join(rows)

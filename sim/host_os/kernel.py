@@ -18,13 +18,14 @@ import sys
 import threading
 import warnings
 from _thread import LockType, allocate_lock, get_ident
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import Context, copy_context
 from functools import partial
 from traceback import walk_stack
 from types import FrameType
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
 import outcome
@@ -45,7 +46,7 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
     "FIRST_DESCRIPTOR", "POLLERR", "POLLHUP", "POLLIN", "POLLNVAL", "POLLOUT", "POLLRDHUP",
-    "Description", "HostThread", "Kernel", "ProcessState", "WaitQueue", "block",
+    "CallRecorder", "Description", "HostThread", "Kernel", "ProcessState", "WaitQueue", "block",
     "current_kernel", "current_process", "end_call", "machine_of", "os_error", "polling_charge", "report_io",
     "start_due_faults", "system_call", "until", "with_slack",
 ]  # fmt: skip
@@ -130,6 +131,7 @@ class ProcessState:
         self.directory: Directory | None = None  # the working directory; None: the initial one
         self.umask = 0o022
         self.threads: dict[threading.Thread, None] = {}
+        self.thread_names: Counter[str] = Counter()  # how many threads it has started under each name
         self.main_has_ended = False  # the main function has ended, and its thread only shuts down
         self.main_ended = WaitQueue()
         self.exit_handlers: list[tuple[object, Callable[[], object]]] = []  # each function, and its call
@@ -153,6 +155,16 @@ class ProcessState:
             number = min(self.caught_signals)
             self.handled_signals += 1
             self.caught_signals.pop(number)(number, sys._getframe(1))
+
+
+class CallRecorder(Protocol):
+    """Records calls for a failure report. Each method returns ``perform()``, which makes the call."""
+
+    def file_call(self, name: str, args: tuple[Any, ...], perform: Callable[[], Any]) -> Any: ...
+
+    def sql_call(self, name: str, args: tuple[Any, ...], perform: Callable[[], Any]) -> Any: ...
+
+    def lock_call(self, name: str, lock: Any, caller: FrameType, perform: Callable[[], Any]) -> Any: ...
 
 
 class Kernel:
@@ -192,6 +204,8 @@ class Kernel:
         self.on_file_io: Callable[[str, str, str, str], None] = lambda host, event, call, path: None
         #: Called with the description whenever a descriptor of a live process is closed.
         self.on_close: list[Callable[[Description], None]] = []
+        #: Receives the programs' calls. It is None except in the run that a failure report shows.
+        self.call_log: CallRecorder | None = None
         self._singletons: dict[object, Any] = {}
         self._last_descriptor = FIRST_DESCRIPTOR
         self._states: dict[Process, ProcessState] = {}
@@ -405,6 +419,8 @@ class HostThread:
         self.state = kernel.state()
         self.thread = thread
         self.main = main or thread
+        #: For people: the name of the process, and unless this is its main thread, a unique one within it.
+        self.name = self._choose_name()
         self.exited = WaitQueue()
         #: The asyncio tasks that were created in this thread, by increasing number.
         self.tasks: WeakValueDictionary[int, Any] = WeakValueDictionary()
@@ -432,6 +448,14 @@ class HostThread:
         self._context.run(kernel.nursery.start_soon, self._drive, on_exit)
         if kernel.thread is not None and kernel.thread.is_preemptible:
             kernel.preemptor.watch_code(kernel.thread)
+
+    def _choose_name(self) -> str:
+        if self.main is self.thread:
+            return self.process.name
+        self.state.thread_names[self.thread.name] += 1
+        number = self.state.thread_names[self.thread.name]
+        name = f"{self.process.name}/{self.thread.name}"
+        return name if number == 1 else f"{name}#{number}"
 
     def _start(self) -> None:
         """Start the real thread, as a daemon, so that Python can exit even if it is frozen."""

@@ -422,6 +422,8 @@ def _replacement(original: Any, stand_in: Any, is_method: bool) -> Any:
         if applies is None:
             return stand_in(*args, **options)
         if applies(args or tuple(options[name] for name in _SUBJECTS if name in options)):
+            if (log := Kernel.current.call_log) is not None:
+                return end_call(log.file_call(original.__name__, args, partial(stand_in, *args, **options)))
             return end_call(stand_in(*args, **options))
         with harness() if applies in _MAY_USE_REAL_FILES else nullcontext():
             return original(*args, **options)

@@ -90,6 +90,7 @@ class Preemptible(Protocol):
     process: Process
     thread: threading.Thread
     main: threading.Thread
+    name: str
     key: tuple[str, int]
     is_preemptible: bool
     preempted_at: str | None
@@ -316,7 +317,7 @@ class Preemptor:
 
     def _preempt(self, thread: Preemptible, frame: FrameType, fault: Preemption) -> None:
         self.fired.append(fault)
-        self.on_preempt(fault, thread.thread.name, locate(frame))
+        self.on_preempt(fault, thread.name, locate(frame))
         thread.preempted_at = fault.site
         thread.give_way(self._stall, fault.amount * 1000, fault.duration)
         thread.preempted_at = None

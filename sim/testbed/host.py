@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import signal
 import threading
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -45,9 +46,9 @@ class ProgramExited(Exception):
 class Program(Generic[T]):
     """A function that runs on a host, in a process of its own, until it returns or raises."""
 
-    def __init__(self, host: SimulatedHost, function: Function[T], args: tuple[Any, ...]) -> None:
+    def __init__(self, host: SimulatedHost, name: str, function: Function[T], args: tuple[Any, ...]) -> None:
         self.host = host
-        self.name = getattr(function, "__name__", "program")
+        self.name = name  # unique on its host, such as "work" or "work#2"
         self.starts = 0  # greater than 1 if it was killed and restarted
         self.awaited = False  # a waiter will receive its exception
         self.exited = False  # its process has ended by itself, so it does not restart
@@ -96,6 +97,7 @@ class Program(Generic[T]):
             self.host.log(f"restarts {self.name}")
         self._is_stopping = False
         self._process = process = self.host._sim.spawn(self.host.name, self._run, f"{self.host}: {self.name}")
+        process.name = self.name
         process.on_end[self] = partial(self._on_end, process)
 
     def _on_end(self, process: Process) -> None:
@@ -201,6 +203,7 @@ class SimulatedHost:
         self.is_shared = False  # it has run several programs at once
         self._sim = sim
         self._programs: list[Program[Any]] = []  # unfinished programs
+        self._names: Counter[str] = Counter()  # how many programs it has started with each function name
         self._changed = trio.Event()  # set when a program may have to be started
         sim.host(name).service_manager = self
         sim.start(name, self._boot)
@@ -230,7 +233,7 @@ class SimulatedHost:
         """
         if not callable(function):
             raise TypeError(f"expected a function and its arguments, as in run(work, 1), got {function!r}")
-        program = Program(self, function, args)
+        program = Program(self, self._choose_name(function), function, args)
         self._programs.append(program)
         self._changed.set()
         return program
@@ -244,6 +247,13 @@ class SimulatedHost:
     async def run(self, function: Callable[..., Any], *args: Any) -> Any:
         """Start a function on this host and return its result."""
         return await self.start(function, *args).wait()
+
+    def _choose_name(self, function: Callable[..., Any]) -> str:
+        while isinstance(function, partial):
+            function = function.func
+        name = getattr(function, "__name__", "program")
+        self._names[name] += 1
+        return name if self._names[name] == 1 else f"{name}#{self._names[name]}"
 
     def kill_one(self, position: int) -> Callable[[], None] | None:
         """Inject the fault ``kill-process``; see ``ServiceManager``."""

@@ -37,10 +37,12 @@ from ..timeline import ErrorEvent, LostWriteEvent, PreemptionEvent, TimelineEven
 from ..violation import PropertyViolation
 from ..world.host import CURRENT_PROCESS, Host
 from ..world.journal import MODELS, Model
+from .call_log import CallLog, name_of_caller
 from .client_calls import ADDRESS, report_client_calls
 from .fault_handle import FaultHandle
 from .host import Program, SimulatedHost
 from .nemesis import HostIo, TestbedNemesis
+from .own_code import responsible_line
 from .scheduler_hook import HostScheduler, Priorities
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -194,7 +196,7 @@ class SimulatedWorld:
 
     def note(self, text: str) -> None:
         """Add a line to the timeline, which is shown if the test fails."""
-        self._log_event(CURRENT_PROCESS.get().host.name, text)
+        self._timeline.note(CURRENT_PROCESS.get().host.name, text, thread=name_of_caller(self._kernel))
 
     async def deploy(self, *machines: type[StateMachine]) -> None:
         """Restart the members one at a time with these classes instead of the present ones.
@@ -311,6 +313,12 @@ class SimulatedWorld:
     def _trusted(self) -> frozenset[str]:
         """Return what the run has used but could not simulate."""
         return frozenset(self._kernel.trusted)
+
+    def _record_calls(self) -> CallLog:
+        """Record the programs' file, lock and SQL calls. Call this before ``run``."""
+        log = CallLog(self._kernel, self._timeline)
+        self._kernel.call_log = log
+        return log
 
     def enter_in_threads(self, context: Callable[[], AbstractContextManager[object]]) -> None:
         """Run each simulated thread inside ``with context():``, to pass on thread-local state of the test."""
@@ -446,6 +454,7 @@ class SimulatedWorld:
             amount=fault.amount,
             thread=thread,
             location=location,
+            line=responsible_line(self._kernel),
         )
         self._timeline.add(event)
 
@@ -455,7 +464,8 @@ class SimulatedWorld:
     def _on_log(self, host: str, record: logging.LogRecord) -> None:
         with suppress(Exception):  # a handler reports arguments that do not fit the message
             for line in ADDRESS.sub("", record.getMessage()).splitlines():
-                self._log_event(host, f"{record.levelname.lower()}: {line}")
+                text = f"{record.levelname.lower()}: {line}"
+                self._timeline.note(host, text, thread=name_of_caller(self._kernel))
 
     def _log_event(self, host: str, text: str) -> None:
         self._timeline.note(host, text)

@@ -240,6 +240,7 @@ class Process:
         self.host = host
         self.number = number
         self.pid = host.pid_at_boot
+        self.name = host.name  # for people; a program's process has the name of the program
         self.fatal_signal = ""  # the name of the signal that ended this process alone, if any
         #: It was a child process, and some of its code was stopped midway by a kill or by its own exit.
         self.was_killed = False

@@ -55,7 +55,7 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
         "--tercet-seconds",
         metavar="SECONDS",
         type=positive_seconds,
-        help="search for this much wall time in each simulated test or shard, regardless of its settings",
+        help="search for this much wall time in each simulated test or shard, and list the distinct failures",
     )
     group.addoption(
         "--tercet-shards",

@@ -219,6 +219,8 @@ def _system_call(real: Any, *, checks_caller: bool = True) -> Any:
         if checks_caller:
             session.check_caller(process)
         call = session.call_until_free if is_repeatable and session.busy_seconds else session.call
+        if (log := current_kernel().call_log) is not None:
+            return log.sql_call(real.__name__, (self, *args), partial(call, real, self, *args, **options))
         return call(real, self, *args, **options)
 
     return method
@@ -348,7 +350,11 @@ class _ConnectionMethods:
             current_kernel().trusted.add("SQLite")
             session.busy_seconds, options["timeout"] = options.get("timeout", _DEFAULT_TIMEOUT), 0
         # The escape guard permits this call of the C module only from this module.
-        session.call(_RealConnection.__init__, self, uri, **options)
+        perform = partial(session.call, _RealConnection.__init__, self, uri, **options)
+        if (log := current_kernel().call_log) is not None:
+            log.sql_call("connect", (self, database), perform)
+        else:
+            perform()
         if is_trusted:
             with suppress(sqlite3.OperationalError):  # it only saves real time, and fails in a transaction
                 _RealCursor(self).execute("PRAGMA synchronous = OFF")

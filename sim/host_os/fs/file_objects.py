@@ -13,7 +13,7 @@ import sys
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import wraps
+from functools import partial, wraps
 from operator import index
 from types import FrameType
 from typing import Any, Final
@@ -50,6 +50,8 @@ _READ_ALL_BYTES: Final = 1 << 30
 _IMPORTERS: Final = ("importlib._bootstrap", "_frozen_importlib", "zipimport")
 #: The functions with which it writes bytecode. ``py_compile`` and programs call them too.
 _IMPORT_WRITERS: Final = ("_write_atomic", "set_data")
+#: The methods that are recorded as a whole. ``write`` records its call before a kill can follow it.
+_RECORDED: Final = ("read", "readall", "readinto", "truncate", "close")
 _RealFileIO: Any = io.FileIO
 _real_open = open
 
@@ -70,7 +72,13 @@ def _unless_real(method: Any) -> Any:
 
     @wraps(method)
     def choose(self: FileIO, *args: Any, **options: Any) -> Any:
-        return (real if self._simulated is None else method)(self, *args, **options)
+        state = self._simulated
+        if state is None:
+            return real(self, *args, **options)
+        if state.kernel.call_log is not None and method.__name__ in _RECORDED and state.is_current():
+            perform = partial(method, self, *args, **options)
+            return state.kernel.call_log.file_call(method.__name__, (state.descriptor, *args), perform)
+        return method(self, *args, **options)
 
     return choose
 
@@ -249,6 +257,9 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
                 system_call()
             return size  # the file has outlived its process, as that of a log handler can
         with suppress(BlockingIOError):
+            if (log := state.kernel.call_log) is not None:
+                perform = partial(descriptors.write, state.descriptor, data)
+                return end_call(log.file_call("write", (state.descriptor, data), perform))
             return end_call(descriptors.write(state.descriptor, data))
         return None
 

@@ -52,6 +52,8 @@ def can_number(kind: Any) -> bool:
     """Return whether a class has the default hash, and allows ``numbering``."""
     if issubclass(kind, type) or any("__setattr__" in vars(meta) for meta in type(kind).__mro__[:-2]):
         return False
+    if getattr(kind, "_is_protocol", False):  # ``isinstance`` would require a ``__hash__`` of its instances
+        return False
     has_default_hash = kind.__hash__ is object.__hash__ or kind.__hash__ is numbered_hash
     return (
         has_default_hash and hasattr(vars(kind).get("__init__"), "__code__") and kind.__weakrefoffset__ != 0

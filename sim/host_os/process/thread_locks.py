@@ -280,7 +280,7 @@ class LockTable:
             return
         if cycle and all(map(self._is_certain, cycle)):
             error = Deadlock("\n  ".join(["threads wait for each other:", *map(self._describe, cycle)]))
-            self.kernel.on_thread_error(f"a thread on {thread.process.host.name}", error)
+            self.kernel.on_thread_error(f"{thread.name} on {thread.process.host.name}", error)
 
     def _is_certain(self, thread: HostThread) -> bool:
         """Return whether only its blocker can end a thread's wait. Any thread may release a plain lock."""
@@ -301,14 +301,15 @@ class LockTable:
         subject, blocker = self.awaited[thread], self._blocker(thread)
         assert blocker is not None
         where = locate(tested_frame(next(_stack(thread))))
-        start = f"{thread.process.host.name} {thread.thread.name} waits in {where}"
+        start = f"{thread.process.host.name} {thread.name} waits in {where}"
         if isinstance(subject, HostThread):
-            return f"{start} for {blocker.thread.name} to end"
+            return f"{start} for {blocker.name} to end"
         hold = self.held[subject]
         acquired = f"{basename(hold.file or '?')}:{hold.line}"
-        return f"{start} for {self._name(subject)}, which {blocker.thread.name} acquired at {acquired}"
+        return f"{start} for {self.name_of(subject)}, which {blocker.name} acquired at {acquired}"
 
-    def _name(self, lock: Any) -> str:
+    def name_of(self, lock: Any) -> str:
+        """Return text such as "the lock created at jobs.py:7"."""
         if (created := self.created.get(lock)) is not None:
             return f"the lock created at {basename(created[0])}:{created[1]}"
         names = (name for name, value in _global_values() if value is lock)
@@ -375,11 +376,21 @@ def _use_by(caller: FrameType | None) -> _Use:
 
 
 def _acquire(lock: Any, caller: FrameType, use: _Use, seconds: float | None, is_with: bool) -> bool:
-    table, is_plain = _table, type(lock) is _Lock
+    table = _table
     assert table is not None
-    real = _acquire_lock if is_plain else _acquire_reentrant
     if use is _SWITCHING:
         table.switch_point(caller, "acquire")
+        if (log := table.kernel.call_log) is not None:
+            perform = partial(_take, table, lock, caller, use, seconds, is_with)
+            return bool(log.lock_call("acquire", lock, caller, perform))
+    return _take(table, lock, caller, use, seconds, is_with)
+
+
+def _take(
+    table: LockTable, lock: Any, caller: FrameType, use: _Use, seconds: float | None, is_with: bool
+) -> bool:
+    is_plain = type(lock) is _Lock
+    real = _acquire_lock if is_plain else _acquire_reentrant
     if not is_plain and lock._is_owned():
         return bool(real(lock))
     if not real(lock, False):
@@ -434,7 +445,10 @@ def _lock_methods(kind: type) -> dict[str, Any]:
             hold = table.held.get(self)
             if hold is not None and hold.thread is not thread:  # a kill ended its wait in ``with condition``
                 return
-        real_release(self)
+        if use is _SWITCHING and table.kernel.call_log is not None:
+            table.kernel.call_log.lock_call("release", self, caller, partial(real_release, self))
+        else:
+            real_release(self)
         if kind is _Lock or not self._is_owned():
             table.released(self)
             if (

@@ -52,9 +52,9 @@ def start(thread: threading.Thread) -> None:
 
     def on_exit(result: outcome.Outcome[Any]) -> None:
         if isinstance(result, outcome.Error) and not isinstance(result.error, SystemExit):
-            kernel.on_thread_error(f"a thread on {host}", result.error)
+            kernel.on_thread_error(f"{started.name} on {host}", result.error)
 
-    HostThread(thread, on_exit, main_thread())
+    started = HostThread(thread, on_exit, main_thread())
     system_call()  # the new thread may run before ``start`` returns
 
 

@@ -15,6 +15,7 @@ import sys
 import threading
 import time
 import urllib.request
+from collections import UserDict
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
@@ -23,7 +24,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from threading import Lock
 from time import monotonic, sleep
-from typing import Any
+from typing import Any, Protocol, runtime_checkable
 
 import hypothesis
 import pytest
@@ -548,3 +549,15 @@ async def test_tercet_clients_end_every_call_under_faults(
             client()
 
     await world.run_clients(program)
+
+
+@runtime_checkable
+class HasItems(Protocol):
+    def items(self) -> object: ...
+
+
+def test_unhashable_object_satisfies_a_protocol_from_before_the_run() -> None:
+    async def test(world: tercet.SimulatedWorld) -> bool:
+        return await world.host("app").run(isinstance, UserDict(), HasItems)
+
+    assert tercet.SimulatedWorld(0).run(test)

@@ -238,8 +238,8 @@ def test_deadlock_is_reported_at_once_while_a_timer_runs(nest: Any, kind: Any) -
 def test_deadlock_report_names_threads_locks_and_lines() -> None:
     text = str(find(partial(lock_order, False))[0])
     assert re.search(
-        r"Thread-1 \(forward\) waits in forward at thread_bugs.py:24 for the lock \S+MODULE_LOCK, "
-        r"which Thread-2 \(backward\) acquired at thread_bugs.py:28",
+        r"/Thread-1 \(forward\) waits in forward at thread_bugs.py:24 for the lock \S+MODULE_LOCK, "
+        r"which \w+/Thread-2 \(backward\) acquired at thread_bugs.py:28",
         text,
     )
     assert "for the lock created at thread_bugs.py:21" in text

@@ -1,0 +1,69 @@
+"""Deduplicate the failures of a long search by where their errors were raised, as fuzzers do with crashes.
+
+Messages are ignored, because they contain the data of a run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from traceback import walk_tb
+from typing import Final
+
+import msgspec
+
+from tercet.net.common.exception_groups import only_leaf
+from tercet.sim.host_os.preemption import ORIGINS, TESTED
+from tercet.sim.testbed.own_code import is_own
+from tercet.sim.timeline import SourceLine
+
+from .runs import SimulationResult
+
+__all__ = ["DistinctFailure", "DistinctFailures", "raising_line", "signature"]
+
+_FAILURES_MAX: Final = 10  # shrinking each can take a minute
+
+
+class DistinctFailure(msgspec.Struct):
+    """A failing run, and the number of runs that have failed in the same way."""
+
+    result: SimulationResult
+    runs: int = 1
+
+
+class DistinctFailures:
+    """The first run for each of the first 10 signatures."""
+
+    def __init__(self) -> None:
+        #: In the order in which they were found.
+        self.by_signature: dict[Hashable, DistinctFailure] = {}
+
+    def add(self, result: SimulationResult) -> None:
+        """Count a run that has failed."""
+        assert result.error is not None
+        key = signature(result.error)
+        if key in self.by_signature:
+            self.by_signature[key].runs += 1
+        elif len(self.by_signature) < _FAILURES_MAX:
+            self.by_signature[key] = DistinctFailure(result)
+
+
+def signature(error: BaseException) -> Hashable:
+    """Return an error's type and code, and its innermost lines in the user's code and in any package."""
+    leaf = only_leaf(error)
+    code = getattr(leaf, "errno", None), getattr(leaf, "sqlite_errorcode", None)
+    tested = [
+        (frame.f_code.co_filename, number)
+        for frame, number in walk_tb(leaf.__traceback__)
+        if ORIGINS[frame.f_globals.get("__name__")] == TESTED
+    ]
+    # By name, because a program that is imported again in each run has new classes.
+    return type(leaf).__qualname__, code, raising_line(leaf), tuple(tested[-1:])
+
+
+def raising_line(error: BaseException) -> SourceLine | None:
+    """Return the innermost line of the user's own code in an error's traceback, or None."""
+    line = None
+    for frame, number in walk_tb(error.__traceback__):
+        if is_own(frame):
+            line = SourceLine(frame.f_code.co_filename, number, frame.f_code.co_name)
+    return line

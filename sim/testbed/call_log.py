@@ -1,0 +1,329 @@
+"""Record the file, lock and SQL calls of programs with their results, for the report of a failure.
+
+Only the last repetition of a failing run has a ``CallLog``. It must not change that run, so it makes no
+system call, runs none of the program's code, such as a ``__repr__``, and keeps none of its objects alive.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import sqlite3
+import stat
+import sys
+from collections import Counter, deque
+from collections.abc import Callable
+from pathlib import PurePath
+from types import FrameType
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+from ..engine.escape_guard import is_importing
+from ..host_os.fs.paths import NodeDescription
+from ..host_os.kernel import HostThread, Kernel
+from ..host_os.preemption import ORIGINS, TESTED, tested_frame
+from ..host_os.process.thread_locks import current_locks
+from ..timeline import ProgramCallEvent, Timeline, TimelineEvent
+from ..world.host import CURRENT_PROCESS, Process, ProcessDied
+from .own_code import responsible_line, source_line
+
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
+
+__all__ = ["CallLog", "name_of_caller"]
+
+_CALLS_MAX: Final = 20_000  # older ones are discarded
+_VALUE_CHARS, _SQL_CHARS, _ITEMS_MAX = 60, 200, 6
+#: The file calls that are recorded, with the number of positional arguments that are shown.
+_FILE_CALLS: Final = {
+    **dict.fromkeys(("close", "fsync", "fdatasync", "stat", "lstat", "fstat", "access", "utime"), 1),
+    **dict.fromkeys(("listdir", "scandir", "mkdir", "rmdir", "remove", "unlink", "readlink"), 1),
+    **dict.fromkeys(("read", "readall", "readinto", "pread"), 1),
+    **dict.fromkeys(("open", "write", "truncate", "ftruncate", "rename", "replace", "link", "symlink"), 2),
+    **dict.fromkeys(("flock", "fcntl", "chmod", "sendfile", "copy_file_range"), 2),
+    "pwrite": 3,
+    "lockf": 4,
+}
+_STATEMENTS: Final = ("execute", "executemany", "executescript")
+_FETCHES: Final = ("fetchone", "fetchmany", "fetchall", "__next__")
+_OPEN_FLAGS: Final = ("O_WRONLY", "O_RDWR", "O_CREAT", "O_EXCL", "O_TRUNC", "O_APPEND")
+_LOCK_FLAGS: Final = {1: "LOCK_SH", 2: "LOCK_EX", 4: "LOCK_NB", 8: "LOCK_UN"}
+_LOCK_COMMANDS: Final = {6: "F_SETLK", 7: "F_SETLKW", 37: "F_OFD_SETLK", 38: "F_OFD_SETLKW"}
+_LOCK_TYPES: Final = {0: "F_RDLCK", 1: "F_WRLCK", 2: "F_UNLCK"}
+#: Libraries read their own files from here.
+_INSTALLATION: Final = (f"{sys.prefix}/lib", f"{sys.base_prefix}/lib")
+_Connection, _Cursor = sqlite3.Connection, sqlite3.Cursor  # the real classes
+
+
+class CallLog:
+    """The most recent calls of all programs in one run. It implements ``kernel.CallRecorder``."""
+
+    def __init__(self, kernel: Kernel, timeline: Timeline) -> None:
+        self._kernel = kernel
+        self._timeline = timeline
+        #: The calls in the order of their ends, each with the number of the timeline's events before it.
+        self._calls: deque[tuple[int, ProgramCallEvent]] = deque(maxlen=_CALLS_MAX)
+        #: The threads that are in a recorded call, whose inner calls are left out. None: the Trio thread.
+        self._busy: set[HostThread | None] = set()
+        #: The name of each lock that has been used.
+        self._lock_names: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
+        #: How many locks have each name, as those from one line do.
+        self._namesakes: Counter[str] = Counter()
+        #: A short number for each inode that has been shown.
+        self._inodes: dict[int, int] = {}
+        #: Each thread's last call, if that is a query which has not yet returned a row.
+        self._queries: dict[HostThread | None, ProgramCallEvent] = {}
+
+    def merged(self) -> list[TimelineEvent]:
+        """Return the events of the timeline with the calls between them."""
+        events: list[TimelineEvent] = []
+        copied = 0
+        for position, call in self._calls:
+            events += self._timeline.events[copied:position]
+            events.append(call)
+            copied = position
+        return events + self._timeline.events[copied:]
+
+    # -- files ------------------------------------------------------------------------------------
+
+    def file_call(self, name: str, args: tuple[Any, ...], perform: Callable[[], Any]) -> Any:
+        """Return ``perform()``, and record it if it acts on a file. ``args[0]`` is a path or descriptor."""
+        if name not in _FILE_CALLS or not args or (subject := self._describe_file(args[0])) is None:
+            return perform()
+        shown = [_describe_value(value) for value in args[1 : _FILE_CALLS[name]]]
+        if len(args) > 1 and type(args[1]) is int:
+            if name == "open":
+                shown[0] = "|".join(_open_flags(args[1])) or "O_RDONLY"
+            elif name in ("flock", "lockf"):
+                shown[0] = "|".join(flag for bit, flag in _LOCK_FLAGS.items() if args[1] & bit)
+            elif name in ("sendfile", "copy_file_range"):
+                shown[0] = self._describe_file(args[1]) or shown[0]
+            elif name == "chmod":
+                shown[0] = oct(args[1])
+            elif name == "fcntl":
+                if args[1] not in _LOCK_COMMANDS or len(args) < 3 or type(args[2]) is not bytes:
+                    return perform()
+                kind = int.from_bytes(args[2][:2], sys.byteorder)
+                shown = [_LOCK_COMMANDS[args[1]], _LOCK_TYPES.get(kind, "?")]
+
+        def describe(result: Any) -> str:
+            if name == "open":
+                return self._describe_descriptor(result) or ""
+            if name in ("flock", "lockf", "fcntl") and (now := self._describe_file(args[0])) != subject:
+                return f"the file is now {now}"  # it was renamed or deleted during the wait
+            if type(result) is os.stat_result:
+                return self._describe_status(result)
+            if name == "readinto" and result is not None:
+                return _describe_value(bytes(memoryview(args[1]).cast("B")[:result]))
+            if name == "write" and type(args[1]) is not str and result == memoryview(args[1]).nbytes:
+                return ""
+            return "" if result is None or name in ("fcntl", "scandir") else _describe_value(result)
+
+        call = "read" if name in ("readall", "readinto") else name
+        return self._record(f"{call}({', '.join([subject, *shown])})", perform, describe)
+
+    def _describe_file(self, file: Any) -> str | None:
+        """Return the text for a path or descriptor, or None if it is no file of the program."""
+        if isinstance(file, str | bytes | PurePath):
+            path = os.fsdecode(file)
+            return None if path.startswith(_INSTALLATION) else repr(path)
+        if isinstance(file, os.DirEntry):
+            return repr(file.path)
+        return self._describe_descriptor(file)
+
+    def _describe_descriptor(self, file: Any) -> str | None:
+        """Return text such as "<lock #7>". The number tells a file from one that has replaced it."""
+        if type(file).__module__ in ("_io", "tempfile") and not getattr(file, "closed", True):
+            file = file.fileno()
+        description = self._kernel.descriptors.get(file) if type(file) is int else None
+        if not isinstance(description, NodeDescription):
+            return None
+        node = description.node
+        return f"<{node.name or '/'} {self._describe_inode(node.number)}{'' if node.links else ', deleted'}>"
+
+    def _describe_inode(self, number: int) -> str:
+        return f"#{self._inodes.setdefault(number, len(self._inodes) + 1)}"
+
+    def _describe_status(self, status: os.stat_result) -> str:
+        if stat.S_ISDIR(status.st_mode):
+            return "a directory"
+        return f"{self._describe_inode(status.st_ino)}, {status.st_size:,} bytes, mtime {status.st_mtime:.3f}"
+
+    # -- SQLite -----------------------------------------------------------------------------------
+
+    def sql_call(self, name: str, args: tuple[Any, ...], perform: Callable[[], Any]) -> Any:
+        """Return ``perform()``, which calls the method ``name`` of the connection or cursor ``args[0]``."""
+        subject = args[0]
+        if name == "connect":
+            return self._record(f"SQL connect({_describe_value(args[1])})", perform, lambda _: "")
+        if name in _FETCHES:
+            return self._fetch(name, perform)
+        if name in _STATEMENTS and len(args) > 1 and type(args[1]) is str:
+            connection = _Cursor.connection.__get__(subject)  # type: ignore[attr-defined]
+            call = _shorten(" ".join(args[1].split()), _SQL_CHARS)
+            if len(args) > 2 and (parameters := _describe_value(args[2])) not in ("()", "[]"):
+                call += f" with {parameters}"
+        elif isinstance(subject, _Connection) and _is_in_transaction(subject):
+            connection = subject
+            ends_block = name == "__exit__" and len(args) > 1
+            if name == "commit" or (ends_block and args[1] is None):
+                call = "COMMIT"
+            elif name in ("rollback", "close") or ends_block:
+                call = "ROLLBACK"
+            else:
+                return perform()
+        else:
+            return perform()
+        was_in_transaction = _is_in_transaction(connection)
+
+        def describe(_: object) -> str:
+            parts = []
+            if connection is not subject:
+                rows = _Cursor.rowcount.__get__(subject)  # type: ignore[attr-defined]
+                if rows >= 0:
+                    parts.append(f"{rows} row{'s' * (rows != 1)} changed")
+                if not was_in_transaction:
+                    parts.append("begins a transaction" if _is_in_transaction(connection) else "autocommit")
+            return ", ".join(parts)
+
+        last = self._calls[-1] if self._calls else None
+        result = self._record(f"SQL {call}", perform, describe)
+        if connection is not subject and self._calls and self._calls[-1] is not last:
+            self._queries[self._kernel.thread] = self._calls[-1][1]
+        return result
+
+    def _fetch(self, name: str, perform: Callable[[], Any]) -> Any:
+        """Add the first rows that a thread fetches to its query. SQLite has begun to read them there."""
+        query = self._queries.pop(self._kernel.thread, None)
+        if query is None:
+            return perform()
+        rows = "no row"
+        try:
+            result = perform()
+            if result is not None:
+                rows = _describe_value(result) + " ..." * (name == "__next__")
+            return result
+        finally:
+            query.outcome = f"{rows}, {query.outcome}".removesuffix(", ")
+
+    # -- the locks of threads ---------------------------------------------------------------------
+
+    def lock_call(self, name: str, lock: Any, caller: FrameType, perform: Callable[[], Any]) -> Any:
+        """Return ``perform()``, and record it unless the standard library uses the lock for itself."""
+        is_condition = caller.f_code.co_qualname in ("Condition.__enter__", "Condition.__exit__")
+        user = caller.f_back if is_condition else caller
+        locks = current_locks()
+        thread = self._kernel.thread
+        is_contended = thread is not None and self._kernel.preemptor.has_threads
+        if not is_contended or user is None or ORIGINS[user.f_globals.get("__name__")] != TESTED:
+            return perform()
+        if lock not in self._lock_names:
+            assert locks is not None
+            lock_name = locks.name_of(lock)
+            self._namesakes[lock_name] += 1
+            number = self._namesakes[lock_name]
+            self._lock_names[lock] = lock_name if number == 1 else f"{lock_name} #{number}"
+        call = f"{name} {self._lock_names[lock]}"
+        return self._record(call, perform, lambda result: "False" if result is False else "")
+
+    # -- events -----------------------------------------------------------------------------------
+
+    def _record(self, call: str, perform: Callable[[], Any], describe: Callable[[Any], str]) -> Any:
+        thread = self._kernel.thread
+        process = CURRENT_PROCESS.get(None) if thread is None else thread.process
+        if process is None or not process.alive or thread in self._busy or is_importing():
+            return perform()
+        began = self._timeline.now()
+        self._busy.add(thread)
+        try:
+            result = perform()
+        except BaseException as error:
+            self._add(process, began, call, _describe_error(error), has_failed=True)
+            raise
+        finally:
+            self._busy.discard(thread)
+        self._add(process, began, call, describe(result), has_failed=False)
+        return result
+
+    def _add(self, process: Process, began: float, call: str, outcome: str, *, has_failed: bool) -> None:
+        thread = self._kernel.thread
+        line = responsible_line(self._kernel)
+        caller = tested_frame(sys._getframe())
+        # Below a Trio task without a line of the user's, the stack continues into the test runner.
+        has_caller = caller is not sys._getframe() and (thread is not None or line is not None)
+        is_in_library = has_caller and source_line(caller) != line
+        event = ProgramCallEvent(
+            at=self._timeline.now(),
+            host=process.host.name,
+            thread=name_of_caller(self._kernel),
+            began=began,
+            call=call,
+            outcome=outcome,
+            has_failed=has_failed,
+            line=line,
+            library_line=source_line(caller) if is_in_library else None,
+        )
+        del caller  # it can be this frame
+        self._queries.pop(thread, None)
+        self._calls.append((len(self._timeline.events), event))
+
+
+def name_of_caller(kernel: Kernel) -> str:
+    """Return the names of the calling process, thread and asyncio task, as in "serve/Task-3", or ""."""
+    if kernel.thread is None:
+        process = CURRENT_PROCESS.get(None)
+        return "" if process is None else process.name
+    loop = asyncio._get_running_loop()
+    task = None if loop is None else asyncio.current_task(loop)
+    return kernel.thread.name if task is None else f"{kernel.thread.name}/{task.get_name()}"
+
+
+def _open_flags(flags: int) -> list[str]:
+    return [name for name in _OPEN_FLAGS if flags & getattr(os, name)]
+
+
+def _is_in_transaction(connection: Any) -> bool:
+    try:
+        return bool(_Connection.in_transaction.__get__(connection))  # type: ignore[attr-defined]
+    except sqlite3.ProgrammingError:  # it is closed
+        return False
+
+
+def _describe_error(error: BaseException) -> str:
+    if isinstance(error, ProcessDied):
+        return "never returned"
+    if isinstance(error, OSError) and error.errno in errno.errorcode:
+        return f"{errno.errorcode[error.errno]} ({os.strerror(error.errno)})"
+    if isinstance(error, sqlite3.Error):
+        return f"{type(error).__name__}: {error}"
+    return type(error).__name__
+
+
+def _describe_value(value: Any, depth: int = 0) -> str:
+    """Return a short text for plain data, and the name of the class for anything else."""
+    kind = type(value)
+    if kind in (bytearray, memoryview):
+        return _describe_value(bytes(value))
+    if kind in (str, bytes):
+        text = repr(value[:_VALUE_CHARS])
+        return text if len(value) <= _VALUE_CHARS else f"{text}...{value[-20:]!r} ({len(value):,} in all)"
+    if kind in (float, bool, type(None)) or (kind is int and value.bit_length() <= 128):
+        return repr(value)
+    if isinstance(value, PurePath):
+        return repr(str(value))
+    if kind in (tuple, list, dict, sqlite3.Row) and depth < 3:
+        if kind is dict:
+            pairs = list(value.items())[:_ITEMS_MAX]
+            items = [": ".join(_describe_value(part, depth + 1) for part in pair) for pair in pairs]
+        else:
+            items = [_describe_value(item, depth + 1) for item in value[:_ITEMS_MAX]]
+        if kind is not list and kind is not dict and len(items) == 1:
+            return f"({items[0]},)"
+        opening, closing = {list: "[]", dict: "{}"}.get(kind, "()")
+        return opening + ", ".join(items + ["..."] * (len(value) > _ITEMS_MAX)) + closing
+    return f"<{kind.__name__}>"
+
+
+def _shorten(text: str, limit: int) -> str:
+    """Omit the middle of a long statement, which usually lists columns."""
+    return text if len(text) <= limit else f"{text[: limit // 3]} ... {text[-(limit * 2 // 3) :]}"

@@ -1,0 +1,167 @@
+"""A failure report names each process and shows its calls, and a long search lists its distinct failures."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+import sqlite3
+import threading
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import settings
+
+import tercet
+from tercet.jepsen_like.testing import search
+from tercet.jepsen_like.testing.failure_report import format_failure
+from tercet.jepsen_like.testing.plan import read_plan
+from tercet.jepsen_like.testing.runs import Setup, SimulationResult, run_test
+from tercet.reports.run.simulated_test import render_test_page
+from tercet.sim.timeline import FaultEvent, ProgramCallEvent, TimelineEvent, relevant_events
+
+
+def run(*programs: Callable[[], object], plan: str = "0") -> SimulationResult:
+    """Run programs on one host with their calls recorded, and check that the recording changes nothing."""
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        for started in [world.host("app").start(program) for program in programs]:
+            await started.wait()
+
+    setup = Setup(members=0, clients=0, limit=60)
+    result = run_test(test, setup, read_plan(plan), records_calls=True)
+    assert result.error is None
+    assert result.repeats(run_test(test, setup, read_plan(plan)))
+    return result
+
+
+def calls(result: SimulationResult) -> list[str]:
+    assert result.timeline_with_calls is not None
+    events = [event for event in result.timeline_with_calls if isinstance(event, ProgramCallEvent)]
+    return [f"{event.thread}: {event.action}" for event in events]
+
+
+def hold_lock_file() -> None:
+    with open("lock", "a") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        time.sleep(1)
+        with suppress(FileNotFoundError):
+            os.unlink("lock")
+
+
+def test_calls_of_two_processes_are_interleaved_with_their_results() -> None:
+    def late() -> None:
+        time.sleep(0.5)
+        hold_lock_file()
+
+    result = run(hold_lock_file, late)
+    assert [re.sub(r"at 0\.5\d+", "at 0.5", call) for call in calls(result)] == [
+        "hold_lock_file: open('lock', 'a') -> <lock #1>",
+        "hold_lock_file: flock(<lock #1>, LOCK_EX)",
+        "late: open('lock', 'a') -> <lock #1>",
+        "hold_lock_file: unlink('lock')",
+        "hold_lock_file: close(<lock #1, deleted>)",
+        "late: flock(<lock #1>, LOCK_EX) -> the file is now <lock #1, deleted>, called at 0.5",
+        "late: unlink('lock') -> ENOENT (No such file or directory)",
+        "late: close(<lock #1, deleted>)",
+    ]
+    report = format_failure(result, [], result)
+    assert re.search(r"app  late +unlink\('lock'\) -> ENOENT .*\[test_race_reports.py:\d+\]", report)
+    assert "fcntl.flock(file, fcntl.LOCK_EX)" in report
+    page = render_test_page("test", result, AssertionError(), [])
+    assert "<b>hold_lock_file</b> flock(&lt;lock #1&gt;, LOCK_EX)" in page
+
+
+def test_processes_and_threads_with_equal_names_are_numbered() -> None:
+    def work() -> None:
+        lock = threading.Lock()
+
+        def use() -> None:
+            with lock:
+                Path("file").write_text("x")
+
+        for _ in range(2):
+            threading.Thread(target=use, name="helper").start()
+
+    recorded = calls(run(work, work, plan="3,preempt=calls+stalls"))
+    acquirers = {call.partition(":")[0] for call in recorded if "acquire the lock created at" in call}
+    assert acquirers == {"work/helper", "work/helper#2", "work#2/helper", "work#2/helper#2"}
+
+
+def test_sql_calls_show_their_rows_and_transactions() -> None:
+    def work() -> None:
+        with closing(sqlite3.connect(":memory:")) as db, db:
+            db.execute("CREATE TABLE t (n UNIQUE)")
+            db.execute("SELECT n FROM t").fetchone()
+            db.execute("INSERT INTO t VALUES (?)", (7,))
+            db.execute("SELECT n FROM t").fetchall()
+            with suppress(sqlite3.IntegrityError):
+                db.execute("INSERT INTO t VALUES (7)")
+
+    assert calls(run(work))[2:] == [
+        "work: SQL SELECT n FROM t -> no row, autocommit",
+        "work: SQL INSERT INTO t VALUES (?) with (7,) -> 1 row changed, begins a transaction",
+        "work: SQL SELECT n FROM t -> [(7,)]",
+        "work: SQL INSERT INTO t VALUES (7) -> IntegrityError: UNIQUE constraint failed: t.n",
+        "work: SQL COMMIT",
+    ]
+
+
+def test_kill_follows_the_call_that_took_effect_and_precedes_the_one_that_did_not() -> None:
+    def work() -> None:
+        with open("log", "ab", buffering=0) as file:
+            file.write(b"a")
+
+    assert calls(run(work, plan="0,kill@0+20:app~write2:app"))[1] == "work: write(<log #1>, b'a')"
+    assert calls(run(work, plan="0,kill@0+20:app^write2:app"))[1].endswith("b'a') -> never returned")
+
+
+def test_polling_is_folded_into_one_line() -> None:
+    def poll() -> None:
+        for _ in range(50):
+            os.path.exists("ready")
+            time.sleep(0.1)
+
+    assert calls(run(poll)) == ["poll: stat('ready') -> ENOENT (No such file or directory), 50 times"]
+
+
+def test_busy_thread_does_not_displace_the_calls_around_a_stall() -> None:
+    def call(thread: str) -> ProgramCallEvent:
+        return ProgramCallEvent(at=0, began=0, thread=thread, call="read")
+
+    busy = [call("busy") for _ in range(100)]
+    events: list[TimelineEvent] = [call("slow"), *busy, FaultEvent(at=0, fault="pause"), *busy]
+    events += [call("slow"), *busy]
+    assert {0, 101, 202} <= relevant_events(events, 10)
+
+
+def test_long_search_lists_each_distinct_failure_with_a_plan_that_repeats_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def program() -> None:
+        assert os.path.exists("a") == os.path.exists("b"), "first"
+        assert os.path.exists("c") == os.path.exists("d"), "second"
+        for name in "abcd":
+            os.makedirs(name, exist_ok=True)
+
+    async def body(world: tercet.SimulatedWorld) -> None:
+        await world.clients[0].run(program)
+
+    budget = search._Budget
+    monkeypatch.setattr(search, "_Budget", lambda runs, seconds: budget(runs, seconds, count().__next__))
+    test: Any = settings(database=None, derandomize=True)(tercet.simulate(clients=1, faults="kill")(body))
+    test.tercet_simulation.seconds = 40  # readings of the clock
+    with pytest.raises(AssertionError) as caught:
+        test()
+    listed = re.findall(
+        r"(?s)\d\. AssertionError: (\w+).*?--tercet-replay '(\S+)'", caught.value.__notes__[-1]
+    )
+    assert sorted(message for message, _ in listed) == ["first", "second"]
+    for message, plan in listed:
+        result = run_test(body, test.tercet_simulation.setup, read_plan(plan))
+        assert str(result.error).startswith(message)
