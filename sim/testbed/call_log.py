@@ -44,6 +44,7 @@ _FILE_CALLS: Final = {
     "pwrite": 3,
     "lockf": 4,
 }
+_BRACKETS: Final[dict[type, tuple[str, str]]] = {list: ("[", "]"), dict: ("{", "}")}
 _STATEMENTS: Final = ("execute", "executemany", "executescript")
 _FETCHES: Final = ("fetchone", "fetchmany", "fetchall", "__next__")
 _OPEN_FLAGS: Final = ("O_WRONLY", "O_RDWR", "O_CREAT", "O_EXCL", "O_TRUNC", "O_APPEND")
@@ -159,7 +160,7 @@ class CallLog:
         if name in _FETCHES:
             return self._fetch(name, perform)
         if name in _STATEMENTS and len(args) > 1 and type(args[1]) is str:
-            connection = _Cursor.connection.__get__(subject)  # type: ignore[attr-defined]
+            connection = _Cursor.connection.__get__(subject)
             call = _shorten(" ".join(args[1].split()), _SQL_CHARS)
             if len(args) > 2 and (parameters := _describe_value(args[2])) not in ("()", "[]"):
                 call += f" with {parameters}"
@@ -179,7 +180,7 @@ class CallLog:
         def describe(_: object) -> str:
             parts = []
             if connection is not subject:
-                rows = _Cursor.rowcount.__get__(subject)  # type: ignore[attr-defined]
+                rows = _Cursor.rowcount.__get__(subject)
                 if rows >= 0:
                     parts.append(f"{rows} row{'s' * (rows != 1)} changed")
                 if not was_in_transaction:
@@ -284,7 +285,7 @@ def _open_flags(flags: int) -> list[str]:
 
 def _is_in_transaction(connection: Any) -> bool:
     try:
-        return bool(_Connection.in_transaction.__get__(connection))  # type: ignore[attr-defined]
+        return bool(_Connection.in_transaction.__get__(connection))
     except sqlite3.ProgrammingError:  # it is closed
         return False
 
@@ -292,7 +293,7 @@ def _is_in_transaction(connection: Any) -> bool:
 def _describe_error(error: BaseException) -> str:
     if isinstance(error, ProcessDied):
         return "never returned"
-    if isinstance(error, OSError) and error.errno in errno.errorcode:
+    if isinstance(error, OSError) and error.errno is not None and error.errno in errno.errorcode:
         return f"{errno.errorcode[error.errno]} ({os.strerror(error.errno)})"
     if isinstance(error, sqlite3.Error):
         return f"{type(error).__name__}: {error}"
@@ -319,8 +320,10 @@ def _describe_value(value: Any, depth: int = 0) -> str:
             items = [_describe_value(item, depth + 1) for item in value[:_ITEMS_MAX]]
         if kind is not list and kind is not dict and len(items) == 1:
             return f"({items[0]},)"
-        opening, closing = {list: "[]", dict: "{}"}.get(kind, "()")
-        return opening + ", ".join(items + ["..."] * (len(value) > _ITEMS_MAX)) + closing
+        if len(value) > _ITEMS_MAX:
+            items.append("...")
+        opening, closing = _BRACKETS.get(kind, ("(", ")"))
+        return opening + ", ".join(items) + closing
     return f"<{kind.__name__}>"
 
 

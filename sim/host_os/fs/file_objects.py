@@ -259,7 +259,7 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
         with suppress(BlockingIOError):
             if (log := state.kernel.call_log) is not None:
                 perform = partial(descriptors.write, state.descriptor, data)
-                return end_call(log.file_call("write", (state.descriptor, data), perform))
+                return end_call(int(log.file_call("write", (state.descriptor, data), perform)))
             return end_call(descriptors.write(state.descriptor, data))
         return None
 
