@@ -41,6 +41,13 @@ def test_guide_race_is_found_and_the_printed_command_reproduces_it(tmp_path: Pat
     assert "1 failed" in replay_output
 
 
+def test_guide_example_with_fixtures_passes(tmp_path: Path) -> None:
+    example = re.search(r"```python\n(# test_greeting.py\n.*?)```", GUIDE.read_text(), re.DOTALL)
+    assert example is not None
+    (tmp_path / "test_greeting.py").write_text(example[1])
+    assert "1 passed" in run_pytest(tmp_path, "-p", "_hypothesis_pytestplugin")
+
+
 ORDER = """
 import tercet
 

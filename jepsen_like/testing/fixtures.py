@@ -20,12 +20,15 @@ class Fixtures:
     def __init__(self, item: Any) -> None:
         self._item = item  # a ``pytest.Function``
         self._active: list[tuple[Any, Any]] = []  # each definition and its request, in the order of setup
+        self._tmp_path: Any = None  # the definition of pytest's own ``tmp_path``, if the item uses it
         self._is_used = False  # a run has received the current values
 
     def add(self, definition: Any, request: Any) -> None:
         """Note that pytest sets up a function-scoped fixture for the item."""
         # A new ``tmp_path`` would have another name, so two runs of one plan could differ.
-        if definition.argname != "tmp_path":
+        if definition.argname == "tmp_path" and definition.func.__module__ == "_pytest.tmpdir":
+            self._tmp_path = definition
+        else:
             self._active.append((definition, request))
 
     def for_next_run(self) -> dict[str, Any]:
@@ -44,8 +47,8 @@ class Fixtures:
             resolved.pop(definition.argname, None)
             item.funcargs.pop(definition.argname, None)
             definition.finish(request)
-        if "tmp_path" in resolved:
-            _empty(item._request.getfixturevalue("tmp_path"))
+        if self._tmp_path is not None:
+            _empty(self._tmp_path.cached_result[0])
         item._request._fillfixtures()
         if "caplog" in resolved:  # its handler belongs to the item, not to the fixture
             item._request.getfixturevalue("caplog").clear()

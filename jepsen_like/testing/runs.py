@@ -26,6 +26,7 @@ __all__ = ["NotAwaited", "Setup", "SimulatedTest", "SimulationResult", "run_test
 SimulatedTest: TypeAlias = Callable[[SimulatedWorld], Awaitable[object]]
 
 _NEVER_AWAITED = "coroutine .* was never awaited"
+_OLD_DATE = "System time is way off"  # urllib3 expects a host's date to make certificates invalid
 
 
 class Setup(msgspec.Struct, frozen=True, kw_only=True):
@@ -114,6 +115,7 @@ def run_test(
     error: BaseException | None = None
     with observe_calls() as calls, warnings.catch_warnings(record=True) as caught:
         warnings.filterwarnings("always", message=_NEVER_AWAITED, category=RuntimeWarning)
+        warnings.filterwarnings("ignore", message=_OLD_DATE)
         world.enter_in_threads(context_for_thread())
         try:
             world.run(test)

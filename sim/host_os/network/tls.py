@@ -198,9 +198,11 @@ class BlockingSession:
                 with suppress(OSError):
                     self._send(transport)
                 raise
-            # The peer may have sent an alert before it closed the connection. The read reports either.
-            with suppress(BrokenPipeError):
+            try:
                 self._send(transport)
+            except BrokenPipeError:
+                if not transport.readable():  # the peer may have sent an alert before it closed
+                    raise
             if transport.readable():
                 self._receive(transport)
             else:

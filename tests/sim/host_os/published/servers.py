@@ -11,6 +11,7 @@ import os
 import ssl
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 import urllib.request
@@ -22,13 +23,23 @@ import aiosqlite
 import fastapi
 import httpx
 import kademlia.network
+import requests
 import trio
+import trustme
 import uvicorn
+import uvloop  # noqa: F401 - uvicorn must not find it during a run
+from apscheduler.schedulers.background import BackgroundScheduler
 
 import tercet
 from tercet import SimulatedWorld
 
 TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # or httpx loads the system's certificates in every run
+CERTIFICATES = tempfile.TemporaryDirectory()
+AUTHORITY_FILE = f"{CERTIFICATES.name}/ca.pem"
+SERVER_FILE = f"{CERTIFICATES.name}/web.pem"
+AUTHORITY = trustme.CA()
+AUTHORITY.cert_pem.write_to_path(AUTHORITY_FILE)
+AUTHORITY.issue_cert("web").private_key_and_cert_chain_pem.write_to_path(SERVER_FILE)
 
 
 async def with_streams(world: SimulatedWorld) -> None:
@@ -96,6 +107,35 @@ async def with_fastapi(world: SimulatedWorld) -> None:
         assert await world.host("user").run(lambda: asyncio.run(call())) == [1, 2, 3]
         with world.crash(server):
             await trio.sleep(1)
+
+
+async def with_https(world: SimulatedWorld) -> None:
+    def serve() -> None:
+        application = fastapi.FastAPI()
+        application.get("/")(lambda: "hello")
+        uvicorn.run(application, host="0.0.0.0", port=443, ssl_certfile=SERVER_FILE, log_config=None)
+
+    def call() -> None:
+        time.sleep(0.1)
+        assert requests.get("https://web/", verify=AUTHORITY_FILE, timeout=5).json() == "hello"
+        context = ssl.create_default_context(cafile=AUTHORITY_FILE)
+        assert httpx.get("https://web/", verify=context, trust_env=False).json() == "hello"
+
+    world.host("web", serve)
+    await world.host("user").run(call)
+
+
+async def with_apscheduler(world: SimulatedWorld) -> None:
+    def count_jobs() -> int:
+        jobs: list[int] = []
+        scheduler = BackgroundScheduler()
+        scheduler.add_job(jobs.append, "cron", [1], second="5/10", timezone="Asia/Tokyo")
+        scheduler.start()
+        time.sleep(60)
+        scheduler.shutdown()
+        return len(jobs)
+
+    assert await world.host("app").run(count_jobs) == 6
 
 
 async def with_kademlia(world: SimulatedWorld) -> None:
