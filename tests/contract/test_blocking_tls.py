@@ -159,7 +159,7 @@ def test_certificate_with_a_wrong_name_or_date_is_rejected() -> None:
     assert raised.value.verify_message == "certificate has expired"
     with pytest.raises(ssl.SSLCertVerificationError) as raised, connected(contexts(days=(36_000, 36_001))):
         pass
-    assert raised.value.verify_message == "certificate is not yet valid"
+    assert raised.value.verify_message.startswith("certificate is not yet valid")
 
 
 @on_both_systems

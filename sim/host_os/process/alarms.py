@@ -25,6 +25,7 @@ __all__ = ["alarm", "get_timer", "set_timer"]
 
 _ITIMER_REAL: Final = 0
 _CPU_TIMERS: Final = (1, 2)  # ITIMER_VIRTUAL and ITIMER_PROF
+_SECONDS_MAX: Final = (1 << 63) / 1e9
 _MICROSECOND: Final = 1000  # in ns; the resolution of these calls
 _PERIOD_MIN: Final = 50_000  # in ns; Linux merges the signals that a process cannot handle in time
 
@@ -84,6 +85,8 @@ def _setting(running: _Alarm | None) -> tuple[float, float]:
 def _nanoseconds(seconds: float) -> int:
     if math.isnan(seconds):
         raise ValueError("Invalid value NaN (not a number)")
+    if abs(seconds) > _SECONDS_MAX:
+        raise OverflowError("timestamp too large to convert to C PyTime_t")
     if seconds < 0:
         raise _invalid_argument()
     return math.ceil(round(seconds * 1e6, 3)) * _MICROSECOND
@@ -132,5 +135,7 @@ def set_timer(which: int, seconds: float, interval: float = 0.0, /) -> tuple[flo
 
 def alarm(seconds: int, /) -> int:
     """Stand in for ``signal.alarm``. The remaining seconds are rounded, but never to 0."""
+    if not -(1 << 31) <= index(seconds) < 1 << 31:
+        raise OverflowError("Python int too large to convert to C int")
     remaining, _ = set_timer(_ITIMER_REAL, index(seconds) % (1 << 32))
     return max(int(remaining + 0.5), 1) if remaining else 0

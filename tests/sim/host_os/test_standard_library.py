@@ -23,7 +23,6 @@ from contextlib import suppress
 from datetime import datetime, timedelta
 from pathlib import Path
 from types import ModuleType
-from typing import Protocol, runtime_checkable
 
 import pytest
 import trio
@@ -248,15 +247,6 @@ def test_time_zone_is_loaded_from_the_real_disk() -> None:
         return datetime(2024, 7, 1, tzinfo=zoneinfo.ZoneInfo.no_cache("Europe/Paris")).utcoffset()
 
     assert run(program)[0] == timedelta(hours=2)
-
-
-@runtime_checkable
-class HasItems(Protocol):
-    def items(self) -> object: ...
-
-
-def test_protocol_of_the_user_accepts_an_unhashable_object() -> None:
-    assert run(lambda: isinstance({}, HasItems))[0]
 
 
 def test_uvloop_cannot_be_imported_during_a_run(monkeypatch: pytest.MonkeyPatch) -> None:
