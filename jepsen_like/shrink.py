@@ -145,7 +145,9 @@ def simpler_faults(plan: P) -> Iterator[P]:
 def _weaker(fault: Fault) -> Iterator[Fault]:
     if fault.kind not in KINDS:  # a preemption
         if fault.amount or fault.duration:
-            yield replaced(fault, amount=0, duration=0)
+            yield replaced(fault, kind="preempt", amount=0, duration=0)
+        if fault.kind != "preempt" and fault.amount >= 2000:  # a stall, which lasts whole ms
+            yield replaced(fault, amount=fault.amount // 2000 * 1000)
         return
     kind = KINDS[fault.kind]
     if kind.durations[0] < fault.duration:

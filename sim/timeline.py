@@ -218,8 +218,10 @@ class PreemptionEvent(FaultEvent, kw_only=True):
     @property
     def label(self) -> str:
         stall = f" for {self.amount} µs" if self.amount else ""
+        if self.fault != "preempt":
+            stall = f" for {self.amount / 1e6:.3f} s"
         caller = "" if self.line is None or str(self.line) == self.location else f", called from {self.line}"
-        return f"preempt {self.thread} on {self.targets[0]}{stall} in {self.location}{caller}"
+        return f"{self.fault} {self.thread} on {self.targets[0]}{stall} in {self.location}{caller}"
 
 
 class HealEvent(_Event, kw_only=True):

@@ -12,18 +12,21 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
-from itertools import chain, zip_longest
+from itertools import chain, count, zip_longest
 from typing import Final, NamedTuple
 
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import Fault
+from tercet.sim.faults.kind import CALL_FAULTS
 from tercet.sim.testbed.nemesis import HostIo
 from tercet.sim.timeline import CrashEvent
 
 from .runs import SimulationResult
+from .stages import POWER_CUTS
 
 __all__ = [
     "CrashPoint",
+    "PointSeeds",
     "after_last_call",
     "crash_points",
     "lines_first",
@@ -56,7 +59,37 @@ class CrashPoint(NamedTuple):
     def fault(self, kind: str, lag: int = 0) -> Fault:
         """Return a fault of this kind that starts at this point, or ``lag`` ms later."""
         host = self.io.host
-        return Fault(0, kind, _DOWN_MS, (host,), 0, self.io.event, host, "", self.number, lag, self.is_before)
+        duration = 0 if kind in CALL_FAULTS else _DOWN_MS
+        return Fault(0, kind, duration, (host,), 0, self.io.event, host, "", self.number, lag, self.is_before)
+
+
+class PointSeeds:
+    """Chooses the seeds of the runs that inject faults at crash points.
+
+    Only the baseline's seed is sure to lead to the same point again. But the seed also decides what a fault
+    leaves behind, for example through the order of ``listdir``. So the first fault of a kind at each place in
+    the code gets the baseline's seed, and each later one a new seed. Every power cut gets a new seed.
+    """
+
+    def __init__(self, baseline_seed: int) -> None:
+        self._baseline_seed = baseline_seed
+        self._new_seeds = count()  # the baseline's seed is among them, which does no harm
+        self._visited: set[Hashable] = set()  # pairs of a kind and a site
+        self._first_seeds: dict[CrashPoint, int] = {}  # of the first run at each point
+
+    def choose(self, kind: str, points: Sequence[CrashPoint]) -> int:
+        """Return the seed for a run with a fault at each point. A second point is in the recovery."""
+        if kind in POWER_CUTS:
+            return next(self._new_seeds)
+        if not points:
+            return self._baseline_seed
+        point = points[0]
+        if len(points) > 1:
+            return self._first_seeds[point]
+        seed = next(self._new_seeds) if (kind, point.site) in self._visited else self._baseline_seed
+        self._visited.add((kind, point.site))
+        self._first_seeds.setdefault(point, seed)
+        return seed
 
 
 def _numbered(result: SimulationResult, hosts: Collection[str]) -> Iterator[tuple[HostIo, int]]:

@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from tercet.sim.faults.catalog import KINDS, Fault, Schedule, Trait, generate_fault
+from tercet.sim.faults.kind import CALL_FAULTS
 from tercet.sim.testbed.nemesis import HostIo
 
 from .plan import in_order
@@ -49,6 +50,10 @@ _THEMES: Final = {
     ),
     "one process": (("kill-process", "write", 3), ("kill-process", "sync", 1), ("kill-process", "send", 2)),
     "shutdowns": (("terminate", "receive", 2), ("terminate", "send", 1), ("terminate", "write", 1)),
+    "failed calls": (
+        ("no-space", "write", 2), ("short-write", "write", 2), ("io-error", "write", 1),
+        ("io-error", "sync", 3),
+    ),
     "lost writes": (
         ("power-cut", "reply", 4), ("power-cut-all", "reply", 3), ("power-cut", "write", 2),
         ("power-cut", "sync", 1), ("kill", "write", 1), ("kill", "sync", 1), ("crash-at-disk", "write", 1),
@@ -184,6 +189,10 @@ class FaultPlacer:
             *(() if self._writers else _DISK_KINDS),
             *["duplicate-message"] * ("datagram" not in self._sites),
         ]
+        # Hardly any program survives a failed fsync that a power cut follows. So by default, calls fail only
+        # at crash points, without other faults.
+        if not self._writers or not {"disk-errors", "disk-full"} & set(kinds):
+            useless += CALL_FAULTS
         if not members and len(self._hosts) < 2 and "send" not in self._sites:
             useless += [name for name in kinds if KINDS[name].family in _NETWORK_FAMILIES]
         allowed = [name for name in kinds if name not in useless] or list(kinds)
@@ -208,7 +217,9 @@ class FaultPlacer:
     def _sites_for(self, name: str, place: str) -> list[list[_Site]]:
         found = []
         for host, sites in self._sites.get(place, {}).items():
-            if name in _DELAYS:
+            if name in CALL_FAULTS:
+                found.append([site for site in sites if name in site.io.faults and host in self._hosts])
+            elif name in _DELAYS:
                 found.append(sites)
             elif host in (self._shared if name == "kill-process" else self._hosts):
                 is_pair = KINDS[name].targets == "pair"
@@ -270,6 +281,9 @@ class FaultPlacer:
             fault = replace(fault, amount=0)  # the process that makes the call
         if Trait.ARMED in kind.traits:  # it counts operations by itself
             return _Placed(replace(fault, amount=rng.randint(1, _COUNT_MAX)), at)
+        if name in CALL_FAULTS:
+            trigger = replace(fault, at=0, event=io.event, host=io.host, count=site.on_host, is_before=True)
+            return _Placed(trigger, io.at)
         lag = site.wait_ms * rng.randint(2, 3) // 4
         if not lag and Trait.ON_SEND not in kind.traits and rng.random() < 0.25:
             lag = _logarithmic(rng, 1, 32)  # between operations

@@ -3,8 +3,9 @@
 ``7`` is a seed without faults. ``7,pause@120+400:c1,kill@0+400:a~send3:a`` adds faults in the text form of
 ``sim.schedules``. ``7,pct`` schedules tasks by priority (probabilistic concurrency testing, PCT).
 
-``preempt:a/2=50~jobs.py:31:acquire*3`` stalls the second thread of a for 50 µs, when it acquires a lock in
-that line for the third time. ``7,preempt=calls+code+stalls`` lets the seed choose the preemptions.
+``preempt:a/2=50~jobs.py:31:acquire*3`` delays the second thread of a for 50 µs, when it acquires a lock in
+that line for the third time. ``stall-thread:`` and ``stall-process:`` have the same form.
+``7,preempt=calls+code+delays+stalls`` lets the seed choose the preemptions.
 
 With ``7,posix``, a power cut may lose everything that POSIX allows, and not only what ext4 or XFS can lose.
 """
@@ -13,14 +14,14 @@ from __future__ import annotations
 
 import random
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Literal, TypeAlias
 
 import msgspec
 
 from tercet.core.suggest import unknown_name_message
 from tercet.sim.faults.catalog import Fault, Schedule
-from tercet.sim.host_os.preemption import Preempt, Preemption
+from tercet.sim.host_os.preemption import STALL_PROCESS, STALL_THREAD, Preempt, Preemption
 from tercet.sim.schedules import format_fault, read_fault
 
 __all__ = ["FileSystem", "TestPlan", "choose_preemption", "in_order", "read_plan"]
@@ -29,12 +30,13 @@ __all__ = ["FileSystem", "TestPlan", "choose_preemption", "in_order", "read_plan
 FileSystem: TypeAlias = Literal["common", "posix"]
 
 _PREEMPTION = re.compile(
-    r"preempt:(?P<host>[^/]+)/(?P<thread>[1-9]\d*)(\+(?P<rounds>\d+))?"
+    r"(?P<kind>[\w-]+):(?P<host>[^/]+)/(?P<thread>[1-9]\d*)(\+(?P<rounds>\d+))?"
     r"(=(?P<stall>\d+))?~(?P<site>[\w.:-]+)(\*(?P<count>[1-9]\d*))?"
 )
 _MODES = {str(one.name).lower(): one for one in Preempt}
-#: The share of the runs that also preempt inside Python code, and of those with faults that stall threads.
-_CODE_SHARE, _STALL_SHARE = 0.2, 0.75
+_CODE_SHARE = 0.2  # of the runs, which also preempt inside Python code
+_DELAY_SHARE = 0.75  # of the runs of a test with faults, in which each preemption takes time
+_STALL_SHARE = 0.33  # of the runs that may have pauses, in which threads and processes also stall
 
 
 class TestPlan(msgspec.Struct, frozen=True):
@@ -55,12 +57,14 @@ class TestPlan(msgspec.Struct, frozen=True):
         return ",".join([str(self.seed), *options, *preempt, *map(_format_fault, self.schedule)])
 
 
-def choose_preemption(rng: random.Random, may_stall: bool) -> Preempt:
-    """Return ``TestPlan.preempt`` for a run of the search. Only a test with faults may stall threads."""
+def choose_preemption(rng: random.Random, kinds: Collection[str], *, may_delay: bool) -> Preempt:
+    """Return ``TestPlan.preempt`` for a run of the search, which may have these ``kinds`` of fault."""
     mode = Preempt.CALLS
     if rng.random() < _CODE_SHARE:
         mode |= Preempt.CODE
-    if may_stall and rng.random() < _STALL_SHARE:
+    if may_delay and rng.random() < _DELAY_SHARE:
+        mode |= Preempt.DELAYS
+    if "pause" in kinds and rng.random() < _STALL_SHARE:
         mode |= Preempt.STALLS
     return mode
 
@@ -69,7 +73,7 @@ def _format_fault(fault: Fault) -> str:
     if isinstance(fault, Preemption):
         stall, count = f"={fault.amount}" * bool(fault.amount), f"*{fault.count}" * (fault.count > 1)
         rounds = f"+{fault.duration}" * bool(fault.duration)
-        return f"preempt:{fault.targets[0]}/{fault.thread}{rounds}{stall}~{fault.site}{count}"
+        return f"{fault.kind}:{fault.targets[0]}/{fault.thread}{rounds}{stall}~{fault.site}{count}"
     return format_fault(fault)
 
 
@@ -107,9 +111,11 @@ def _parse_preemption(text: str) -> Preemption:
     stall, thread, count = int(found["stall"] or 0), int(found["thread"]), int(found["count"] or 1)
     rounds = int(found["rounds"] or 0)
     return Preemption(
-        0, "preempt", rounds, (found["host"],), stall, count=count, thread=thread, site=found["site"]
+        0, found["kind"], rounds, (found["host"],), stall, count=count, thread=thread, site=found["site"]
     )
 
 
 def _parse_fault(text: str) -> Fault:
-    return _parse_preemption(text) if text.startswith("preempt:") else read_fault(text)
+    if text.partition(":")[0] in ("preempt", STALL_THREAD, STALL_PROCESS):
+        return _parse_preemption(text)
+    return read_fault(text)

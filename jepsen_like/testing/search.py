@@ -2,8 +2,9 @@
 
 The first run is a baseline with seed 0 and no faults. It reveals the test's duration, its hosts and their
 operations. The search then goes through its ``stages``. In each, it first crashes the programs at their
-``crash_points``, one at a time, and then again during their recovery. After that, ``placement`` generates
-random schedules, whose choices come from Hypothesis or from a given list of seeds.
+``crash_points``, one at a time, and then again during their recovery. It also fails each file call.
+After that, ``placement`` generates random schedules, whose choices come from Hypothesis or from a given list
+of seeds.
 
 A failure is shrunk by delta debugging. Hypothesis's shrinker needs hundreds or thousands of runs, because it
 does not know which faults fired, or that another seed may need fewer of them.
@@ -15,9 +16,9 @@ import random
 import time
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import combinations, count, cycle, islice, repeat
+from itertools import chain, combinations, count, cycle, islice, zip_longest
 from math import ceil, inf
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 import hypothesis
 from hypothesis import (
@@ -37,11 +38,13 @@ from msgspec.structs import replace
 from tercet.net.common.exception_groups import only_leaf
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import Schedule
+from tercet.sim.faults.kind import CALL_FAULTS
 from tercet.sim.host_os.preemption import Preempt
 
 from ..shrink import shrink_schedule
 from .crash_points import (
     CrashPoint,
+    PointSeeds,
     after_last_call,
     crash_points,
     lines_first,
@@ -65,6 +68,10 @@ _EXAMPLES_MAX: Final = 2000
 _SEARCH_CPU_SECONDS: Final = 40.0
 #: The part of the runs for crash points after which those of the recovery have their turn.
 _FIRST_CRASH_SHARE: Final = 0.7
+#: The part of the runs for crash points that kills leave for failed calls, if the test has any.
+_FAILED_CALL_SHARE: Final = 0.25
+#: If there is time, each point is killed at this many more times, with other seeds.
+_KILL_REPEATS: Final = 2
 #: With the default budget, each kind of crash is tried at this many lines, however slow the runs are.
 _LINES_MAX: Final = 200
 _AFTER_LAST_CALL_MS: Final = 5  # longer than an fsync
@@ -75,6 +82,7 @@ _SHRINK_CPU_SECONDS: Final = 60.0
 #: With more preemptions left, ``_with_fewer_faults`` would take too many runs.
 _PREEMPTIONS_TO_MOVE: Final = 8
 
+T = TypeVar("T")
 RunPlan = Callable[[TestPlan], SimulationResult]
 
 
@@ -244,10 +252,43 @@ class Search:
         # The bugs of protocols and threads need several faults, so the random runs matter more for those.
         is_concurrent = self._baseline.has_threads or any(one.io.event == "send" for one in self._points)
         share = 0.1 if not self._baseline.uses_files else 0.5 if is_concurrent else 0.9
-        length = (stage_end - budget.spent) * share / max(len(crashes), 1)
+        length = (stage_end - budget.spent) * share
+        end = budget.spent + length
+        call_faults = [kind for kind in CALL_FAULTS if kind in stage.kinds and stage.crash == "kill"]
+        if call_faults and self._baseline.uses_files:
+            length *= 1 - _FAILED_CALL_SHARE
+        length /= max(len(crashes), 1)
         for kind, points in crashes.items():
             if (failure := self._try_crash(stage._replace(crash=kind), points, budget, length)) is not None:
                 return failure
+        return self._try_failed_calls(stage, call_faults, budget, end)
+
+    def _try_failed_calls(
+        self, stage: Stage, kinds: Sequence[str], budget: _Budget, end: float
+    ) -> SimulationResult | None:
+        """Fail each file call in each way that applies to it, until the budget has reached ``end``."""
+        first_turns: list[list[tuple[str, CrashPoint]]] = []
+        later_turns: list[list[tuple[str, CrashPoint]]] = []
+        own = slice(self._shard.number - 1, None, self._shard.total)
+        for kind in kinds:
+            points = [point for point in self._points if point.is_before and kind in point.io.faults]
+            of_lines, others = lines_first(points)
+            first_turns.append([(kind, point) for point in of_lines[own]])
+            later_turns.append([(kind, point) for point in others[own]])
+            self._summary.add_seen(kind, (_identity([point]) for point in (*of_lines[own], *others[own])))
+        first = _interleaved(first_turns)
+        runs_required = min(len(first), _LINES_MAX) if self._covers_all_lines else 0
+        seeds = PointSeeds(self._baseline.plan.seed)
+        for number, (kind, point) in enumerate([*first, *_interleaved(later_turns)]):
+            is_in_budget = budget.spent < end
+            if not is_in_budget and number >= runs_required:
+                break
+            plan = self._crash_plan(stage, (point.fault(kind),), seeds.choose(kind, [point]))
+            result = self._count(plan, budget if is_in_budget else None)
+            if kind in result.fired:
+                self._summary.add_tried(kind, _identity([point]))
+            if result.error is not None:
+                return result
         return None
 
     def _try_crash(
@@ -260,17 +301,16 @@ class Search:
         line_count = len(of_lines[self._shard.number - 1 :: self._shard.total])
         runs_required = min(line_count, _LINES_MAX) if self._covers_all_lines else 0
         second: dict[object, tuple[CrashPoint, ...]] = {}
-        # A kill has one outcome, and the baseline's seed leads to the same point. The seed also decides what
-        # a power cut loses, so each of those gets another seed, and the points are tried repeatedly.
+        # The seed decides what a power cut loses, so the points are tried repeatedly.
         is_power_cut = stage.crash in POWER_CUTS
-        seeds = count() if is_power_cut else repeat(self._baseline.plan.seed)
+        seeds = PointSeeds(self._baseline.plan.seed)
         labels = stage.crash, f"{stage.crash} during recovery"
         self._summary.add_seen(labels[0], map(_identity, first))
         self._summary.add_points(point for (point,) in first)
 
         def try_one(points: tuple[CrashPoint, ...], charged: _Budget | None) -> SimulationResult:
             faults = tuple(point.fault(stage.crash) for point in points)
-            result = self._count(self._crash_plan(stage, faults, next(seeds)), charged)
+            result = self._count(self._crash_plan(stage, faults, seeds.choose(stage.crash, points)), charged)
             if sum(event.kind == "fault" for event in result.timeline) >= len(points):
                 self._summary.add_tried(labels[len(points) - 1], _identity(points))
                 self._summary.add_crash(points[0])
@@ -286,8 +326,8 @@ class Search:
         def results() -> Iterator[SimulationResult]:
             for point in after_last_call(all_points) if budget.spent < begin + length else ():
                 fault = point.fault(stage.crash, _AFTER_LAST_CALL_MS)
-                yield self._count(self._crash_plan(stage, (fault,), next(seeds)), budget)
-            remaining = cycle(first) if is_power_cut else iter(first)
+                yield self._count(self._crash_plan(stage, (fault,), seeds.choose(stage.crash, [])), budget)
+            remaining = cycle(first) if is_power_cut else iter(first * (1 + _KILL_REPEATS))
             for points in islice(remaining, runs_required):
                 # Runs beyond the share are extra, or a large program would get no random runs.
                 yield try_one(points, budget if budget.spent < begin + length else None)
@@ -311,7 +351,7 @@ class Search:
     def _plan(
         self, stage: Stage, placer: FaultPlacer, seed: int, rng: random.Random, *, pct: bool
     ) -> TestPlan:
-        preempt = choose_preemption(stream(seed, "preemption"), may_stall=bool(self._kinds))
+        preempt = choose_preemption(stream(seed, "preemption"), stage.kinds, may_delay=bool(self._kinds))
         return TestPlan(seed, placer.schedule(rng), pct, preempt, stage.file_system)
 
     def _generate(
@@ -355,6 +395,11 @@ class Search:
             if not failed or isinstance(error, KeyboardInterrupt):
                 raise
         return failed[0] if failed else None
+
+
+def _interleaved(lists: Iterable[list[T]]) -> list[T]:
+    """Return the first item of each list, then the second of each, and so on."""
+    return [item for item in chain.from_iterable(zip_longest(*lists)) if item is not None]
 
 
 def _identity(points: Sequence[CrashPoint]) -> tuple[object, ...]:

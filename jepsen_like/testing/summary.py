@@ -36,8 +36,7 @@ class Summary:
             return
         self.runs += 1
         self._fired |= result.fired
-        if result.preemptions:
-            self._fired.add("preempt")
+        self._fired.update(preemption.kind for preemption in result.preemptions)
         self._trusted |= result.trusted
         if result.uses_files and POWER_CUTS & result.fired:
             self._file_systems.add(result.plan.file_system)

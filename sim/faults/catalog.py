@@ -21,7 +21,7 @@ from tercet.net.common.failpoint_names import POINTS
 
 from ..engine.seeds import stream
 from . import injectors as injectors  # registers the kinds
-from .kind import REGISTERED, Fault, Kind, Trait, failpoint_of
+from .kind import IO_ERROR, NO_SPACE, REGISTERED, SHORT_WRITE, Fault, Kind, Trait, failpoint_of
 
 __all__ = [
     "AT_POINTS",
@@ -53,6 +53,8 @@ KINDS: Mapping[str, Kind] = MappingProxyType(REGISTERED)
 #: The kinds that accept a failpoint name as a suffix.
 AT_POINTS = tuple(name for name, kind in KINDS.items() if kind.at_points)
 _NAMED = 0.6  # probability that a generated fault of these kinds names a failpoint
+#: In a test with programs, each key also selects these kinds, which aim the same errors at single calls.
+_FOR_PROGRAMS = {"disk-errors": (NO_SPACE, IO_ERROR), "disk-full": (NO_SPACE, SHORT_WRITE)}
 
 Schedule: TypeAlias = tuple[Fault, ...]
 
@@ -94,7 +96,8 @@ def has_trait(fault: Fault, traits: Trait) -> bool:
 def parse_kinds(text: str, environment: Environment = Environment.CAMPAIGN) -> tuple[str, ...]:
     """Parse ``all``, ``none``, or a comma-separated list of kinds and families into a tuple of kinds.
 
-    Only the result for ``all`` depends on the environment.
+    The environment determines the result for ``all``. With programs, ``disk-errors`` and ``disk-full`` also
+    select the kinds that fail single calls with the same errors.
 
     Raises:
         ValueError: A name is unknown. The message lists the valid names.
@@ -113,6 +116,9 @@ def parse_kinds(text: str, environment: Environment = Environment.CAMPAIGN) -> t
             families = dict.fromkeys(kind.family for kind in KINDS.values())
             raise ValueError(unknown_name_message("fault", part, (*families, *KINDS)))
         chosen |= dict.fromkeys(found)
+    if Environment.PROGRAMS in environment:
+        for name in list(chosen):
+            chosen |= dict.fromkeys(_FOR_PROGRAMS.get(name, ()))
     return tuple(chosen)
 
 

@@ -15,7 +15,18 @@ from ..world.link import Link, MessageFault
 from ..world.world import SimWorld
 from .context import FaultContext, Heal, cut, others
 from .hosts import Hosts
-from .kind import INSTANT, REGISTERED, Fault, Trait, failpoint_of, fault_kind, grace_period
+from .kind import (
+    INSTANT,
+    IO_ERROR,
+    NO_SPACE,
+    REGISTERED,
+    SHORT_WRITE,
+    Fault,
+    Trait,
+    failpoint_of,
+    fault_kind,
+    grace_period,
+)
 from .message_faults import install_proxies, isolate_until_snapshot_needed, withhold
 from .operator import Job, Operator
 from .rare_point import fault_at_rare_point
@@ -722,6 +733,24 @@ def _terminate(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str
     return None if manager is None else manager.terminate(grace_period(fault) * _MS)
 
 
+@fault_kind(NO_SPACE, "failed-call", "one", Trait.TESTBED, durations=INSTANT)
+def _no_space(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    """Fail a program's next call that needs disk space with ENOSPC."""
+    return _on_next_call(context, targets[0], fault)
+
+
+@fault_kind(SHORT_WRITE, "failed-call", "one", Trait.TESTBED, durations=INSTANT)
+def _short_write(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    """Cut short a program's next write of 2 or more bytes. The next write to that file fails with ENOSPC."""
+    return _on_next_call(context, targets[0], fault)
+
+
+@fault_kind(IO_ERROR, "failed-call", "one", Trait.TESTBED, durations=INSTANT)
+def _io_error(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    """Fail a program's next change or fsync of a file or directory with EIO."""
+    return _on_next_call(context, targets[0], fault)
+
+
 # -- helpers ----------------------------------------------------------------------------------------
 
 
@@ -739,6 +768,14 @@ def _on_next_message(
     for link in links:
         link.message_faults.append(fault)
     return _noop if links else None
+
+
+def _on_next_call(context: FaultContext[SimWorld], name: str, fault: Fault) -> Heal | None:
+    host = context.sim.host(name)
+    if host.service_manager is None:  # a member
+        return None
+    host.disk.call_faults.append(fault.kind)
+    return _noop
 
 
 def _add_latency(links: list[Link], fault: Fault) -> Heal:

@@ -11,10 +11,18 @@ import msgspec
 
 from tercet.net.common.failpoint_names import POINTS
 
-__all__ = ["INSTANT", "REGISTERED", "Fault", "Kind", "Trait", "failpoint_of", "fault_kind", "grace_period"]
+__all__ = [
+    "CALL_FAULTS", "INSTANT", "IO_ERROR", "NO_SPACE", "REGISTERED", "SHORT_WRITE", "Fault", "Kind", "Trait",
+    "failpoint_of", "fault_kind", "grace_period",
+]  # fmt: skip
 
 #: The ``durations`` of a fault that has none.
 INSTANT: Final = (0, 0)
+NO_SPACE: Final = "no-space"
+SHORT_WRITE: Final = "short-write"
+IO_ERROR: Final = "io-error"
+#: The kinds of fault that fail one file call of a program.
+CALL_FAULTS: Final = (NO_SPACE, SHORT_WRITE, IO_ERROR)
 _DEFAULT_GRACE_MS: Final = 10_000  # as for ``docker stop``
 #: "some" is at least one host, but not all. "pair" is a source and a destination. "all" names no hosts.
 Targets: TypeAlias = Literal["one", "leader", "some", "pair", "client", "all"]

@@ -39,6 +39,8 @@ from ..engine.engine import seconds_to_ns
 from ..engine.seeds import current_run_loop, join_run_loop, stream
 from ..world.host import CURRENT_PROCESS, DeferredWakeup, Process, ProcessDied, Waiter
 from ..world.world import SimMachine, SimWorld
+from .disk_errors import ERROR_OF_FAULT, FAULTS_OF_CALL, is_caused_by_disk_error
+from .durations import Durations
 from .nodes import Directory
 from .preemption import Preemptor
 
@@ -47,8 +49,8 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 __all__ = [
     "FIRST_DESCRIPTOR", "POLLERR", "POLLHUP", "POLLIN", "POLLNVAL", "POLLOUT", "POLLRDHUP",
     "CallRecorder", "Description", "HostThread", "Kernel", "ProcessState", "WaitQueue", "block",
-    "current_kernel", "current_process", "end_call", "machine_of", "os_error", "polling_charge", "report_io",
-    "start_due_faults", "system_call", "until", "with_slack",
+    "current_kernel", "current_process", "disk_error", "end_call", "machine_of", "os_error", "polling_charge",
+    "report_io", "start_due_faults", "system_call", "until", "with_slack",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -144,6 +146,7 @@ class ProcessState:
         self.handled_signals = 0  # how many handlers have run
         self.signalled = WaitQueue()  # fires when a signal is caught or becomes pending
         self.wakeup_descriptor = -1
+        self.has_disk_error = False  # a fault has failed one of its file calls
 
     def or_signal(self, ready: Callable[[], object]) -> Callable[[], object]:
         """Return the condition of a wait that a caught signal also ends. It needs the queue ``signalled``."""
@@ -185,6 +188,7 @@ class Kernel:
         self.threads: dict[int, HostThread] = {}  # unfinished ones, by the ``id`` of their ``Thread``
         self.turns = 0
         self.preemptor = Preemptor(sim.engine)
+        self.durations = Durations(sim.seed)  # of file calls and process starts
         self.on_thread_killed: Callable[[], object] = lambda: None  # called after the thread has unwound
         self.descriptors: dict[int, Description] = {}  # numbers are unique across hosts, and never reused
         self.inheritable: set[int] = set()  # the descriptors without FD_CLOEXEC
@@ -201,7 +205,9 @@ class Kernel:
         #: Called with the host and each record that a program logs at an enabled level.
         self.on_log: Callable[[str, logging.LogRecord], None] = lambda host, record: None
         #: Called with the host and the arguments of ``report_io``.
-        self.on_file_io: Callable[[str, str, str, str], None] = lambda host, event, call, path: None
+        self.on_file_io: Callable[[str, str, str, str, tuple[str, ...]], None] = lambda *_: None
+        #: The hosts on which a schedule has injected disk errors. A test that injects one itself expects it.
+        self.hosts_with_disk_faults: set[str] = set()
         #: Called with the description whenever a descriptor of a live process is closed.
         self.on_close: list[Callable[[Description], None]] = []
         #: Receives the programs' calls. It is None except in the run that a failure report shows.
@@ -214,6 +220,14 @@ class Kernel:
         """Return the state of a process; None means the caller's."""
         process = process or current_process()
         return self._states.get(process) or self._states.setdefault(process, ProcessState())
+
+    def explains_exit(self, process: Process, error: BaseException) -> bool:
+        """Return whether a scheduled disk fault explains an unhandled error, so that the program restarts."""
+        return (
+            process.host.name in self.hosts_with_disk_faults
+            and self.state(process).has_disk_error
+            and is_caused_by_disk_error(error)
+        )
 
     def singleton(self, kind: Callable[[], T]) -> T:
         """Return this run's only instance of ``kind``, creating it if necessary."""
@@ -291,21 +305,44 @@ def system_call() -> Process:
     return process
 
 
-def report_io(event: str, call: str, path: str) -> None:
+def report_io(event: str, call: str, path: str, faults: tuple[str, ...] | None = None) -> bool:
     """Announce a change ("write") or a "sync" of the disk that is about to happen. It is a crash point.
 
     Args:
         call: The name of the system call, such as "rename".
         path: What it acts on, for people: "/data/log", or "/data/a to /data/b".
+        faults: The kinds of fault that can fail this call. None stands for its row in ``FAULTS_OF_CALL``.
+
+    Returns:
+        Whether a fault makes this write short.
 
     Raises:
+        OSError: A fault has failed the call, which must not take effect.
         ProcessDied: A fault has killed the caller, so the call must not take effect.
     """
     kernel, process = current_kernel(), current_process()
     if kernel.thread is None and len(process.host.children) > 1:
         kernel.trusted.add("the atomicity of a Trio task's file calls between two awaits")
-    kernel.on_file_io(process.host.name, event, call, path)
+    if faults is None:
+        faults = FAULTS_OF_CALL[call]
+    kernel.on_file_io(process.host.name, event, call, path, faults)
     process.check()
+    kernel.durations.add_call()
+    waiting = machine_of(process).disk.call_faults
+    for kind in waiting:
+        if kind in faults:
+            waiting.remove(kind)
+            if kind in ERROR_OF_FAULT:
+                raise disk_error(ERROR_OF_FAULT[kind])
+            kernel.state(process).has_disk_error = True
+            return True
+    return False
+
+
+def disk_error(code: int) -> OSError:
+    """Return the error with which a fault fails a file call, and note that the caller has received it."""
+    current_kernel().state().has_disk_error = True
+    return os_error(code)
 
 
 def end_call(result: T) -> T:
@@ -475,6 +512,7 @@ class HostThread:
         is_finished = False
         try:
             with suppress(ProcessDied), self._scope:
+                await self._wait_while_stalled()
                 while self.process.alive and not (is_finished := self._continue()):
                     assert self._request is not None
                     try:
@@ -482,6 +520,8 @@ class HostThread:
                     except BaseException as error:
                         self._deliver(outcome.Error(error))
                         await trio.lowlevel.checkpoint_if_cancelled()
+                    if self.kernel.preemptor.stalled_until:
+                        await self._wait_while_stalled()
         finally:
             if not (is_finished or self._returned or self._frozen):
                 self._killed = True
@@ -497,6 +537,12 @@ class HostThread:
         self.exited.fire()
         if result is not None and self.process.alive and not (self._killed or self._frozen):
             on_exit(result)
+
+    async def _wait_while_stalled(self) -> None:
+        """Wait for the end of a stall of the whole process, at which another of its threads may be."""
+        engine = self.kernel.sim.engine
+        while (left := self.kernel.preemptor.stalled_until.get(self.process, 0) - engine.now) > 0:
+            await engine.sleep(left / 1e9)
 
     def _deliver(self, result: outcome.Outcome[Any]) -> None:
         if not self._is_ahead:

@@ -8,6 +8,9 @@ The seed preempts the n-th visit of a site with a probability of about rate / n.
 not be known, and a hot loop does not use up the preemptions. Each site has its own random sequence, so a
 cache that is warm in one process and cold in another does not shift the decisions at other sites.
 
+A *stall* is a preemption that lasts up to many seconds, as after SIGSTOP or during swapping. It holds back
+one thread or all threads of one process, while the other processes of the host go on. It counts as a pause.
+
 Source: Musuvathi et al., "Finding and reproducing Heisenbugs in concurrent programs", OSDI 2008.
 """
 
@@ -37,8 +40,8 @@ from ..world.host import Process
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
-    "HARNESS", "LIBRARY", "ORIGINS", "SIMULATOR", "TESTED", "Preempt", "Preemption", "Preemptor", "locate",
-    "tested_frame",
+    "HARNESS", "LIBRARY", "ORIGINS", "SIMULATOR", "STALL_PROCESS", "STALL_THREAD", "TESTED", "Preempt",
+    "Preemption", "Preemptor", "locate", "tested_frame",
 ]  # fmt: skip
 
 #: Where code comes from. The harness runs the test, and what it does must not affect the run.
@@ -49,8 +52,21 @@ _HARNESS: Final = (
 )  # fmt: skip
 _LIBRARIES: Final = frozenset({*sys.stdlib_module_names, "tercet", "trio", "outcome", "sniffio"})
 _RATES: Final = (1.0, 0.3, 0.1, 0.03)
-#: The longest stall, which is CPython's switch interval. The shortest is a thousandth of it.
-_STALL_MICROSECONDS: Final = 5000
+#: The longest delay, which is CPython's switch interval. The shortest is a thousandth of it.
+_DELAY_MICROSECONDS: Final = 5000
+#: The part of a run's preemptions at calls that become stalls. The seed chooses one.
+_STALL_SHARES: Final = (0.5, 0.15, 0.03)
+_STALLS_MAX: Final = 3  # that the seed chooses in a run
+#: The range of a stall in ms. Its end is that of the search's longest pauses.
+_STALL_MS: Final = (128, 16_384)
+STALL_THREAD: Final = "stall-thread"
+STALL_PROCESS: Final = "stall-process"
+#: The stand-ins for file and SQLite calls.
+_FILE_CALLS: Final = (
+    "tercet.sim.host_os.fs.",
+    "tercet.sim.host_os.databases.",
+    "tercet.sim.host_os.io.descriptors",
+)
 _ROUNDS: Final = 3  # the seed chooses fewer extra rounds than this
 #: The seed preempts at most this often in a run, and looks at this many events inside Python code.
 _PREEMPTIONS_MAX, _EVENTS_MAX = 1000, 50_000
@@ -67,14 +83,15 @@ class Preempt(Flag):
     NEVER = 0
     CALLS = auto()  # at the calls of locks, queues, files and sockets
     CODE = auto()  # also inside the code under test, which is several times slower
-    STALLS = auto()  # a preempted thread loses 5 µs to 5 ms; otherwise no virtual time passes
+    DELAYS = auto()  # a preempted thread loses 5 µs to 5 ms; otherwise it does so only at some file calls
+    STALLS = auto()  # a few preemptions at calls last up to 16 s
 
 
 class Preemption(Fault, frozen=True, order=True):
     """Preempts a thread of the host ``targets[0]`` for ``amount`` µs, at its ``count``-th visit of ``site``.
 
     ``thread`` numbers the threads that the host has started. Both numbers start at 1. A site has the form
-    ``jobs.py:31:acquire``. The kind is "preempt", and ``at`` is 0.
+    ``jobs.py:31:acquire``. The kind is "preempt", ``STALL_THREAD`` or ``STALL_PROCESS``, and ``at`` is 0.
 
     The thread continues when all others wait or have been preempted after it. ``duration`` is not a time, but
     the number of further such rounds that it sits out.
@@ -82,6 +99,11 @@ class Preemption(Fault, frozen=True, order=True):
 
     thread: int = 1
     site: str = ""
+
+    @property
+    def is_stall(self) -> bool:
+        """Whether this is a stall, which is skipped once the test has waited for healing."""
+        return self.kind != "preempt"
 
 
 class Preemptible(Protocol):
@@ -156,6 +178,11 @@ class Preemptor:
         #: Called with the host and a description of each preemption.
         #: Called with each preemption, the name of its thread and its place in the code.
         self.on_preempt: Callable[[Preemption, str, str], object] = lambda fault, thread, location: None
+        #: For each process that has been stalled as a whole, when it continues, in virtual ns.
+        self.stalled_until: dict[Process, int] = {}
+        self._stalls_left = _STALLS_MAX  # for the seed
+        self._stalls_end = -1  # when the last stall ends, in virtual ns
+        self._may_stall = True  # False once the test has waited for healing
         self._engine = engine
         self._mode = Preempt.NEVER
         self._scheduled: dict[tuple[str, int, str, int], Preemption] = {}
@@ -180,6 +207,11 @@ class Preemptor:
         self._watches_loops = Preempt.CODE in mode or any(
             site.endswith(_ITERATION) for _, _, site, _ in self._scheduled
         )
+
+    def end_stalls(self) -> int:
+        """Start no more stalls. Return when the last one ends in virtual ns, or -1 if there was none."""
+        self._may_stall = False
+        return self._stalls_end
 
     def add(self, thread: Preemptible) -> tuple[str, int]:
         """Register a new thread, and return its host and number. A lone thread is never preempted."""
@@ -286,15 +318,42 @@ class Preemptor:
         if site.visits == site.due:
             site.due = self._next_due(site)
             if fault is None and len(self.fired) < _PREEMPTIONS_MAX:
-                fault = self._choose(thread, site, count)
+                fault = self._choose(thread, site, count, what)
+        if fault is not None and fault.is_stall and not self._can_stall(thread):
+            return
         if fault is not None and thread.can_be_preempted() and _may_switch(frame, what):
             self._preempt(thread, frame, fault)
 
-    def _choose(self, thread: Preemptible, site: _Site, count: int) -> Preemption:
-        (host, number), chance = thread.key, self._uniform(f"length/{site.name}/{site.visits}")
-        stall = int(_STALL_MICROSECONDS * 1000**-chance) if Preempt.STALLS in self._mode else 0
-        rounds = 0 if stall else int(chance * _ROUNDS)
-        return Preemption(0, "preempt", rounds, (host,), stall, count=count, thread=number, site=site.name)
+    def _can_stall(self, thread: Preemptible) -> bool:
+        """Return False after healing, and on the test's own host, which no fault targets."""
+        return self._may_stall and thread.process.host.service_manager is not None
+
+    def _choose(self, thread: Preemptible, site: _Site, count: int, what: str) -> Preemption:
+        host, number = thread.key
+        visit = f"{site.name}/{site.visits}"
+        chance = self._uniform(f"length/{visit}")
+        kind = "preempt"
+        rounds = microseconds = 0
+        is_call = not what.startswith(_IN_CODE)
+        if is_call and self._can_stall(thread) and self._chooses_stall(visit):
+            self._stalls_left -= 1
+            kind = STALL_THREAD if self._uniform(f"whole/{visit}") < 0.5 else STALL_PROCESS
+            shortest, longest = _STALL_MS
+            microseconds = 1000 * int(shortest * (longest / shortest) ** chance)
+        elif Preempt.DELAYS in self._mode:
+            microseconds = int(_DELAY_MICROSECONDS * 1000**-chance)
+        elif is_call and self._uniform(f"disk/{visit}") < 0.5 and _is_in_file_call():
+            # Even a healthy disk takes time. Rivals that poll for a lock, as SQLite does, wake up meanwhile.
+            microseconds = int(_DELAY_MICROSECONDS * chance)
+        else:
+            rounds = int(chance * _ROUNDS)
+        return Preemption(0, kind, rounds, (host,), microseconds, count=count, thread=number, site=site.name)
+
+    def _chooses_stall(self, visit: str) -> bool:
+        if Preempt.STALLS not in self._mode or not self._stalls_left:
+            return False
+        share = _STALL_SHARES[int(self._uniform("stall share") * len(_STALL_SHARES))]
+        return self._uniform(f"stall/{visit}") < share
 
     def _add_site(self, key: tuple[str, int, str]) -> _Site:
         name = re.sub(r"[^\w.:-]", "", f"{basename(key[0])}:{key[1]}:{key[2]}")
@@ -318,11 +377,16 @@ class Preemptor:
     def _preempt(self, thread: Preemptible, frame: FrameType, fault: Preemption) -> None:
         self.fired.append(fault)
         self.on_preempt(fault, thread.name, locate(frame))
+        if fault.is_stall:
+            end = self._engine.now + fault.amount * 1000
+            self._stalls_end = max(self._stalls_end, end)
+            if fault.kind == STALL_PROCESS:
+                self.stalled_until[thread.process] = end
         thread.preempted_at = fault.site
-        thread.give_way(self._stall, fault.amount * 1000, fault.duration)
+        thread.give_way(self._wait, fault.amount * 1000, fault.duration)
         thread.preempted_at = None
 
-    async def _stall(self, nanoseconds: int, rounds: int) -> None:
+    async def _wait(self, nanoseconds: int, rounds: int) -> None:
         """Wait for events of the engine. Each follows all runnable tasks, and all events that are due."""
         for delay in (nanoseconds, *[0] * min(rounds, _PREEMPTIONS_MAX)):
             done = trio.Event()
@@ -339,6 +403,12 @@ def _loop_starts(code: CodeType) -> frozenset[int]:
     """Return the targets of the backward jumps at which CPython can release the GIL."""
     jumps = (one for one in dis.get_instructions(code) if "JUMP_BACKWARD" in one.opname)
     return frozenset(one.argval for one in jumps if one.opname != "JUMP_BACKWARD_NO_INTERRUPT")
+
+
+def _is_in_file_call() -> bool:
+    """Return whether the caller is inside a stand-in for a file or SQLite call."""
+    modules = (str(frame.f_globals.get("__name__")) for frame, _ in walk_stack(sys._getframe()))
+    return any(module.startswith(_FILE_CALLS) for module in modules)
 
 
 def _may_switch(frame: FrameType, what: str) -> bool:

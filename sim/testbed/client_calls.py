@@ -26,7 +26,7 @@ from ..world.host import CURRENT_PROCESS, ProcessDied
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["ADDRESS", "format_call", "format_value", "report_call", "report_client_calls"]
+__all__ = ["ADDRESS", "describe_error", "format_call", "format_value", "report_call", "report_client_calls"]
 
 #: Memory addresses in reprs, which are nondeterministic and uninformative.
 ADDRESS: Final = re.compile(r" at 0x[0-9a-fA-F]+")
@@ -39,6 +39,11 @@ def format_value(value: object) -> str:
     """Return a value's repr, abbreviated and without memory addresses."""
     text = value.__name__ if isfunction(value) else ADDRESS.sub("", repr(value))
     return text if len(text) <= _VALUE_CHARACTERS_MAX else f"{text[:_VALUE_CHARACTERS_MAX]}..."
+
+
+def describe_error(error: BaseException) -> str:
+    """Return the type and the message of an exception, without memory addresses."""
+    return f"{type(error).__name__}: {ADDRESS.sub('', str(error))}"
 
 
 def format_call(name: str, args: Sequence[object], kwargs: Mapping[str, object]) -> str:

@@ -2,7 +2,8 @@
 
 The host's main process is a service manager. It runs each function in a process of its own, and restarts it
 after a crash until it has finished once. Exceptions are never lost: they propagate to the task that awaits
-the program, or otherwise fail the test.
+the program, or otherwise fail the test. The one exception is an exit that a scheduled disk fault explains,
+which counts as a crash.
 """
 
 from __future__ import annotations
@@ -22,11 +23,12 @@ import trio
 from tercet.net.common.exception_groups import only_leaf
 from tercet.net.world import World
 
-from ..host_os.kernel import current_kernel
+from ..host_os.kernel import current_kernel, current_process
 from ..host_os.process import shutdown, signals
 from ..host_os.process.threads import run_in_thread
 from ..world.host import Process, ProcessDied
 from ..world.world import SimWorld
+from .client_calls import describe_error
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -56,7 +58,10 @@ class Program(Generic[T]):
         self._result: outcome.Outcome[T] | None = None
         self._finished = trio.Event()
         self._process: Process | None = None  # None while it is not running
-        self._is_stopping = False  # the process ends because of a signal, so the program has not finished
+        self._is_stopping = (
+            False  # a signal or a disk error ends the process, so the program has not finished
+        )
+        self._has_disk_error = False  # it is a disk error
         self._holds: set[object] = set()  # it does not restart while there are any
 
     @property
@@ -95,7 +100,8 @@ class Program(Generic[T]):
         self.starts += 1
         if self.starts > 1:
             self.host.log(f"restarts {self.name}")
-        self._is_stopping = False
+        self._is_stopping = self._has_disk_error = False
+        current_kernel().durations.add_start(self.host._sim.host(self.host.name))
         self._process = process = self.host._sim.spawn(self.host.name, self._run, f"{self.host}: {self.name}")
         process.name = self.name
         process.on_end[self] = partial(self._on_end, process)
@@ -103,6 +109,7 @@ class Program(Generic[T]):
     def _on_end(self, process: Process) -> None:
         self._process = None
         process.was_killed = not self.exited or bool(current_kernel().state(process).threads)
+        current_kernel().durations.note_end()
         shutdown.clean_up(process)
         if process.fatal_signal:
             self.host.log(f"{self.name} is killed by {process.fatal_signal}")
@@ -123,7 +130,7 @@ class Program(Generic[T]):
                 await self._run_on_trio(process, lambda: awaitable)
             process.check()
             self.exited = not self._is_stopping or isinstance(self._result, outcome.Error)
-            if not self.exited:
+            if not self.exited and not self._has_disk_error:
                 self.host.log(f"{self.name} has shut down")
             self.host._sim.end_process(process)
 
@@ -153,6 +160,10 @@ class Program(Generic[T]):
         process.check()
         if isinstance(result, outcome.Error):
             error = only_leaf(result.error)
+            if current_kernel().explains_exit(process, error):
+                self._is_stopping = self._has_disk_error = True
+                self.host.log(f"{self.name} exits with {describe_error(error)}")
+                return
             if isinstance(error, KeyboardInterrupt):
                 if not current_kernel().state().has_caught_signal:
                     raise result.error  # the user has interrupted the test
@@ -169,7 +180,10 @@ class Program(Generic[T]):
 
     def _on_lingering(self) -> None:
         """Return the result early, because a thread that the function has left running may never end."""
-        if self._result is not None:
+        if self._has_disk_error:  # the test is waiting for the restart
+            self.kill()
+            current_process().check()
+        elif self._result is not None:
             self._finished.set()
 
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from ..cluster import Cluster
 from ..engine.engine import SECOND
 from ..faults.catalog import KINDS, Fault, Schedule, Trait, has_trait
-from ..faults.kind import grace_period
+from ..faults.kind import CALL_FAULTS, grace_period
 from ..faults.nemesis import OperatorInjector
 from ..faults.sim_nemesis import SimNemesis
 from ..host_os.kernel import Kernel, current_process
@@ -24,6 +24,8 @@ from .own_code import responsible_line
 __all__ = ["HostIo", "TestbedNemesis"]
 
 _MS: Final = 1_000_000
+#: The kinds of fault that make file calls fail.
+_DISK_FAULTS: Final = (*CALL_FAULTS, "disk-errors", "disk-full")
 _DELAYS_SHOWN: Final = 4  # for each fault
 _ACTIVITY_MAX: Final = 100_000  # operations that a run records
 
@@ -40,6 +42,7 @@ class HostIo(NamedTuple):
     site: tuple[str, int] | None = None
     #: For a program's write, sync or send, the line of the user's own code that caused it, if there is one.
     line: SourceLine | None = None
+    faults: tuple[str, ...] = ()  # the kinds of fault that can fail this call
 
 
 class TestbedNemesis(SimNemesis):
@@ -82,11 +85,14 @@ class TestbedNemesis(SimNemesis):
             self.waited_at = self.timeline.now()
         self._waits += 1
         self._triggers.clear()
+        self._busy_until = max(self._busy_until, self.kernel.preemptor.end_stalls())
         await trio.lowlevel.checkpoint()
         while (left := self._busy_until - self.sim.engine.now) >= 0:
             await self.sim.sleep((left + 1) / SECOND)
         for link in self.sim.network.links(self.sim.hosts, self.sim.hosts):
             link.message_faults.clear()
+        for host in self.sim.hosts.values():
+            host.disk.call_faults.clear()
 
     def stop(self) -> None:
         """End the fault phase with the test. Paused hosts resume, so that their programs can be cancelled."""
@@ -96,6 +102,11 @@ class TestbedNemesis(SimNemesis):
         for host in self.sim.hosts.values():
             host.disarm()
             host.paused = False
+
+    def _begin(self, fault: Fault) -> bool:
+        if fault.kind in _DISK_FAULTS:
+            self.kernel.hosts_with_disk_faults.update(fault.targets)
+        return super()._begin(fault)
 
     def _extend(self, fault: Fault, begin: int) -> None:
         """Note when a fault ends, and when the last message that it delays is due."""
@@ -113,10 +124,12 @@ class TestbedNemesis(SimNemesis):
         if event == "send" and self._active:
             self._note_delay(host, peer)
 
-    def _on_file_io(self, host: str, event: str, call: str, path: str) -> None:
+    def _on_file_io(self, host: str, event: str, call: str, path: str, faults: tuple[str, ...]) -> None:
         line = responsible_line(self.kernel)
-        self._record(HostIo(self.timeline.now(), host, event, "", False, (call, call_site()), line))
+        self._record(HostIo(self.timeline.now(), host, event, "", False, (call, call_site()), line, faults))
         for fault in self._take_due(host, event, ""):
+            if fault.is_before and fault.kind in CALL_FAULTS and fault.kind not in faults:
+                continue  # it would fail a later call, and the report would name this one
             action = f"{host} calls {call} on {path}{describe_call_site()}"
             if fault.is_before:
                 self._begin_triggered(fault, f"right before {action}", CURRENT_PROCESS.get(None))

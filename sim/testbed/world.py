@@ -30,7 +30,9 @@ from ..engine.seeds import stream
 from ..faults.catalog import KINDS, LEADER, Fault, Schedule
 from ..host_os import patches
 from ..host_os.isolation.watchdog import ProgramHung, blocked_threads
+from ..host_os.kernel import current_process
 from ..host_os.preemption import Preempt, Preemption
+from ..host_os.process import signals
 from ..schedules import require_valid_schedule
 from ..simulation import Simulation
 from ..timeline import ErrorEvent, LostWriteEvent, PreemptionEvent, TimelineEvent
@@ -38,7 +40,7 @@ from ..violation import PropertyViolation
 from ..world.host import CURRENT_PROCESS, Host
 from ..world.journal import MODELS, Model
 from .call_log import CallLog, name_of_caller
-from .client_calls import ADDRESS, report_client_calls
+from .client_calls import ADDRESS, describe_error, report_client_calls
 from .fault_handle import FaultHandle
 from .host import Program, SimulatedHost
 from .nemesis import HostIo, TestbedNemesis
@@ -117,7 +119,7 @@ class SimulatedWorld:
             trace=trace,
             scheduler_hook=scheduler_hook,
             file_system=file_system,
-            make_nemesis=partial(TestbedNemesis, on_thread_error=self._fail),
+            make_nemesis=partial(TestbedNemesis, on_thread_error=self._on_thread_error),
         )
         assert isinstance(self._simulation.nemesis, TestbedNemesis)
         self._nemesis = self._simulation.nemesis
@@ -433,12 +435,18 @@ class SimulatedWorld:
     def _on_unhandled(self, program: Program[Any], error: BaseException) -> None:
         self._fail(f"{program.name} on {program.host}", error)
 
+    def _on_thread_error(self, source: str, error: BaseException) -> None:
+        """Fail the test, unless a disk fault explains the error. The program then restarts as a whole."""
+        process = current_process()
+        if self._kernel.explains_exit(process, error):
+            self._log_event(process.host.name, f"{source} exits with {describe_error(only_leaf(error))}")
+            signals.send(process, signals.SIGKILL)
+        else:
+            self._fail(source, error)
+
     def _fail(self, source: str, error: BaseException) -> None:
         """Fail the test with an unhandled error. Only the first one is raised."""
-        cause = only_leaf(error)
-        self._timeline.note(
-            "", f"{source} failed with {type(cause).__name__}: {ADDRESS.sub('', str(cause))}", ErrorEvent
-        )
+        self._timeline.note("", f"{source} failed with {describe_error(only_leaf(error))}", ErrorEvent)
         if self._error is None:
             self._error = error
             with suppress(TypeError):
@@ -448,7 +456,7 @@ class SimulatedWorld:
     def _on_preempt(self, fault: Preemption, thread: str, location: str) -> None:
         event = PreemptionEvent(
             at=self.now,
-            end=self.now,
+            end=self.now + (fault.amount / 1e6 if fault.is_stall else 0),
             fault=fault.kind,
             targets=fault.targets,
             amount=fault.amount,

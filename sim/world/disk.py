@@ -99,6 +99,8 @@ class SimDisk:
         self.slow_factor = 1
         self.error_rate = 0.0
         self.capacity: int | None = None
+        #: The kinds of fault that each wait for the next file call of a program to which they apply.
+        self.call_faults: list[str] = []
         self.lying = False
         self.misreads = 0  # number of upcoming file reads that return a flipped bit
         self.torn = False  # the next power cut tears the last write

@@ -218,7 +218,7 @@ class _File:
             # The file is visible and takes space, but SQLite never trusts what a previous run left in it.
             descriptor = files.open_descriptor(f"{self._path}-shm", os.O_RDWR | os.O_CREAT, _FILE_MODE)
             try:
-                files.find_file(descriptor).truncate((region + 1) * size)
+                files.find_file(descriptor).allocate(0, (region + 1) * size)
             finally:
                 current_kernel().close(descriptor)
             while len(regions) <= region:

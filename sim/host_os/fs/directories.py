@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Any, Final, NoReturn
 
 from ...engine.escape_guard import refuse
-from ..kernel import current_kernel, current_process, os_error, report_io, system_call
+from ..kernel import current_kernel, current_process, disk_error, os_error, report_io, system_call
 from ..nodes import Directory, Node
 from .file_system import FileSystem
 from .metadata import look_up, status
@@ -44,10 +44,16 @@ _RealEntry: Final = os.DirEntry
 _SOCKET_PATH_MAX: Final = 107  # in bytes
 
 
-def use_disk(system: FileSystem) -> None:
-    """Count a disk operation for the faults that are armed. It can fail with an I/O error."""
+def use_disk(system: FileSystem, *, allocates: bool = False) -> None:
+    """Count a disk operation for the faults that are armed.
+
+    Raises:
+        OSError: A fault has failed it, with EIO or, only if it ``allocates`` blocks, with ENOSPC.
+    """
     current_process().disk_operation()
-    system.disk.check_error()
+    problem = system.disk.random_error()
+    if problem is not None:
+        raise disk_error(errno.ENOSPC if allocates and problem.errno == errno.ENOSPC else errno.EIO)
 
 
 def begin_disk_call() -> FileSystem:
@@ -107,7 +113,7 @@ def mkdir(path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
     with naming(path):
         system = begin_disk_call()
         place = _free_place(system, text, dir_fd, for_directory=True)
-    report_io("write", "mkdir", place.path)
+        report_io("write", "mkdir", place.path)
     node = system.create(place.directory, stat.S_IFDIR | mode & 0o1777 & ~current_kernel().state().umask)
     system.set_entries((place.directory, place.name, node))
 
@@ -162,7 +168,7 @@ def symlink(src: Any, dst: Any, target_is_directory: bool = False, *, dir_fd: in
         if not 0 < len(target) < PATH_MAX:
             raise os_error(errno.ENAMETOOLONG if target else errno.ENOENT)
         place = _free_place(system, text, dir_fd)
-    report_io("write", "symlink", place.path)
+        report_io("write", "symlink", place.path)
     node = system.create(place.directory, stat.S_IFLNK | 0o777)
     node.fill(target)
     system.set_entries((place.directory, place.name, node))
@@ -188,7 +194,7 @@ def link(
             raise os_error(errno.EPERM)
         if node.real is not None:
             raise os_error(errno.EXDEV)
-    report_io("write", "link", f"{node.path} to {place.path}")
+        report_io("write", "link", f"{node.path} to {place.path}")
     system.set_entries((place.directory, place.name, node))
 
 
@@ -203,7 +209,7 @@ def remove(path: Any, *, dir_fd: int | None = None) -> None:
             raise os_error(errno.EISDIR if isinstance(node, Directory) else errno.ENOTDIR)
         _require_removable(system, place, node, as_directory=False)
         _require_own(node)
-    report_io("write", "unlink", place.path)
+        report_io("write", "unlink", place.path)
     system.set_entries((place.directory, place.name, None))
 
 
@@ -217,7 +223,7 @@ def rmdir(path: Any, *, dir_fd: int | None = None) -> None:
             raise os_error({"": errno.EBUSY, ".": errno.EINVAL, "..": errno.ENOTEMPTY}[place.name])
         _require_removable(system, place, node := _existing(place), as_directory=True)
         _require_empty(node)
-    report_io("write", "rmdir", place.path)
+        report_io("write", "rmdir", place.path)
     system.set_entries((place.directory, place.name, None))
 
 
@@ -250,7 +256,7 @@ def rename(src: Any, dst: Any, *, src_dir_fd: int | None = None, dst_dir_fd: int
         if replaced is not None:
             _require_empty(replaced)
         _require_own(node)
-    report_io("write", "rename", f"{old.path} to {new.path}")
+        report_io("write", "rename", f"{old.path} to {new.path}")
     system.set_entries((old.directory, old.name, None), (new.directory, new.name, node))
 
 

@@ -20,6 +20,7 @@ from ...engine.engine import SECOND
 from ...engine.seeds import stream
 from ...world.journal import Journal
 from ...world.world import SimMachine
+from ..durations import Durations
 from ..nodes import Attributes, Directory, Node
 
 __all__ = ["HOME", "FileSystem"]
@@ -49,7 +50,9 @@ class FileSystem:
         open_nodes: Returns the nodes that the host's processes have open.
     """
 
-    def __init__(self, machine: SimMachine, open_nodes: Callable[[], Iterable[Node]]) -> None:
+    def __init__(
+        self, machine: SimMachine, durations: Durations, open_nodes: Callable[[], Iterable[Node]]
+    ) -> None:
         self.machine = machine
         self.disk = machine.disk
         self.journal = Journal[Callable[[], None]](machine.disk.model, operator.call)
@@ -57,6 +60,7 @@ class FileSystem:
         self.rng = stream(machine.engine.seed, "file system", machine.name)
         self._tick = self.rng.choice(_TICKS_NS)
         self._order, self._salt = self.rng.choice(("hash", "hash", "oldest", "newest")), self.rng.randbytes(8)
+        self._durations = durations  # they advance the clock
         self._open_nodes = open_nodes
         self._number = _FIRST_NUMBER
         self._used = 0  # the bytes in the host's own files that have a name
@@ -74,8 +78,14 @@ class FileSystem:
         return directory
 
     def now(self) -> int:
-        """Return the time for a timestamp, in ns."""
-        return self.machine.clock.wall_ns() // self._tick * self._tick
+        """Return the time for a timestamp, in ns.
+
+        A tick begins whenever a process starts. A real start takes longer than a tick, so the files of
+        successive processes never have the same timestamp.
+        """
+        now = self.machine.clock.wall_ns() + self._durations.elapsed_ns
+        started_at = self._durations.started_at.get(self.machine.name, 0)
+        return now - (now - started_at) % self._tick
 
     def note_access(self, node: Node) -> None:
         """Update the access time of a node that is being read, as the mount option ``relatime`` does."""

@@ -15,11 +15,13 @@ from zlib import crc32
 from ...engine.engine import SECOND
 from ...engine.escape_guard import refuse
 from ...world.inode import Inode
+from ..disk_errors import faults_of_write
 from ..io import descriptors
 from ..kernel import (
     FIRST_DESCRIPTOR,
     current_kernel,
     current_process,
+    disk_error,
     end_call,
     os_error,
     report_io,
@@ -70,6 +72,7 @@ class OpenFile(NodeDescription):
         self.system, self.node, self.flags = system, node, flags
         self.inode = None if isinstance(node, Directory) else node.contents
         self.offset = 0
+        self._was_cut_short = False  # a fault has made the latest write short, so the next one fails
 
     @property
     def path(self) -> str:
@@ -89,6 +92,8 @@ class OpenFile(NodeDescription):
             raise os_error(errno.EINVAL)
         inode, disk = self._contents(os.O_WRONLY), self.system.disk
         use_disk(self.system)
+        if self.node.real is None:  # a cache can spare later runs the reading of a real file
+            current_kernel().durations.add_call()
         data = inode.read(offset, size)
         if size and not self.flags & _O_NOATIME:
             self.system.note_access(self.node)
@@ -111,8 +116,14 @@ class OpenFile(NodeDescription):
         inode, system = self._contents(os.O_RDONLY), self.system
         if not data or self.node is system.null:
             return offset, len(data)
-        report_io("write", "write", self.path)
-        use_disk(system)
+        is_short = report_io("write", "write", self.path, faults_of_write(len(data)))
+        if self._was_cut_short:
+            self._was_cut_short = False
+            raise disk_error(errno.ENOSPC)
+        use_disk(system, allocates=True)
+        if is_short:
+            self._was_cut_short = True
+            data = data[: system.rng.randrange(1, len(data))]
         offset = inode.size if self.flags & os.O_APPEND else offset
         if offset + len(data) > _MAX_SIZE:
             raise os_error(errno.EFBIG)
@@ -122,14 +133,15 @@ class OpenFile(NodeDescription):
             fitting = inode.size + max(system.disk.capacity - system.disk.used(), 0) - offset
             if 0 < fitting < len(data) and system.rng.random() < 0.75:
                 data = data[: system.rng.choice((fitting, system.rng.randint(1, fitting)))]
-            system.disk.check_space(offset + len(data) - inode.size)
+            _require_space(system, offset + len(data) - inode.size)
         drop_privileges(system, self.node)
         # Linux checks for SIGKILL before it copies each page, so even a kill can tear a write.
         boundaries = range(_PAGE - offset % _PAGE, len(data), _PAGE)
         copied = system.rng.choice(boundaries) if boundaries else 0
         if copied:
             system.write(self.node, offset, data[:copied])
-            report_io("write", "write", f"{self.path} (the part after {copied:,} of {len(data):,} bytes)")
+            rest = f"{self.path} (the part after {copied:,} of {len(data):,} bytes)"
+            report_io("write", "write", rest, faults=())  # after some bytes, a write returns their number
         system.write(self.node, offset + copied, data[copied:])
         system.disk.engine.note(_NOTE_WRITE, system.machine.index, offset << 16 ^ crc32(data))
         return offset, len(data)
@@ -180,25 +192,44 @@ class OpenFile(NodeDescription):
         """Make the file's contents, or the directory's entries, durable, within a call that has begun."""
         if self.flags & _O_PATH or self.node is self.system.null:
             raise os_error(errno.EBADF if self.flags & _O_PATH else errno.EINVAL)
-        report_io("sync", "fsync", self.path)
-        _sync(self.system, self.node)
+        try:
+            report_io("sync", "fsync", self.path)
+        except OSError as problem:
+            _sync(self.system, self.node, problem)
+        else:
+            _sync(self.system, self.node)
+
+
+def _require_space(system: FileSystem, growth: int) -> None:
+    """Raise ``OSError`` (ENOSPC) unless the files can grow by ``growth`` bytes."""
+    try:
+        system.disk.check_space(growth)
+    except OSError:
+        raise disk_error(errno.ENOSPC) from None
 
 
 def _resize(system: FileSystem, node: Node, size: int, call: str) -> None:
     if size > _MAX_SIZE:
         raise os_error(errno.EFBIG)
     report_io("write", call, node.path)
-    use_disk(system)
-    system.disk.check_space(size - node.contents.size)
+    allocates = call == "fallocate"
+    use_disk(system, allocates=allocates)
+    if allocates:
+        _require_space(system, size - node.contents.size)
     drop_privileges(system, node)
     system.resize(node, size)
 
 
-def _sync(system: FileSystem, node: Node | None) -> None:
-    """Sync one node, or all with None. A thread waits for the disk. A Trio task cannot, and takes no time."""
+def _sync(system: FileSystem, node: Node | None, problem: OSError | None = None) -> None:
+    """Sync one node, or all with None. A thread waits for the disk, but a Trio task cannot.
+
+    Args:
+        problem: The error with which a fault fails the sync, or None. The pages are then clean, not durable.
+    """
     process, thread, disk = current_process(), current_kernel().thread, system.disk
     process.disk_operation()
-    problem = None if node is None else disk.random_error()  # ``os.sync`` reports no errors
+    if node is not None and problem is None:  # ``os.sync`` reports no errors
+        problem = disk.random_error()
     complete, delay = system.begin_sync(node), disk.start_sync()
     if thread is not None:
         thread.call(until, bool, delay / SECOND, ())
@@ -207,7 +238,7 @@ def _sync(system: FileSystem, node: Node | None) -> None:
     if node is not None and problem is not None:
         system.fail_sync(node)
         end_call(None)
-        raise problem
+        raise disk_error(problem.errno or errno.EIO)
     if not disk.lying:
         complete()
     disk.engine.note(_NOTE_SYNC, system.machine.index, system.journal.stamp)

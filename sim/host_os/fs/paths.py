@@ -41,7 +41,7 @@ def current_file_system() -> FileSystem:
     if isinstance(mounted, FileSystem):
         return mounted
     kernel = current_kernel()
-    return FileSystem(machine, lambda: _open_nodes(kernel, machine))
+    return FileSystem(machine, kernel.durations, lambda: _open_nodes(kernel, machine))
 
 
 def _open_nodes(kernel: Kernel, machine: SimMachine) -> Iterator[Node]:

@@ -48,14 +48,21 @@ def _clock() -> HostClock | None:
     return None if process is None else machine_of(process).clock
 
 
+def _elapsed_ns() -> int:
+    """Return the time that file calls and process starts have taken."""
+    return 0 if Kernel.current is None else Kernel.current.durations.elapsed_ns
+
+
 def wall_ns() -> int:
     """Stand in for ``time.time_ns``."""
-    return 0 if (clock := _clock()) is None else clock.wall_ns()
+    clock = _clock()
+    return 0 if clock is None else clock.wall_ns() + _elapsed_ns()
 
 
 def monotonic_ns() -> int:
     """Stand in for ``time.monotonic_ns``, and for the clocks that count CPU time."""
-    return 0 if (clock := _clock()) is None else clock.monotonic_ns()
+    clock = _clock()
+    return 0 if clock is None else clock.monotonic_ns() + _elapsed_ns()
 
 
 def clock_ns(clock: int) -> int:

@@ -122,14 +122,14 @@ def sample_fault(kind: str) -> Fault:
                  amount=max(row.amounts[1] // 2, row.amounts[0], 2) if row.unit else 0)  # fmt: skip
 
 
-@pytest.mark.parametrize("kind", parse_kinds("process"))
+@pytest.mark.parametrize("kind", parse_kinds("process,failed-call"))
 def test_process_fault_does_not_apply_to_a_member(kind: str) -> None:
-    """These kinds act on a user's programs; ``tests/sim/host_os/test_processes.py`` shows their effects."""
+    """These kinds act on a user's programs; the tests in ``tests/sim/host_os`` show their effects."""
     nemesis, _, _ = play((sample_fault(kind),), 3.0)
     assert nemesis.fired == {}
 
 
-@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind not in parse_kinds("process")])
+@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind not in parse_kinds("process,failed-call")])
 def test_every_kind_fires_and_changes_the_world(kind: str) -> None:
     fault = sample_fault(kind)
     if kind == "crash-at-network":

@@ -37,7 +37,7 @@ from tercet.sim.testbed.world import SimTimeout, SimulatedWorld
 from .thread_bugs import BUGS, MODULE_LOCK, in_threads, lock_order
 
 SETUP = Setup(members=0, clients=1, limit=600)
-MODES = (Preempt.CALLS, Preempt.CALLS | Preempt.STALLS, Preempt.CALLS | Preempt.CODE, ~Preempt.NEVER)
+MODES = (Preempt.CALLS, Preempt.CALLS | Preempt.DELAYS, Preempt.CALLS | Preempt.CODE, ~Preempt.STALLS)
 
 
 def play(program: Callable[[], object], plan: TestPlan | None = None) -> SimulationResult:

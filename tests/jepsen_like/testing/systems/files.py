@@ -29,7 +29,7 @@ class Log:
     """A file with one JSON value per line. Opening it discards a torn tail."""
 
     def __init__(self, path: str) -> None:
-        self.file = open(path, "ab+", buffering=0)  # noqa: SIM115
+        self.file = open(path, "ab+")  # noqa: SIM115
         self.records: list[Any] = []
         self.file.seek(0)
         size = 0
@@ -43,6 +43,7 @@ class Log:
 
     def append(self, record: object) -> None:
         self.file.write(json.dumps(record).encode() + b"\n")
+        self.file.flush()  # after a short write, the buffer keeps the rest
         self.records.append(record)
         self.is_dirty = True
 

@@ -1,0 +1,78 @@
+"""The errors that a fault can give to each file call, and the exits of programs that such errors explain.
+
+A call fails only with an error that Linux can return for it. Any call that reaches the disk can fail with
+``EIO``. Only a call that allocates blocks can fail with ``ENOSPC``.
+
+Sources: the sections ERRORS of write(2), fsync(2), open(2), rename(2), unlink(2) and truncate(2); Rebello et
+al., "Can Applications Recover from fsync Failures?", ATC 2020.
+"""
+
+from __future__ import annotations
+
+import errno
+import shutil
+import sqlite3
+from typing import Final
+
+from ..faults.kind import IO_ERROR, NO_SPACE, SHORT_WRITE
+
+__all__ = ["ERROR_OF_FAULT", "FAULTS_OF_CALL", "faults_of_write", "is_caused_by_disk_error"]
+
+ERROR_OF_FAULT: Final = {NO_SPACE: errno.ENOSPC, IO_ERROR: errno.EIO}
+_ALLOCATES: Final = (NO_SPACE, IO_ERROR)
+#: The kinds of fault that apply to each call that is a crash point. "create" is ``open`` of a new file.
+FAULTS_OF_CALL: Final[dict[str, tuple[str, ...]]] = {
+    "write": _ALLOCATES,
+    "fsync": _ALLOCATES,  # a file system may allocate blocks only when it writes them back
+    "fallocate": _ALLOCATES,
+    "create": _ALLOCATES,
+    "mkdir": _ALLOCATES,
+    "mknod": _ALLOCATES,
+    "symlink": _ALLOCATES,
+    "link": _ALLOCATES,
+    "rename": _ALLOCATES,
+    "setxattr": _ALLOCATES,
+    "truncate": (IO_ERROR,),  # extending a file only leaves a hole
+    "unlink": (IO_ERROR,),
+    "rmdir": (IO_ERROR,),
+    "chmod": (IO_ERROR,),
+    "chown": (IO_ERROR,),
+    "utime": (IO_ERROR,),
+    "removexattr": (IO_ERROR,),
+    "sync": (),  # it reports no errors
+    "mmap": (),  # a store into mapped memory has no result
+}
+
+
+def faults_of_write(size: int) -> tuple[str, ...]:
+    """Return the kinds of fault that apply to a write of ``size`` >= 1 bytes."""
+    if size > 1:
+        return (SHORT_WRITE, *FAULTS_OF_CALL["write"])
+    return FAULTS_OF_CALL["write"]
+
+
+def is_caused_by_disk_error(error: BaseException) -> bool:
+    """Return whether ``error`` is how a program would exit after a failed file call.
+
+    That is the call's error, an exception that was raised from it or while handling it, or ``sys.exit`` with
+    a status other than 0. A failed assertion never is, and neither is an outcome of pytest. In an exception
+    group, each member must qualify.
+    """
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_caused_by_disk_error, error.exceptions))
+    if isinstance(error, SystemExit):
+        return bool(error.code)
+    seen: set[int] = set()  # a program can make the chain circular
+    link: BaseException | None = error
+    while isinstance(link, Exception) and not isinstance(link, AssertionError) and id(link) not in seen:
+        if _reports_disk_error(link):
+            return True
+        seen.add(id(link))
+        link = link.__cause__ or link.__context__
+    return False
+
+
+def _reports_disk_error(error: Exception) -> bool:
+    if isinstance(error, sqlite3.OperationalError | shutil.Error):  # these drop the original error
+        return True
+    return isinstance(error, OSError) and error.errno in ERROR_OF_FAULT.values()

@@ -1,0 +1,50 @@
+"""The time that file calls and process starts take.
+
+Only one thread runs at a time, as if all programs shared one processor. So a duration advances the clocks
+that all programs read, and no host's clock gets ahead of another's. The engine's time does not advance: a
+call needs no thread switch, and timers, faults and the timeline keep their round times.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ..engine.escape_guard import is_importing
+from ..engine.seeds import stream
+from ..world.world import SimMachine
+
+__all__ = ["Durations"]
+
+#: The ranges from which the seed chooses, in ns. Many programs read the clock with a resolution of 1 µs.
+_CALL_NS: Final = (1_000, 5_000)
+_START_NS: Final = (1_000_000, 2_000_000)
+
+
+class Durations:
+    """Adds up the durations of one run."""
+
+    def __init__(self, seed: int) -> None:
+        #: By how many ns the programs' clocks are ahead of the hardware clocks of their hosts.
+        self.elapsed_ns = 0
+        #: By host, the wall time in ns at which its latest process started.
+        self.started_at: dict[str, int] = {}
+        rng = stream(seed, "durations")
+        self._call_ns = rng.randrange(*_CALL_NS)  # of each file call
+        self._start_ns = rng.randrange(*_START_NS)  # of each process start
+        self._has_process_ended = False  # since the latest start
+
+    def add_call(self) -> None:
+        """Let the time of one file call pass."""
+        if not is_importing():  # only the first run in a process would make this call
+            self.elapsed_ns += self._call_ns
+
+    def add_start(self, machine: SimMachine) -> None:
+        """Let the time of a process start pass. Processes that start side by side share that time."""
+        if self._has_process_ended:
+            self._has_process_ended = False
+            self.elapsed_ns += self._start_ns
+        self.started_at[machine.name] = machine.clock.wall_ns() + self.elapsed_ns
+
+    def note_end(self) -> None:
+        """Record that a process has ended, so that the next one starts later."""
+        self._has_process_ended = True
