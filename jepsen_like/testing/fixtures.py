@@ -9,6 +9,8 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+from tercet.sim.host_os import patches
+
 __tracebackhide__ = True  # pytest shows only the test's frames
 
 __all__ = ["Fixtures"]
@@ -42,11 +44,14 @@ class Fixtures:
     def _renew(self) -> None:
         item = self._item
         resolved = item._request._fixture_defs
+        has_fixtures = bool(self._active)
         while self._active:
             definition, request = self._active.pop()
             resolved.pop(definition.argname, None)
             item.funcargs.pop(definition.argname, None)
             definition.finish(request)
+        if has_fixtures:
+            patches.remove_leftovers()
         if self._tmp_path is not None:
             _empty(self._tmp_path.cached_result[0])
         item._request._fillfixtures()

@@ -50,7 +50,7 @@ from .process import (
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["STAND_INS", "installed", "prepare"]
+__all__ = ["STAND_INS", "installed", "prepare", "remove_leftovers"]
 
 #: Code that uses the real disk on behalf of the test runner or of Tercet itself.
 _REAL_DISK_USERS: Final = (
@@ -491,6 +491,14 @@ class _Patches:
             self._known |= {id(original): original, id(replacement): replacement}
         return replacement
 
+    def remove_leftovers(self) -> None:
+        """Put the original back wherever a replacement is installed. No run may be in progress."""
+        replacements = {id(replacement) for _, _, replacement in self.rows}
+        for _, owner, attribute, original in self._genuine:
+            if id(vars(owner).get(attribute)) in replacements:
+                setattr(owner, attribute, original)
+        _rebind(self._found[0], self._originals)
+
     @contextmanager
     def applied(self) -> Iterator[None]:
         """Replace everything in the body. Afterwards, also restore the modules that the body has imported."""
@@ -558,6 +566,11 @@ def _without_uvloop() -> Iterator[None]:
 def prepare() -> None:
     """Find the functions to replace, and the references to them, before a test's fixtures can hide any."""
     _patches().resolve()
+
+
+def remove_leftovers() -> None:
+    """Remove the stand-ins that a fixture has saved during a run, and has put back in its teardown."""
+    _patches().remove_leftovers()
 
 
 @contextmanager

@@ -166,9 +166,17 @@ def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: pytest.Fix
         simulation.fixtures.add(fixturedef, request)
 
 
-def pytest_runtest_teardown(item: pytest.Item) -> None:
-    if (simulation := _simulation_of(item)) is not None:
-        simulation.fixtures = None
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
+    simulation = _simulation_of(item)
+    try:
+        yield
+    finally:
+        if simulation is not None and simulation.fixtures is not None:
+            from tercet.sim.host_os import patches
+
+            simulation.fixtures = None
+            patches.remove_leftovers()
 
 
 @pytest.hookimpl(wrapper=True, trylast=True)

@@ -7,7 +7,9 @@ import os
 import socket
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
+from types import BuiltinFunctionType
 from unittest import mock
 
 import pytest
@@ -91,6 +93,18 @@ async def test_hosts_see_what_a_fixture_has_prepared_and_change_their_own_copy(
 
     await world.host("a").run(program)
     await world.host("b").run(program)
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    assert isinstance(time.sleep, BuiltinFunctionType)
+    with ExitStack() as stack:
+        yield stack
+
+
+@three_runs
+async def test_stand_in_that_a_teardown_puts_back_is_removed(world: SimulatedWorld, stack: ExitStack) -> None:
+    stack.enter_context(mock.patch("time.sleep"))
 
 
 def test_changes_in_a_run_end_with_it_and_earlier_ones_stay() -> None:
