@@ -88,7 +88,7 @@ class NoteEvent(_Event, kw_only=True):
 
     kind: ClassVar[EventKind] = "note"
     text: str
-    thread: str = ""  # that wrote it, as in ``ProgramCallEvent``; "" for a line of the simulator
+    thread: str = ""  # that wrote it, as in ``ProgramCallEvent``; "" unless the run records calls
 
 
 class LostWriteEvent(NoteEvent, kw_only=True):
@@ -140,6 +140,7 @@ class ProgramCallEvent(_Event, kw_only=True):
 
     Attributes:
         thread: The name of the process, followed by those of its thread and asyncio task, if any.
+        is_start: The call only begins here. Another event, after those of other threads, has its end.
         outcome: The result or the error, or "" for a success without an interesting result.
         line: The line of the user's own code that caused the call, or None if there is none.
         library_line: The line of an installed package that made the call, or None if ``line`` made it.
@@ -150,6 +151,7 @@ class ProgramCallEvent(_Event, kw_only=True):
     thread: str
     began: float
     call: str
+    is_start: bool = False
     outcome: str = ""
     has_failed: bool = False
     line: SourceLine | None = None
@@ -159,6 +161,8 @@ class ProgramCallEvent(_Event, kw_only=True):
     @property
     def action(self) -> str:
         """The call and its outcome, without the thread and the lines."""
+        if self.is_start:
+            return f"begins {self.call} ..."
         text = f"{self.call} -> {self.outcome}" if self.outcome else self.call
         if self.count > 1:
             return f"{text}, {self.count:,} times"
@@ -411,8 +415,9 @@ def fold_repeated_calls(events: Sequence[TimelineEvent]) -> list[TimelineEvent]:
     for event in events:
         if isinstance(event, ProgramCallEvent):
             last = last_calls.get((event.host, event.thread))
-            if last is not None and (last.has_failed or last is folded[-1]):
-                if (last.call, last.outcome, last.line) == (event.call, event.outcome, event.line):
+            if last is not None and not last.is_start and (last.has_failed or last is folded[-1]):
+                is_equal = (last.call, last.outcome, last.line) == (event.call, event.outcome, event.line)
+                if is_equal and not event.is_start:
                     last.count += 1
                     continue
             event = last_calls[event.host, event.thread] = msgspec.structs.replace(event)

@@ -8,13 +8,14 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeAlias
 
 import msgspec
+from msgspec.structs import replace
 
 from tercet.net.statemachine.base import StateMachine
 from tercet.sim.host_os.isolation.watchdog import ProgramHung
 from tercet.sim.host_os.preemption import Preemption, Preemptor
 from tercet.sim.testbed.nemesis import HostIo
 from tercet.sim.testbed.world import SimulatedWorld
-from tercet.sim.timeline import TimelineEvent, fold_repeated_calls
+from tercet.sim.timeline import NoteEvent, TimelineEvent, fold_repeated_calls
 
 from .hypothesis_calls import context_for_thread, is_rejection, observe_calls
 from .plan import TestPlan
@@ -65,7 +66,14 @@ class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
 
     def repeats(self, other: SimulationResult) -> bool:
         """Return whether this run did the same as ``other``."""
-        return (self.digest, self.seconds, self.timeline) == (other.digest, other.seconds, other.timeline)
+        if (self.digest, self.seconds) != (other.digest, other.seconds):
+            return False
+        return _without_authors(self.timeline) == _without_authors(other.timeline)
+
+
+def _without_authors(events: list[TimelineEvent]) -> list[TimelineEvent]:
+    """Remove the threads from notes, which have them only in a run that records calls."""
+    return [replace(event, thread="") if isinstance(event, NoteEvent) else event for event in events]
 
 
 class NotAwaited(AssertionError):

@@ -19,6 +19,8 @@ from types import FrameType
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+from msgspec.structs import replace
+
 from ..engine.escape_guard import is_importing
 from ..host_os.fs.paths import NodeDescription
 from ..host_os.kernel import HostThread, Kernel
@@ -33,7 +35,10 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 __all__ = ["CallLog", "name_of_caller"]
 
 _CALLS_MAX: Final = 20_000  # older ones are discarded
-_VALUE_CHARS, _SQL_CHARS, _ITEMS_MAX = 60, 200, 6
+_VALUE_CHARS: Final = 60
+_SQL_CHARS: Final = 200
+_TASK_NAME_CHARS: Final = 30
+_ITEMS_MAX: Final = 6  # of a list, a row or a dictionary
 #: The file calls that are recorded, with the number of positional arguments that are shown.
 _FILE_CALLS: Final = {
     **dict.fromkeys(("close", "fsync", "fdatasync", "stat", "lstat", "fstat", "access", "utime"), 1),
@@ -62,7 +67,7 @@ class CallLog:
     def __init__(self, kernel: Kernel, timeline: Timeline) -> None:
         self._kernel = kernel
         self._timeline = timeline
-        #: The calls in the order of their ends, each with the number of the timeline's events before it.
+        #: The starts and ends of calls, each with the number of the timeline's events before it.
         self._calls: deque[tuple[int, ProgramCallEvent]] = deque(maxlen=_CALLS_MAX)
         #: The threads that are in a recorded call, whose inner calls are left out. None: the Trio thread.
         self._busy: set[HostThread | None] = set()
@@ -134,8 +139,11 @@ class CallLog:
 
     def _describe_descriptor(self, file: Any) -> str | None:
         """Return text such as "<lock #7>". The number tells a file from one that has replaced it."""
-        if type(file).__module__ in ("_io", "tempfile") and not getattr(file, "closed", True):
-            file = file.fileno()
+        if type(file).__module__ in ("_io", "tempfile"):
+            try:
+                file = file.fileno()
+            except (AttributeError, OSError, ValueError):  # the call itself reports that
+                return None
         description = self._kernel.descriptors.get(file) if type(file) is int else None
         if not isinstance(description, NodeDescription):
             return None
@@ -234,39 +242,50 @@ class CallLog:
         process = CURRENT_PROCESS.get(None) if thread is None else thread.process
         if process is None or not process.alive or thread in self._busy or is_importing():
             return perform()
-        began = self._timeline.now()
+        start = len(self._timeline.events), self._describe_start(process, call)
+        self._queries.pop(thread, None)
+        self._calls.append(start)
         self._busy.add(thread)
         try:
             result = perform()
         except BaseException as error:
-            self._add(process, began, call, _describe_error(error), has_failed=True)
+            self._finish(start, _describe_error(error), has_failed=True)
             raise
         finally:
             self._busy.discard(thread)
-        self._add(process, began, call, describe(result), has_failed=False)
+        self._finish(start, describe(result), has_failed=False)
         return result
 
-    def _add(self, process: Process, began: float, call: str, outcome: str, *, has_failed: bool) -> None:
-        thread = self._kernel.thread
+    def _describe_start(self, process: Process, call: str) -> ProgramCallEvent:
         line = responsible_line(self._kernel)
-        caller = tested_frame(sys._getframe())
+        caller = source_line(tested_frame(sys._getframe()))
         # Below a Trio task without a line of the user's, the stack continues into the test runner.
-        has_caller = caller is not sys._getframe() and (thread is not None or line is not None)
-        is_in_library = has_caller and source_line(caller) != line
-        event = ProgramCallEvent(
+        has_caller = caller.function != "_describe_start" and (
+            self._kernel.thread is not None or line is not None
+        )
+        return ProgramCallEvent(
             at=self._timeline.now(),
             host=process.host.name,
             thread=name_of_caller(self._kernel),
-            began=began,
+            began=self._timeline.now(),
             call=call,
-            outcome=outcome,
-            has_failed=has_failed,
+            is_start=True,
             line=line,
-            library_line=source_line(caller) if is_in_library else None,
+            library_line=caller if has_caller and caller != line else None,
         )
-        del caller  # it can be this frame
-        self._queries.pop(thread, None)
-        self._calls.append((len(self._timeline.events), event))
+
+    def _finish(self, start: tuple[int, ProgramCallEvent], outcome: str, *, has_failed: bool) -> None:
+        """Add the end of a call. Its start stays only if something else has happened in between.
+
+        A thread that is preempted in ``open`` may have truncated the file long before the call returns.
+        """
+        position = len(self._timeline.events)
+        if self._calls[-1] is start and start[0] == position:
+            self._calls.pop()
+        end = replace(
+            start[1], at=self._timeline.now(), is_start=False, outcome=outcome, has_failed=has_failed
+        )
+        self._calls.append((position, end))
 
 
 def name_of_caller(kernel: Kernel) -> str:
@@ -276,7 +295,9 @@ def name_of_caller(kernel: Kernel) -> str:
         return "" if process is None else process.name
     loop = asyncio._get_running_loop()
     task = None if loop is None else asyncio.current_task(loop)
-    return kernel.thread.name if task is None else f"{kernel.thread.name}/{task.get_name()}"
+    if task is None:
+        return kernel.thread.name
+    return f"{kernel.thread.name}/{_shorten(task.get_name(), _TASK_NAME_CHARS)}"
 
 
 def _open_flags(flags: int) -> list[str]:
@@ -296,7 +317,7 @@ def _describe_error(error: BaseException) -> str:
     if isinstance(error, OSError) and error.errno is not None and error.errno in errno.errorcode:
         return f"{errno.errorcode[error.errno]} ({os.strerror(error.errno)})"
     if isinstance(error, sqlite3.Error):
-        return f"{type(error).__name__}: {error}"
+        return f"{getattr(error, 'sqlite_errorname', type(error).__name__)} ({error})"
     return type(error).__name__
 
 
@@ -328,5 +349,5 @@ def _describe_value(value: Any, depth: int = 0) -> str:
 
 
 def _shorten(text: str, limit: int) -> str:
-    """Omit the middle of a long statement, which usually lists columns."""
+    """Omit the middle of a long text. That of a statement usually lists columns."""
     return text if len(text) <= limit else f"{text[: limit // 3]} ... {text[-(limit * 2 // 3) :]}"

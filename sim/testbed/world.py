@@ -198,7 +198,7 @@ class SimulatedWorld:
 
     def note(self, text: str) -> None:
         """Add a line to the timeline, which is shown if the test fails."""
-        self._timeline.note(CURRENT_PROCESS.get().host.name, text, thread=name_of_caller(self._kernel))
+        self._timeline.note(CURRENT_PROCESS.get().host.name, text, thread=self._author())
 
     async def deploy(self, *machines: type[StateMachine]) -> None:
         """Restart the members one at a time with these classes instead of the present ones.
@@ -473,7 +473,11 @@ class SimulatedWorld:
         with suppress(Exception):  # a handler reports arguments that do not fit the message
             for line in ADDRESS.sub("", record.getMessage()).splitlines():
                 text = f"{record.levelname.lower()}: {line}"
-                self._timeline.note(host, text, thread=name_of_caller(self._kernel))
+                self._timeline.note(host, text, thread=self._author())
+
+    def _author(self) -> str:
+        """Return the thread of a note, which only a timeline with calls shows."""
+        return "" if self._kernel.call_log is None else name_of_caller(self._kernel)
 
     def _log_event(self, host: str, text: str) -> None:
         self._timeline.note(host, text)

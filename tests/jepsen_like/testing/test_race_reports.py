@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import logging
 import os
 import re
 import sqlite3
@@ -64,6 +65,7 @@ def test_calls_of_two_processes_are_interleaved_with_their_results() -> None:
         "hold_lock_file: open('lock', 'a') -> <lock #1>",
         "hold_lock_file: flock(<lock #1>, LOCK_EX)",
         "late: open('lock', 'a') -> <lock #1>",
+        "late: begins flock(<lock #1>, LOCK_EX) ...",
         "hold_lock_file: unlink('lock')",
         "hold_lock_file: close(<lock #1, deleted>)",
         "late: flock(<lock #1>, LOCK_EX) -> the file is now <lock #1, deleted>, called at 0.5",
@@ -107,7 +109,7 @@ def test_sql_calls_show_their_rows_and_transactions() -> None:
         "work: SQL SELECT n FROM t -> no row, autocommit",
         "work: SQL INSERT INTO t VALUES (?) with (7,) -> 1 row changed, begins a transaction",
         "work: SQL SELECT n FROM t -> [(7,)]",
-        "work: SQL INSERT INTO t VALUES (7) -> IntegrityError: UNIQUE constraint failed: t.n",
+        "work: SQL INSERT INTO t VALUES (7) -> SQLITE_CONSTRAINT_UNIQUE (UNIQUE constraint failed: t.n)",
         "work: SQL COMMIT",
     ]
 
@@ -118,7 +120,19 @@ def test_kill_follows_the_call_that_took_effect_and_precedes_the_one_that_did_no
             file.write(b"a")
 
     assert calls(run(work, plan="0,kill@0+20:app~write2:app"))[1] == "work: write(<log #1>, b'a')"
-    assert calls(run(work, plan="0,kill@0+20:app^write2:app"))[1].endswith("b'a') -> never returned")
+    assert calls(run(work, plan="0,kill@0+20:app^write2:app"))[1:3] == [
+        "work: begins write(<log #1>, b'a') ...",
+        "work: write(<log #1>, b'a') -> never returned",
+    ]
+
+
+def test_log_line_names_its_process() -> None:
+    def work() -> None:
+        Path("file").touch()
+        logging.getLogger(__name__).error("done")
+
+    result = run(work, work)
+    assert "app  work#2  error: done" in format_failure(result, [], result)
 
 
 def test_polling_is_folded_into_one_line() -> None:
