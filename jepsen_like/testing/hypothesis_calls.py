@@ -1,26 +1,25 @@
 """Make Hypothesis's ``note``, ``target``, ``assume`` and ``data.draw`` work in every run of a simulated test.
 
 Hypothesis expects one run for each example, inside a test that it controls. ``simulate`` runs an example in
-several worlds, and runs the baseline, given seeds and replays without Hypothesis. This module is the only one
-that uses Hypothesis's build context, which is internal.
+several worlds, and runs the baseline, given seeds and replays without Hypothesis. Only this module and
+``sim.host_os.isolation.loop_thread`` use Hypothesis's build context, which is internal.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import partial
 
 from hypothesis import target
 from hypothesis.control import BuildContext, _current_build_context, currently_in_test_context
 from hypothesis.errors import InvalidArgument, StopTest, UnsatisfiedAssumption
 from hypothesis.internal.conjecture.data import ConjectureData
-from hypothesis.reporting import current_reporter, with_reporter
+from hypothesis.reporting import with_reporter
 
 from ..checkers.verdict import NothingToCheck
 
-__all__ = ["Calls", "context_for_thread", "draw_integer", "is_rejection", "observe_calls", "target_coverage"]
+__all__ = ["Calls", "draw_integer", "is_rejection", "observe_calls", "target_coverage"]
 
 
 @dataclass
@@ -77,17 +76,6 @@ def is_rejection(error: BaseException) -> bool:
         rejections = list(map(is_rejection, error.exceptions))
         return all(rejections)
     return isinstance(error, UnsatisfiedAssumption | NothingToCheck)
-
-
-def context_for_thread() -> Callable[[], AbstractContextManager[None]]:
-    """Return a context manager factory that makes another thread part of this thread's example."""
-    return partial(_adopt, _current_build_context.value, current_reporter())
-
-
-@contextmanager
-def _adopt(context: BuildContext | None, reporter: Callable[[object], None]) -> Iterator[None]:
-    with _current_build_context.with_value(context), with_reporter(reporter):
-        yield
 
 
 def target_coverage(marks: Iterable[str]) -> None:

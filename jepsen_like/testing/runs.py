@@ -17,7 +17,7 @@ from tercet.sim.testbed.nemesis import HostIo
 from tercet.sim.testbed.world import SimulatedWorld
 from tercet.sim.timeline import NoteEvent, TimelineEvent, fold_repeated_calls
 
-from .hypothesis_calls import context_for_thread, is_rejection, observe_calls
+from .hypothesis_calls import is_rejection, observe_calls
 from .plan import TestPlan
 
 __tracebackhide__ = True  # pytest shows only the test's frames
@@ -124,7 +124,6 @@ def run_test(
     with observe_calls() as calls, warnings.catch_warnings(record=True) as caught:
         warnings.filterwarnings("always", message=_NEVER_AWAITED, category=RuntimeWarning)
         warnings.filterwarnings("ignore", message=_OLD_DATE)
-        world.enter_in_threads(context_for_thread())
         try:
             world.run(test)
         except (KeyboardInterrupt, SystemExit):

@@ -28,12 +28,13 @@ from tercet.net.statemachine.base import StateMachine
 from tercet.sim.cluster import Cluster, member_names
 from tercet.sim.engine.escape_guard import harness
 from tercet.sim.faults.catalog import Fault
+from tercet.sim.host_os.isolation.loop_thread import context_for_thread
 from tercet.sim.testbed.world import SimulatedWorld
 
 from . import strategies
 from .failure_report import format_test_timeline
 from .history import History
-from .hypothesis_calls import context_for_thread, target_coverage
+from .hypothesis_calls import target_coverage
 
 __tracebackhide__ = True  # pytest shows only the test's frames
 
@@ -115,7 +116,6 @@ class ClusterMachine(RuleBasedStateMachine):
         return result
 
     def _simulate(self) -> None:
-        self.world.enter_in_threads(self._example)
         with self._example():
             result = outcome.capture(self.world.run, self._serve)
         self._ended = True

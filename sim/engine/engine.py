@@ -18,11 +18,13 @@ from __future__ import annotations
 import array
 import gc
 import hashlib
+import operator
 import random
 import signal
 import threading
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from heapq import heappop, heappush
 from math import inf
 from types import FrameType
@@ -32,7 +34,7 @@ import trio
 
 from . import escape_guard
 from .fast_scheduler import FastScheduler, disable_signal_wakeups, try_fast_scheduler
-from .seeds import SchedulerHook, deterministic_scheduling
+from .seeds import SchedulerHook, borrowed_run_loop, current_run_loop, deterministic_scheduling
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -98,6 +100,12 @@ class Engine(trio.abc.Clock):
         self.describe: Callable[[], list[str]] | None = None
         #: Collects garbage, at intervals of a fixed number of events.
         self.collect: Callable[[], object] = _collect_garbage
+        #: Calls the function that runs Trio, and returns its result. It may do so in another thread.
+        self.launch: Callable[[Callable[[], Any]], Any] = operator.call
+        #: The ID of the thread that runs Trio; 0 before the run.
+        self.loop_thread = 0
+        self._run_loop: object = None  # Trio's runner, while the run lasts
+        self._exit_stacks: list[ExitStack] = []  # from ``exit_stack``, outermost first
         self._iterations = 0
         self._idle_polls = 0
         self._finished = False
@@ -249,26 +257,43 @@ class Engine(trio.abc.Clock):
 
         Raises:
             SimulationStuck, Livelock: The run cannot make progress.
-            escape_guard.Escape: Code accessed the real system, even if it suppressed the error.
+            escape_guard.Escape: Code accessed the real system, even if it suppressed the error. Any other
+                error may be a consequence, so it only becomes the cause of this one.
             KeyboardInterrupt: See ``defer_interrupt``. It is delivered between two events.
         """
-        with (
-            defer_interrupt(self._interrupt),
-            _gc_disabled(),
-            _seeded_global_random(self.seed),
-            deterministic_scheduling(self.seed, self._scheduler_hook),
-        ):
+        with escape_guard.escapes_first(self.escapes):
+            return self._run(async_fn, args)
+
+    def _run(self, async_fn: Callable[..., Awaitable[T]], args: tuple[Any, ...]) -> T:
+        with defer_interrupt(self._interrupt), _gc_disabled(), _seeded_global_random(self.seed):
             try:
-                result = trio.run(self._main, async_fn, args, clock=self)
+                result = self.launch(partial(self._run_trio, async_fn, args))
             except BaseException:
                 if self._failure is not None:
                     raise self._failure from None  # other errors result from canceling all tasks
                 raise
         if self._failure is not None:
             raise self._failure
-        if self.escapes:
-            raise escape_guard.Escape("; ".join(self.escapes))
-        return result[0]  # type: ignore[return-value]
+        value: T = result[0]
+        return value
+
+    def _run_trio(self, async_fn: Callable[..., Awaitable[T]], args: tuple[Any, ...]) -> list[T | None]:
+        self.loop_thread = threading.get_ident()
+        with self.exit_stack() as stack:
+            stack.enter_context(deterministic_scheduling(self.seed, self._scheduler_hook))
+            return trio.run(self._main, async_fn, args, clock=self)
+
+    def exit_stack(self) -> ExitStack:
+        """Return a stack for changes to the real process, which ``clean_up_for_stuck_loop`` also unwinds."""
+        self._exit_stacks.append(ExitStack())
+        return self._exit_stacks[-1]
+
+    def clean_up_for_stuck_loop(self) -> None:
+        """Restore the real process from another thread, because the loop's thread will never continue."""
+        escape_guard.hand_over(threading.get_ident())
+        with borrowed_run_loop(self._run_loop), ExitStack() as outer:
+            for stack in self._exit_stacks:
+                outer.push(stack)
 
     def _interrupt(self) -> None:
         """Schedule ``KeyboardInterrupt`` as the next event. Safe to call from a signal handler."""
@@ -278,13 +303,16 @@ class Engine(trio.abc.Clock):
         result: list[T | None] = [None]
         if self._scheduler_hook is None:
             self._fast_scheduler = try_fast_scheduler()
+        self._run_loop = current_run_loop()
         try:
-            with trio.CancelScope() as self._root, escape_guard.guard(self.escapes):
+            with trio.CancelScope() as self._root, self.exit_stack() as stack:
+                stack.enter_context(escape_guard.guard(self.escapes))
                 if self._failure is None:
                     result[0] = await async_fn(*args)
         finally:
             self._finished = True  # Trio still shuts down, but virtual time is frozen
             self._heap.clear()
+            self._run_loop = None
         return result
 
 

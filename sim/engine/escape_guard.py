@@ -6,25 +6,26 @@ irreversible, so the process has one hook, which is inactive outside runs. Funct
 threads are unaffected.
 
 An escape raises ``Escape`` at the call site and is also recorded, so the run fails even if the program
-suppresses the error. Imports, reads for tracebacks and Trio's check for numeric addresses are allowed because
-they cannot affect a run. Not detected: ``datetime.now``, and clock functions bound with
-``from time import ...`` before the run.
+suppresses the error. The import system, reads for tracebacks and Trio's check for numeric addresses are
+allowed because they cannot affect a run. A module that is being imported may only read. Not detected:
+``datetime.now``, and clock functions bound with ``from time import ...`` before the run.
 
-For user programs, ``sim.host_os`` simulates most of these calls, and this module rejects the rest.
+For user programs, ``sim.host_os`` simulates most of these calls, and this module rejects the rest. Its
+``barrier`` blocks the calls of C code.
 """
 
 from __future__ import annotations
 
+import ctypes
 import os
 import random
-import re
 import ssl
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from threading import get_ident
+from threading import get_ident, get_native_id
 from traceback import walk_stack
 from types import FrameType
 from typing import Any, NoReturn
@@ -32,7 +33,8 @@ from typing import Any, NoReturn
 import trio
 
 __all__ = [
-    "Escape", "guard", "hand_over", "harness", "is_active", "is_guarded_thread", "is_importing", "refuse",
+    "Escape", "describe_callers", "escapes_first", "exempt_thread", "guard", "hand_over", "harness",
+    "is_active", "is_guarded_thread", "is_importing", "refuse",
 ]  # fmt: skip
 
 _FORBIDDEN = (
@@ -49,6 +51,12 @@ _READERS = frozenset({
     "coverage.sysmon",  # from Python 3.14, it reads a source file when it meets the first branch in it
     "tercet.net.tls.load_pem",  # passes a certificate to OpenSSL in a temporary file
 })  # fmt: skip
+#: The events that a module may cause while it is imported, besides opening a file for reading.
+_READING = frozenset({
+    "os.listdir", "os.scandir", "os.getxattr", "os.listxattr", "socket.gethostname", "socket.__new__",
+})  # fmt: skip
+_WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+_SIMULATOR = ("tercet.sim.engine.", "tercet.sim.host_os.")
 _SQLITE_STAND_IN = "tercet.sim.host_os.databases.sqlite"  # opens databases on the simulated disk
 _CLOCKS = (
     "time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns", "process_time",
@@ -69,6 +77,9 @@ class Escape(RuntimeError):
 _escapes: list[str] | None = None  # escapes of the guarded run; None outside runs
 _thread = 0  # ID of the thread that executes the guarded run
 _installed = False
+#: The native ID of the thread that is inside ``harness``, or 0. The barrier's supervisor reads this memory.
+exempt_thread = ctypes.c_int(0)
+_native_id = (get_native_id,)  # in a tuple, where no run replaces it
 
 
 def is_guarded_thread() -> bool:
@@ -112,13 +123,31 @@ def guard(escapes: list[str]) -> Iterator[None]:
 
 
 @contextmanager
+def escapes_first(escapes: list[str]) -> Iterator[None]:
+    """Raise ``Escape`` after the body if ``escapes`` is not empty. An error of the body becomes its cause."""
+    try:
+        yield
+    except BaseException as error:
+        if not escapes or isinstance(error, KeyboardInterrupt):
+            raise
+        if isinstance(error, Escape) and str(error).startswith(escapes[0]):
+            raise
+        raise Escape("; ".join(dict.fromkeys(escapes))) from error
+    if escapes:
+        raise Escape("; ".join(dict.fromkeys(escapes)))
+
+
+@contextmanager
 def harness() -> Iterator[None]:
     """Suspend the guard so that the harness can access the real system, e.g. to show progress."""
     global _escapes
     saved, _escapes = _escapes, None
+    outer_thread = exempt_thread.value
+    exempt_thread.value = _native_id[0]()
     try:
         yield
     finally:
+        exempt_thread.value = outer_thread
         _escapes = saved
 
 
@@ -165,6 +194,8 @@ def _hook(event: str, args: tuple[Any, ...]) -> None:
         module = walk.f_globals.get("__name__")
         if module in _READERS or (module == "trio._socket" and event == "socket.getaddrinfo"):
             return
+        if walk.f_code.co_name == "<module>" and not _only_reads(event, args):
+            break  # the import system is further out, but the module's own code has made the call
         walk = walk.f_back
     refuse(f"{event}({args[0]!r})" if args and isinstance(args[0], str | int) else event)
 
@@ -175,11 +206,32 @@ def _reads_time_zone(path: object, mode: object) -> bool:
     return mode == "r" and isinstance(path, str) and path.startswith(directories)
 
 
+def _only_reads(event: str, args: tuple[Any, ...]) -> bool:
+    if event == "open":
+        return not args[2] & _WRITE_FLAGS
+    return event in _READING
+
+
+def describe_callers(innermost: FrameType) -> str:
+    """Return the line of the program that made a call, as "module:line", and that of a package in between."""
+    package = None
+    frame: FrameType | None = innermost
+    while frame is not None:
+        module = str(frame.f_globals.get("__name__"))
+        if not module.startswith(_SIMULATOR) and module.partition(".")[0] not in sys.stdlib_module_names:
+            if package is not None and module.startswith("tercet."):
+                break
+            line = f"{module}:{frame.f_lineno}"
+            if "site-packages" not in frame.f_code.co_filename:
+                return line if package is None else f"{line} through {package}"
+            package = package or line
+        frame = frame.f_back
+    return package or "?"
+
+
 def refuse(what: str, hint: str | None = None) -> NoReturn:
     """Raise and record an ``Escape`` for the call ``what``. It names the program or package that called."""
-    callers = [f"{frame.f_globals.get('__name__')}:{line}" for frame, line in walk_stack(sys._getframe())]
-    outside = (one for one in callers if not one.startswith(("tercet.sim.engine.", "tercet.sim.host_os.")))
-    where = next((one for one in outside if re.split("[.:]", one)[0] not in sys.stdlib_module_names), "?")
+    where = describe_callers(sys._getframe())
     hint = hint or _HINTS.get(what.partition("(")[0])
     text = f"{what} called from {where}" + (f": {hint}" if hint else "")
     if _escapes is not None and len(_escapes) < 100:

@@ -23,8 +23,8 @@ import trio._core._run as _trio_run
 from .fast_scheduler import disable_signal_wakeups
 
 __all__ = [
-    "SchedulerChanged", "SchedulerHook", "Shuffle", "current_run_loop", "deterministic_scheduling",
-    "join_run_loop", "stream", "throw_into",
+    "SchedulerChanged", "SchedulerHook", "Shuffle", "borrowed_run_loop", "current_run_loop",
+    "deterministic_scheduling", "join_run_loop", "stream", "throw_into",
 ]  # fmt: skip
 
 _FLAG = "_ALLOW_DETERMINISTIC_SCHEDULING"
@@ -100,6 +100,16 @@ def current_run_loop() -> object:
 def join_run_loop(loop: Any) -> None:
     """Let this thread wake and cancel the tasks of ``loop``. It may do so only while that loop is blocked."""
     _trio_run.GLOBAL_RUN_CONTEXT.runner = loop
+
+
+@contextmanager
+def borrowed_run_loop(loop: Any) -> Iterator[None]:
+    """Like ``join_run_loop``, for the duration of the body."""
+    join_run_loop(loop)
+    try:
+        yield
+    finally:
+        del _trio_run.GLOBAL_RUN_CONTEXT.runner
 
 
 class _Order(random.Random):

@@ -26,6 +26,7 @@ def interrupt_stalls(
     seconds: float,
     error: type[BaseException],
     on_stall: Callable[[T, str], None],
+    thread: Callable[[], int] | None = None,
 ) -> Iterator[None]:
     """Raise ``error`` in the body each time that ``progress()`` stays the same for ``seconds`` of CPU time.
 
@@ -34,8 +35,10 @@ def interrupt_stalls(
     Args:
         progress: Called in another thread. None means that no limit applies now.
         on_stall: Called in that thread before the interruption, with the value and the body's stack.
+        thread: Returns the ID of the thread that does the body's work. None means the caller's thread.
     """
-    thread, done = threading.get_ident(), threading.Event()
+    caller = threading.get_ident()
+    done = threading.Event()
 
     def watch() -> None:
         watched: object = None
@@ -46,8 +49,9 @@ def interrupt_stalls(
                 watched, since = current, time.process_time()
             elif time.process_time() - since >= limit:
                 watched, limit = None, seconds / 10  # each other task may run into the same loop
-                on_stall(current, _stack_of(thread))
-                raise_in_thread(thread, error)
+                stalled = caller if thread is None else thread()
+                on_stall(current, _stack_of(stalled))
+                raise_in_thread(stalled, error)
 
     watcher = threading.Thread(target=watch, name="stall watchdog", daemon=True)
     watcher.start()

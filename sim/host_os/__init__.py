@@ -12,5 +12,5 @@ Layers (``pyproject.toml`` enforces them). A row imports only from the rows belo
     fs
     io
     kernel
-    nodes  preemption  disk_errors  durations
+    nodes  ownership  preemption  disk_errors  durations
 """

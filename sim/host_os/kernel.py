@@ -14,6 +14,7 @@ from __future__ import annotations
 import errno
 import logging
 import os
+import stat
 import sys
 import threading
 import warnings
@@ -42,6 +43,7 @@ from ..world.world import SimMachine, SimWorld
 from .disk_errors import ERROR_OF_FAULT, FAULTS_OF_CALL, is_caused_by_disk_error
 from .durations import Durations
 from .nodes import Directory
+from .ownership import Owner
 from .preemption import Preemptor
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -49,8 +51,8 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 __all__ = [
     "FIRST_DESCRIPTOR", "POLLERR", "POLLHUP", "POLLIN", "POLLNVAL", "POLLOUT", "POLLRDHUP",
     "CallRecorder", "Description", "HostThread", "Kernel", "ProcessState", "WaitQueue", "block",
-    "current_kernel", "current_process", "disk_error", "end_call", "machine_of", "os_error", "polling_charge",
-    "report_io", "start_due_faults", "system_call", "until", "with_slack",
+    "current_kernel", "current_process", "disk_error", "end_call", "freeze_thread", "machine_of", "os_error",
+    "polling_charge", "report_io", "start_due_faults", "system_call", "until", "with_slack",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -63,6 +65,7 @@ POLLIN, POLLOUT, POLLERR, POLLHUP, POLLNVAL, POLLRDHUP = 1, 4, 8, 16, 32, 0x2000
 _FREE_CALLS: Final = 1000
 #: The ``ProcessDied`` errors that a thread may catch before its handlers are interrupted, and it is frozen.
 _CATCHES_BEFORE_TRACE, _CATCHES_MAX = 10, 200
+_KINDS: Final = {stat.S_IFSOCK: "a socket", stat.S_IFIFO: "a pipe"}
 
 _start_real_thread, _join_real_thread = threading.Thread.start, threading.Thread.join
 _real_acquire, _real_release = LockType.acquire, LockType.release
@@ -93,10 +96,21 @@ class Description:
 
     def __init__(self) -> None:
         self.process = current_process()
+        self.owner = Owner(self.process)
+        self.is_finalizing = False  # Python is flushing its file object, on behalf of any process
         self.changed = WaitQueue()  # fires when ``readable`` or ``writable`` may have changed
         self.blocking = True  # O_NONBLOCK is not set
         self.flags = os.O_RDWR  # the other flags of ``open``
         self.references = 0  # the number of descriptors
+
+    def check_owner(self) -> None:
+        """Raise ``Escape`` if a process other than the creator is calling, in this run or a later one."""
+        kernel = Kernel.current
+        if kernel is None or self.is_finalizing:
+            return
+        caller = CURRENT_PROCESS.get(None) if kernel.thread is None else kernel.thread.process
+        if caller is not self.process and caller is not None and escape_guard.is_guarded_thread():
+            self.owner.check(caller, _KINDS.get(self.file_type, "a file"))
 
     def readable(self) -> bool:
         """Return whether ``read`` would return or fail immediately."""
@@ -195,6 +209,8 @@ class Kernel:
         self.io_choices = stream(sim.seed, "io")  # for the outcomes that Linux leaves open
         self.cleanups: list[Callable[[], object]] = []  # called in reverse order after the run
         self.scratch: str | None = None  # a real temporary directory, for SQLite
+        #: Lets C code use the real paths or addresses with this prefix; see ``Barrier.allow``.
+        self.allow_real: Callable[[str], None] = lambda prefix: None
         self.instances: dict[str, int] = {}  # how many objects of each class ``hashes`` has numbered
         #: Returns a context manager that gives a thread the test runner's thread-local state.
         self.inherit: Callable[[], AbstractContextManager[object]] = nullcontext
@@ -248,8 +264,15 @@ class Kernel:
         return FIRST_DESCRIPTOR < descriptor <= self._last_descriptor
 
     def find(self, descriptor: Any) -> Description:
-        """Return what a number, or an object with ``fileno``, refers to. Raise ``OSError`` (EBADF)."""
+        """Return what a number, or an object with ``fileno``, refers to.
+
+        Raises:
+            OSError: The descriptor is closed (EBADF).
+            Escape: It belongs to another process.
+        """
         found = self.descriptors.get(descriptor if isinstance(descriptor, int) else descriptor.fileno())
+        if found is not None:
+            found.check_owner()
         if found is None or not found.process.alive:
             raise os_error(errno.EBADF)
         return found
@@ -499,6 +522,7 @@ class HostThread:
         thread: Any = self.thread
         if thread.ident is not None:
             raise RuntimeError("threads can only be started once")
+        thread._simulated_by = Owner(self.process)
         is_daemon, thread._daemonic = thread.daemon, True
         thread.run = partial(self._main, thread.run, current_run_loop())
         with escape_guard.harness():
@@ -582,7 +606,7 @@ class HostThread:
             self._yielded.acquire()
             if self._returned and not self._frozen:
                 _join_real_thread(self.thread)  # finalizers of its thread-local values still need the turn
-        except BaseException as error:  # from a signal handler, such as a test's timeout
+        except BaseException as error:  # another thread has raised it in this one
             self.freeze()
             kernel.sim.engine.fail(error)
         finally:
@@ -598,13 +622,7 @@ class HostThread:
         """Take the turn from the thread, which never runs another bytecode. Any thread may call this."""
         self._frozen = True
         if self.thread.ident != get_ident():
-            raise_in_thread(self.thread.ident or 0, _Freeze)
-            # Python 3.11 has one flag for all pending exceptions, and a traced thread loops while it is set.
-            # Receiving an exception here clears it.
-            with suppress(ProcessDied):
-                raise_in_thread(get_ident(), ProcessDied)
-                while True:
-                    pass
+            freeze_thread(self.thread.ident or 0)
         with suppress(RuntimeError):  # the thread has just given up the turn itself
             self._yielded.release()
         if self.thread.ident == get_ident():
@@ -701,6 +719,17 @@ class HostThread:
                     frame.f_trace = _interrupt_handler
             sys.settrace(lambda *_: None)
         raise ProcessDied(self.process.host.name)
+
+
+def freeze_thread(ident: int) -> None:
+    """Stop another thread for good, at its next bytecode."""
+    raise_in_thread(ident, _Freeze)
+    # Python 3.11 has one flag for all pending exceptions, and a traced thread loops while it is set.
+    # Receiving an exception here clears it.
+    with suppress(ProcessDied):
+        raise_in_thread(get_ident(), ProcessDied)
+        while True:
+            pass
 
 
 def with_slack(seconds: float) -> float:

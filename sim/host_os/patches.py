@@ -31,6 +31,8 @@ from .databases import sqlite
 from .fs import directories, file_objects, files, locks, memory_map, metadata
 from .io import buffering, descriptors, polling
 from .isolation import mocking
+from .isolation.barrier import Barrier
+from .isolation.loop_thread import LoopThread
 from .isolation.real_calls import unlisted_calls
 from .isolation.rebinding import References
 from .isolation.watchdog import watch
@@ -169,6 +171,12 @@ def _log_unless_dead(logger: logging.Logger, record: logging.LogRecord) -> None:
     _real_call_handlers(logger, record)
 
 
+def _load_module(spec: Any) -> object:
+    module = finalizers.load_module(spec)
+    _patches().add_package(spec.name)
+    return module
+
+
 _NO_PROCESSES: Final = "subprocesses are not simulated; run the code on another host"
 _REAL_SYSTEM: Final = "it is not simulated, and would act on the real system"
 _OWN_IO: Final = "its C code does its own I/O, which cannot be simulated"
@@ -247,13 +255,14 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "trio.open_signal_receiver": signals.open_receiver,
     "atexit.unregister": _When(_is_exit_handler_of_a_program, shutdown.unregister),
     "weakref.finalize.__init__": finalizers.create_finalizer,
-    "importlib._bootstrap._load_unlocked": finalizers.load_module,
+    "importlib._bootstrap._load_unlocked": _load_module,
     "warnings._showwarnmsg": finalizers.show_warning,
     "atexit.register": _When(_is_exit_handler_of_a_program, shutdown.register),
     # Threads
     "threading.Thread.start": threads.start,
     "threading.Thread.join": threads.join,
     "threading.Thread.is_alive": threads.is_alive,
+    "concurrent.futures.ThreadPoolExecutor.submit": threads.submit,
     "_thread.start_new_thread": threads.start_new_thread,
     "_thread.interrupt_main": _rejecting("_thread.interrupt_main", "use os.kill(os.getpid(), signal.SIGINT)"),
     **_refused(
@@ -438,6 +447,7 @@ class _Patches:
 
     def __init__(self) -> None:
         self.rows: list[tuple[Any, str, Any]] = []  # the owner, the attribute and its replacement
+        self._saved: list[tuple[Any, str, Any]] = []  # the same with the originals, for the latest run
         self._replacements: dict[int, Any] = {}  # by the ``id`` of the original
         self._originals: dict[int, Any] = {}  # by the ``id`` of the replacement
         self._known: dict[int, Any] = {}  # both
@@ -458,10 +468,22 @@ class _Patches:
             value = vars(owner).get(attribute, original)
             if value is not original and mocking.is_test_double(value, package):
                 self._doubles.append((owner, attribute, value))
+        self._add_rows(lambda package: package in sys.stdlib_module_names or package in sys.modules)
+        self._found = self._references.search()
+
+    def add_package(self, imported: str) -> None:
+        """Add and apply the rows of a package that the run in progress has just imported."""
+        known = len(self.rows)
+        self._add_rows(lambda package: package == imported)
+        for owner, name, replacement in self.rows[known:]:
+            self._saved.append((owner, name, vars(owner).get(name, _INHERITED)))
+            setattr(owner, name, _value(replacement))
+
+    def _add_rows(self, is_available: Callable[[str], bool]) -> None:
         for name in list(self._unresolved):
-            package, (path, _, attribute) = name.partition(".")[0], name.rpartition(".")
-            if package not in sys.stdlib_module_names and package not in sys.modules:
+            if not is_available(name.partition(".")[0]):
                 continue
+            path, _, attribute = name.rpartition(".")
             stand_in = self._unresolved.pop(name)
             try:
                 owner = pkgutil.resolve_name(path)
@@ -478,7 +500,6 @@ class _Patches:
             self.rows.append((owner, attribute, stand_in))
             if owner is os and getattr(_SYSTEM_MODULE, attribute, None) is original:
                 self.rows.append((_SYSTEM_MODULE, attribute, stand_in))
-        self._found = self._references.search()
 
     def _pair(self, owner: Any, original: Any, stand_in: Any) -> Any:
         if isinstance(stand_in, _Class):
@@ -514,7 +535,7 @@ class _Patches:
         for name in _CAPABILITIES:
             functions = getattr(os, name)
             rows.append((os, name, functions | {self._replacements.get(id(one), one) for one in functions}))
-        saved = [(owner, name, vars(owner).get(name, _INHERITED)) for owner, name, _ in rows]
+        self._saved = saved = [(owner, name, vars(owner).get(name, _INHERITED)) for owner, name, _ in rows]
         for owner, name, value in rows:
             setattr(owner, name, value)
         _rebind(references, self._replacements)
@@ -577,20 +598,23 @@ def remove_leftovers() -> None:
 def installed(kernel: Kernel) -> Iterator[None]:
     """Simulate the operating system for the run in the body, and watch it. Restore everything afterwards."""
     _patches().resolve()
-    kernel.sim.operating_system = _running(kernel)
+    loop = LoopThread(kernel)
+    kernel.sim.engine.launch = loop.run
+    kernel.allow_real = loop.barrier.allow
+    kernel.sim.operating_system = _running(kernel, loop.barrier)
     gc.collect(1)  # so that the young generations hold only the objects of this run
     with ExitStack() as stack:
         stack.callback(lambda: [cleanup() for cleanup in reversed(kernel.cleanups)])
         stack.enter_context(environment.restored_settings())
         stack.callback(file_objects.adopt_subclasses())
         stack.enter_context(sqlite.simulated_subclasses())
-        stack.enter_context(watch(kernel))
+        stack.enter_context(watch(kernel, loop))
         stack.enter_context(environment.host_dates())
         yield
 
 
 @asynccontextmanager
-async def _running(kernel: Kernel) -> AsyncIterator[None]:
+async def _running(kernel: Kernel, barrier: Barrier) -> AsyncIterator[None]:
     """Simulate the operating system in the body, at whose end all processes must be dead."""
     trio.socket.set_custom_hostname_resolver(trio_api.Resolver())
     report, errors = sys.unraisablehook, list[BaseException]()
@@ -600,19 +624,24 @@ async def _running(kernel: Kernel) -> AsyncIterator[None]:
             report(unraisable)
 
     kernel.sim.engine.collect, older_generations = partial(gc.collect, 0), gc.get_stats()[1:]
-    Kernel.current, sys.unraisablehook = kernel, report_unless_dead
-    try:
-        with _patches().applied(), thread_locks.simulated_locks(kernel):
-            with _without_uvloop(), mocking.undone_afterwards(), finalizers.current_owners().tracking():
-                async with trio.open_nursery() as kernel.nursery:
-                    try:
-                        yield
-                    except BaseException as error:  # raised again outside the nursery, which would wrap it
-                        errors.append(error)
-            kernel.descriptors.clear()
-            # A program that calls ``gc.collect`` moves its objects to the oldest generation.
-            gc.collect(1 if gc.get_stats()[1:] == older_generations else 2)
-    finally:
-        Kernel.current, sys.unraisablehook = None, report
+    with kernel.sim.engine.exit_stack() as stack:
+        stack.enter_context(barrier.closed())
+        stack.callback(setattr, Kernel, "current", None)
+        stack.callback(setattr, sys, "unraisablehook", report)
+        Kernel.current, sys.unraisablehook = kernel, report_unless_dead
+        stack.enter_context(_patches().applied())
+        stack.enter_context(thread_locks.simulated_locks(kernel))
+        with kernel.sim.engine.exit_stack() as tracking:
+            tracking.enter_context(_without_uvloop())
+            tracking.enter_context(mocking.undone_afterwards())
+            tracking.enter_context(finalizers.current_owners().tracking())
+            async with trio.open_nursery() as kernel.nursery:
+                try:
+                    yield
+                except BaseException as error:  # raised again outside the nursery, which would wrap it
+                    errors.append(error)
+        kernel.descriptors.clear()
+        # A program that calls ``gc.collect`` moves its objects to the oldest generation.
+        gc.collect(1 if gc.get_stats()[1:] == older_generations else 2)
     if errors:
         raise errors.pop()

@@ -11,7 +11,7 @@ import logging
 import random
 import re
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import PurePath
 from typing import Any, Final, TypeVar, overload
@@ -25,7 +25,7 @@ from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.definition import definition_of
 
 from ..engine.engine import seconds_to_ns
-from ..engine.escape_guard import Escape
+from ..engine.escape_guard import Escape, escapes_first, harness
 from ..engine.seeds import stream
 from ..faults.catalog import KINDS, LEADER, Fault, Schedule
 from ..host_os import patches
@@ -116,7 +116,7 @@ class SimulatedWorld:
             seed,
             members=members,
             options={"machines": tuple(map(definition_of, machines))},
-            trace=trace,
+            trace=None if trace is None else partial(_pass_to_harness, trace),
             scheduler_hook=scheduler_hook,
             file_system=file_system,
             make_nemesis=partial(TestbedNemesis, on_thread_error=self._on_thread_error),
@@ -322,10 +322,6 @@ class SimulatedWorld:
         self._kernel.call_log = log
         return log
 
-    def enter_in_threads(self, context: Callable[[], AbstractContextManager[object]]) -> None:
-        """Run each simulated thread inside ``with context():``, to pass on thread-local state of the test."""
-        self._kernel.inherit = context
-
     def run(self, test: Callable[[SimulatedWorld], Awaitable[T]]) -> T:
         """Run ``await test(world)`` and return its result. The simulation stops when the test returns.
 
@@ -339,13 +335,14 @@ class SimulatedWorld:
             Deadlock: Threads wait for each other.
             RunawayCall: A state machine call did not return.
             ProgramHung: A program blocked outside the simulator, or computed without end.
-            Escape: Code made a call that cannot be simulated.
+            Escape: Code made a call that cannot be simulated. Any other error becomes its cause.
             Exception: Raised by the test, or by a program that had no waiter.
         """
         if not self._is_generated:
             require_valid_schedule(self._schedule, seconds=self._limit)
         try:
-            result = self._run_checked(test)
+            with escapes_first(self._sim.engine.escapes):
+                result = self._run_checked(test)
         except Exception as error:
             leaf = only_leaf(error)
             self._simulation.add_to_trace("verdict", f"failed with {type(leaf).__name__}: {leaf}")
@@ -481,6 +478,11 @@ class SimulatedWorld:
 
     def _log_event(self, host: str, text: str) -> None:
         self._timeline.note(host, text)
+
+
+def _pass_to_harness(receiver: Callable[[bytes], None], data: bytes) -> None:
+    with harness():  # the receiver may write to a real file
+        receiver(data)
 
 
 def _is_bug_in_tercet(error: BaseException) -> bool:

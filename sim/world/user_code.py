@@ -18,6 +18,7 @@ from typing import Final
 
 from tercet.net.world import Interrupted, UserCall, UserJob
 
+from ..engine.engine import Engine
 from ..engine.stalls import interrupt_stalls
 from .host import CURRENT_PROCESS, Process
 
@@ -124,8 +125,8 @@ class SimUserCode:
 
 
 @contextmanager
-def abort_runaway_calls() -> Iterator[None]:
-    """Raise ``RunawayCall`` from the body if a call in this thread uses more than ``CPU_SECONDS``."""
+def abort_runaway_calls(engine: Engine) -> Iterator[None]:
+    """Raise ``RunawayCall`` from the body if a call on ``engine`` uses more than ``CPU_SECONDS``."""
     stuck: list[str] = []
 
     def running() -> tuple[int, UserCall] | None:
@@ -141,7 +142,7 @@ def abort_runaway_calls() -> Iterator[None]:
         _running = None
 
     try:
-        with interrupt_stalls(running, CPU_SECONDS, RunawayCall, report):
+        with interrupt_stalls(running, CPU_SECONDS, RunawayCall, report, lambda: engine.loop_thread):
             yield
     finally:
         if stuck:

@@ -172,7 +172,7 @@ class SimWorld:
 
     def run(self, main: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Run ``await main(*args)`` in this world, and cancel all programs when it returns."""
-        with abort_runaway_calls():
+        with abort_runaway_calls(self.engine):
             result: T = self.engine.run(self._main, main, args)
         return result
 

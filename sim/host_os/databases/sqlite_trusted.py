@@ -36,6 +36,7 @@ def real_file(path: str) -> str:
     with harness():
         if kernel.scratch is None:
             kernel.scratch = tempfile.mkdtemp(prefix="tercet-sqlite-")
+            kernel.allow_real(os.path.realpath(kernel.scratch))
             kernel.cleanups.append(partial(shutil.rmtree, kernel.scratch, ignore_errors=True))
         real = os.path.join(kernel.scratch, f"{file.process.host.index}-{file.inode.number}")
         if not os.path.exists(real):

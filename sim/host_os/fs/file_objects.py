@@ -92,7 +92,8 @@ class _State:
         self.descriptor, self.closefd, self.block_size = descriptor, closefd, block_size
         self.readable, self.writable = "r" in mode or "+" in mode, "r" not in mode or "+" in mode
         self.mode = mode if mode != "wb+" else "rb+"
-        self.seekable = isinstance(self.kernel.find(descriptor), OpenFile)
+        self.description = self.kernel.find(descriptor)
+        self.seekable = isinstance(self.description, OpenFile)
 
     def is_current(self) -> bool:
         """Return whether the caller is in the run that opened the file."""
@@ -149,8 +150,14 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
             raise io.UnsupportedOperation(f"File not open for {needs}")
         return state
 
+    def _own_state(self, needs: str | None = None) -> Any:
+        """Like ``_open_state``, for a call that only the process which opened the file may make."""
+        state = self._open_state(needs)
+        state.description.check_owner()
+        return state
+
     def _live_descriptor(self, needs: str | None = None) -> int:
-        if not (state := self._open_state(needs)).is_current():
+        if not (state := self._own_state(needs)).is_current():
             raise os_error(errno.EBADF)
         descriptor: int = state.descriptor
         return descriptor
@@ -180,12 +187,12 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
         kind = "_io.FileIO" if type(self) is FileIO else type(self).__name__
         if self.closed:
             return f"<{kind} [closed]>"
-        name = f"name={self.name!r}" if hasattr(self, "name") else f"fd={self.fileno()}"
+        name = f"name={self.name!r}" if hasattr(self, "name") else f"fd={self._simulated.descriptor}"
         return f"<{kind} {name} mode={self.mode!r} closefd={self.closefd}>"
 
     @_unless_real
     def fileno(self) -> Any:
-        return self._open_state().descriptor
+        return self._own_state().descriptor
 
     @_unless_real
     def readable(self) -> Any:
@@ -206,7 +213,7 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
 
     @_unless_real
     def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:
-        state, offset, whence = self._open_state(), index(offset), index(whence)
+        state, offset, whence = self._own_state(), index(offset), index(whence)
         if not state.is_current():  # a buffered layer seeks before it flushes; see ``write``
             return 0
         return find_file(state.descriptor).seek(offset, whence)
@@ -251,7 +258,7 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
 
     @_unless_real
     def write(self, data: Any, /) -> int | None:
-        size, state = memoryview(data).nbytes, self._open_state("writing")
+        size, state = memoryview(data).nbytes, self._own_state("writing")
         if not (state.is_current() and state.process.alive):
             if state.is_current():
                 system_call()
@@ -284,6 +291,7 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
     @_unless_real
     def _dealloc_warn(self, source: object) -> None:
         state = self._simulated
+        state.description.is_finalizing |= state.closefd
         if state.descriptor >= 0 and state.closefd and state.process.alive and state.is_current():
             warnings.warn(f"unclosed file {source!r}", ResourceWarning, stacklevel=3, source=source)
 

@@ -30,6 +30,7 @@ from ..kernel import (
     os_error,
     system_call,
 )
+from ..ownership import Owner
 from .descriptors import number_of, release, require_standard_stream
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -63,7 +64,10 @@ class _StandardStream(Description):
 def _lookup(call: str, number: int) -> Description | None:
     """Return what a descriptor refers to, or None if it is closed. Refuse most real descriptors."""
     if number >= FIRST_DESCRIPTOR:
-        return current_kernel().descriptors.get(number)
+        description = current_kernel().descriptors.get(number)
+        if description is not None:
+            description.check_owner()
+        return description
     try:
         require_standard_stream(call, number)
     except OSError:
@@ -225,6 +229,7 @@ class Epoll:
         if index(flags) not in (0, _EPOLL_CLOEXEC):
             raise OSError("invalid flags")
         self._process, self._kernel = system_call(), current_kernel()
+        self._owner = Owner(self._process)
         self._fd = self._kernel.add(_Interests())
 
     @classmethod
@@ -233,6 +238,7 @@ class Epoll:
             return _RealEpoll.fromfd(fd)
         epoll = object.__new__(cls)
         epoll._process, epoll._kernel, epoll._fd = system_call(), current_kernel(), fd
+        epoll._owner = Owner(epoll._process)
         return epoll
 
     def __enter__(self) -> Epoll:
@@ -263,7 +269,7 @@ class Epoll:
     def _interests(self) -> _Interests:
         """Begin a system call on this object."""
         fd = self.fileno()
-        system_call()
+        self._owner.check(system_call(), "an epoll object")
         if not isinstance(interests := self._kernel.find(fd), _Interests):
             raise os_error(errno.EINVAL)
         return interests

@@ -1,22 +1,20 @@
 """End a run in which the thread that has the turn neither waits in the simulator nor returns.
 
-Such a thread waits for something real, or computes forever. Virtual time stalls meanwhile, so only a
-real thread can notice. The limits depend on the machine. Therefore the error fails the whole test, and is not
+Such a thread waits for something real, or computes forever. Virtual time stalls meanwhile, so only the
+thread that waits for the run can notice. The limits depend on the machine. Therefore the error fails the whole test, and is not
 shrunk.
 """
 
 from __future__ import annotations
 
 import dis
-import signal
 import sys
-import threading
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import takewhile
 from pathlib import PurePath
-from time import process_time
+from time import process_time, thread_time
 from types import FrameType
 from typing import Any, Final
 
@@ -25,6 +23,7 @@ from tercet.net.real.user_code import raise_in_thread
 from ...engine import escape_guard
 from ..kernel import HostThread, Kernel
 from ..process.thread_locks import current_locks
+from .loop_thread import LoopThread
 
 __all__ = ["ProgramHung", "blocked_threads", "watch"]
 
@@ -35,8 +34,6 @@ CPU_SECONDS = 15.0
 _CHECKS: Final = 10  # per ``BLOCKED_SECONDS``
 #: A process that uses less CPU time between two checks is blocked, and not just competing with others.
 _IDLE_SECONDS: Final = 0.003
-#: Interrupts a real wait of the main thread. Its default action is to ignore it. None on Windows.
-_SIGNAL: Final = getattr(signal, "SIGURG", None)
 _SIMULATOR: Final = ("tercet.sim.", "trio.", "outcome.")
 _BLOCKED: Final = (
     "has been blocked outside the simulator for {:g} s. It may wait for a socket or pipe that was created"
@@ -66,20 +63,20 @@ class ProgramHung(BaseException):
 
 
 @contextmanager
-def watch(kernel: Kernel) -> Iterator[None]:
+def watch(kernel: Kernel, loop: LoopThread) -> Iterator[None]:
     """Raise ``ProgramHung`` from the body, which runs the simulation, if that stops making progress."""
-    trio_thread, done, reports = threading.get_ident(), threading.Event(), list[str]()
-    can_signal = _SIGNAL is not None and threading.current_thread() is threading.main_thread()
+    reports: list[str] = []
+    interrupted_at: object = None  # the progress of the run when a Trio task was last interrupted
     engine, interval = kernel.sim.engine, BLOCKED_SECONDS / _CHECKS
     preempted_at: set[str] = set()
 
     def fail(*_: object) -> None:
-        if reports and not done.is_set():
-            raise ProgramHung
+        raise ProgramHung
 
     def interrupt(problem: str) -> None:
+        nonlocal interrupted_at
         thread = kernel.thread
-        frame = sys._current_frames().get(trio_thread if thread is None else thread.thread.ident or 0)
+        frame = sys._current_frames().get(engine.loop_thread if thread is None else thread.thread.ident or 0)
         frames = list(traceback.walk_stack(frame)) if frame else []
         if any(one.f_globals.get("__name__") == "bdb" for one, _ in frames):  # stopped in a debugger
             return
@@ -92,17 +89,22 @@ def watch(kernel: Kernel) -> Iterator[None]:
         engine.at(0, fail)
         if thread is not None:
             thread.freeze()
-        elif can_signal:
-            getattr(signal, "pthread_kill")(trio_thread, _SIGNAL)  # noqa: B009 - not on Windows
+        elif interrupted_at == (engine.progress, kernel.turns):  # a real wait does not see the exception
+            loop.abandon()
         else:
-            raise_in_thread(trio_thread, ProgramHung)
+            interrupted_at = engine.progress, kernel.turns
+            raise_in_thread(engine.loop_thread, ProgramHung)
 
-    def check_periodically() -> None:
+    def check_periodically() -> Iterator[float]:
+        """Yield the real seconds until each check."""
         progress: object = None
+        own_cpu = thread_time()
         since, latest, idle_checks, reading_checks = 0.0, 0.0, 0, 0
         # After a report, only ``finally`` blocks run, and those that hang get less patience.
-        while not done.wait(interval / _CHECKS if reports else interval):
-            cpu, previous, progress = process_time(), progress, (engine.progress, kernel.turns)
+        while True:
+            yield interval / _CHECKS if reports else interval
+            cpu = process_time() - (thread_time() - own_cpu)  # without this thread's polling
+            previous, progress = progress, (engine.progress, kernel.turns)
             idle_checks = idle_checks + 1 if cpu - latest < _IDLE_SECONDS else 0
             latest = cpu
             if progress != previous or not escape_guard.is_active():
@@ -117,16 +119,11 @@ def watch(kernel: Kernel) -> Iterator[None]:
                 interrupt(_BLOCKED.format(BLOCKED_SECONDS) if is_blocked else _SPINNING.format(CPU_SECONDS))
                 progress = None
 
-    watcher = threading.Thread(target=check_periodically, name="simulation watchdog", daemon=True)
-    handler = signal.signal(_SIGNAL, fail) if can_signal and _SIGNAL else None
-    watcher.start()
+    loop.checks = check_periodically()
     try:
         yield
     finally:
-        done.set()
-        watcher.join()
-        if can_signal and _SIGNAL:
-            signal.signal(_SIGNAL, handler or signal.SIG_DFL)
+        loop.checks = iter(())
         if reports:
             error = ProgramHung(reports[0])
             error.preempted_at = frozenset(preempted_at)

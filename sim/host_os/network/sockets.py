@@ -24,6 +24,7 @@ from ..io.buffering import add_layers
 from ..io.descriptors import refuse_real, release, scatter, writable_view
 from ..kernel import (
     FIRST_DESCRIPTOR,
+    Kernel,
     block,
     current_kernel,
     current_process,
@@ -113,7 +114,7 @@ class Socket(socket.socket):
         """Begin a system call on this socket. Raise ``OSError`` (EBADF) if it or its process has ended."""
         if is_guarded_thread():
             system_call()
-        if not isinstance(found := self._kernel.find(self._fd), Transport):  # after ``os.dup2``
+        if not isinstance(found := self._kernel.find(self.fileno()), Transport):  # after ``os.dup2``
             raise os_error(errno.ENOTSOCK)
         self._transport = found
         return found
@@ -149,6 +150,8 @@ class Socket(socket.socket):
         return self._proto
 
     def fileno(self) -> int:
+        if self._fd >= 0 and self._kernel is not Kernel.current:  # each run uses the same numbers
+            self._transport.check_owner()
         return self._fd
 
     def gettimeout(self) -> float | None:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, TypeVar
 
 import outcome
 import trio
 
+from ...engine.escape_guard import refuse
 from ..kernel import (
     HostThread,
     block,
@@ -24,12 +26,13 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
     "is_alive", "join", "list_threads", "main_thread", "run_in_thread", "sleep", "start",
-    "start_new_thread",
+    "start_new_thread", "submit",
 ]  # fmt: skip
 
 T = TypeVar("T")
 
-_real_main_thread, _real_is_alive = threading.main_thread, threading.Thread.is_alive
+_real_is_alive = threading.Thread.is_alive
+_real_submit = ThreadPoolExecutor.submit
 
 
 async def run_in_thread(function: Callable[[], T], thread: threading.Thread) -> T:
@@ -65,6 +68,23 @@ def start_new_thread(function: Callable[..., object], args: tuple[Any, ...], kwa
     return thread.ident or 0
 
 
+def _check_owner(thread: threading.Thread) -> None:
+    """Raise ``Escape`` if another simulated process has started the thread, in this run or an earlier one."""
+    owner = vars(thread).get("_simulated_by")
+    if owner is not None:
+        owner.check(current_process(), "a thread")
+
+
+def submit(executor: ThreadPoolExecutor, /, *args: Any, **options: Any) -> Future[Any]:
+    """Stand in for ``ThreadPoolExecutor.submit``. A worker would run the call as part of its own process."""
+    worker = next(iter(executor._threads), None)
+    if worker is not None and "_simulated_by" not in vars(worker):
+        refuse("ThreadPoolExecutor.submit", "its threads are real; create the executor inside the program")
+    if worker is not None:
+        _check_owner(worker)
+    return _real_submit(executor, *args, **options)
+
+
 def join(thread: threading.Thread, timeout: float | None = None) -> None:
     """Stand in for ``Thread.join``."""
     system_call()
@@ -72,6 +92,7 @@ def join(thread: threading.Thread, timeout: float | None = None) -> None:
         raise RuntimeError("cannot join thread before it is started")
     if thread is threading.current_thread():
         raise RuntimeError("cannot join current thread")
+    _check_owner(thread)
     threads, caller, locks = current_kernel().threads, current_kernel().thread, current_locks()
     if (running := threads.get(id(thread))) is None:
         return
@@ -95,13 +116,16 @@ def is_alive(thread: threading.Thread) -> bool:
     """Stand in for ``Thread.is_alive``. A loop that polls it lets the thread run."""
     if (caller := current_kernel().thread) is not None and caller.can_be_preempted():
         system_call()
-    return not _has_ended(thread) if id(thread) in current_kernel().threads else _real_is_alive(thread)
+    if id(thread) not in current_kernel().threads:
+        return _real_is_alive(thread)
+    _check_owner(thread)  # the caller would rely on another process to do its work
+    return not _has_ended(thread)
 
 
 def main_thread() -> threading.Thread:
     """Stand in for ``threading.main_thread``: the first thread of the calling program."""
     thread = current_kernel().thread
-    return _real_main_thread() if thread is None else thread.main
+    return threading.current_thread() if thread is None else thread.main
 
 
 def list_threads() -> list[threading.Thread]:

@@ -1,0 +1,142 @@
+"""Run a simulation's Trio loop in a new thread, because the ``barrier`` confines a thread for good.
+
+The caller's thread waits meanwhile. It handles signals, runs the ``watchdog``, and records the calls that
+the barrier blocks.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from _thread import allocate_lock
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import copy_context
+from functools import partial
+from math import inf
+from time import monotonic
+from typing import Any, Final, TypeVar
+
+import outcome
+
+from tercet.net.real.user_code import raise_in_thread
+
+from ..kernel import Kernel, freeze_thread
+from .barrier import Barrier
+
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
+
+__all__ = ["LoopThread", "context_for_thread"]
+
+T = TypeVar("T")
+
+_POLL_SECONDS: Final = 0.02
+#: After an exception in the waiting thread, the real seconds between two attempts to end the run.
+_GRACE_SECONDS: Final = 1.0
+
+
+class _Interrupted(BaseException):
+    """Ends a run whose caller has received an exception."""
+
+
+def context_for_thread() -> Callable[[], AbstractContextManager[object]]:
+    """Return a context manager factory that makes another thread part of this thread's Hypothesis example."""
+    if "hypothesis" not in sys.modules:  # it is slow to import
+        return nullcontext
+    from hypothesis.control import _current_build_context
+    from hypothesis.reporting import current_reporter, with_reporter
+
+    example = _current_build_context.value
+    reporter = current_reporter()
+
+    @contextmanager
+    def adopt() -> Iterator[None]:
+        with _current_build_context.with_value(example), with_reporter(reporter):
+            yield
+
+    return adopt
+
+
+class LoopThread:
+    """The thread of one run's Trio loop."""
+
+    def __init__(self, kernel: Kernel) -> None:
+        self._kernel = kernel
+        self.barrier = Barrier(kernel)
+        #: The waiting thread advances this iterator, which yields the real seconds until its next step.
+        self.checks: Iterator[float] = iter(())
+        #: Released when the thread has its result.
+        self._finished = allocate_lock()
+        self._result: outcome.Outcome[Any] | None = None
+        #: The thread is stuck in a real wait, and the caller should return without it.
+        self._is_abandoned = False
+
+    def run(self, function: Callable[[], T]) -> T:
+        """Return ``function()``, called in the new thread.
+
+        If a signal handler raises meanwhile, as that of a test's timeout does, end the run and raise that.
+        """
+        self._kernel.inherit = context_for_thread()
+        caller = threading.current_thread()
+        target = partial(copy_context().run, self._main, function, caller.daemon)
+        # It starts as a daemon, so that Python can exit even if it is abandoned.
+        thread = threading.Thread(target=target, name=caller.name, daemon=True)
+        self._finished.acquire()
+        try:
+            thread.start()
+            self._wait(inf)
+        except BaseException as error:
+            self._end_run(thread, error)
+            raise
+        finally:
+            if self._result is not None:
+                thread.join()
+            elif thread.ident is not None:
+                freeze_thread(thread.ident)
+                self._kernel.sim.engine.clean_up_for_stuck_loop()
+            self.barrier.finish()
+        result = self._result
+        self._result = None
+        if result is None:
+            raise _Interrupted
+        value: T = result.unwrap()
+        return value
+
+    def abandon(self) -> None:
+        """Make ``run`` raise without waiting for the thread."""
+        self._is_abandoned = True
+
+    def _main(self, function: Callable[[], object], is_daemon: bool) -> None:
+        def confined() -> object:
+            self.barrier.confine_this_thread()
+            with self._kernel.inherit():
+                return function()
+
+        thread: Any = threading.current_thread()
+        thread._daemonic = is_daemon  # the threads that tasks create inherit it
+        self._result = outcome.capture(confined)
+        self._finished.release()
+
+    def _wait(self, seconds: float) -> bool:
+        """Return whether the thread has finished within that many real seconds."""
+        deadline = monotonic() + seconds
+        next_check = 0.0
+        while self._result is None and not self._is_abandoned and monotonic() < deadline:
+            if monotonic() >= next_check:
+                next_check = monotonic() + next(self.checks, inf)
+            self._finished.acquire(timeout=_POLL_SECONDS)
+            self.barrier.record_escapes()
+        return self._result is not None
+
+    def _end_run(self, thread: threading.Thread, error: BaseException) -> None:
+        """End the run at its next event, or else interrupt the code that has the turn."""
+        engine = self._kernel.sim.engine
+        engine.at(0, engine.fail, error)
+        if self._wait(_GRACE_SECONDS):
+            return
+        running = self._kernel.thread
+        if running is None:
+            raise_in_thread(thread.ident or 0, _Interrupted)
+        else:
+            running.freeze()
+        self._wait(5 * _GRACE_SECONDS)

@@ -1,0 +1,370 @@
+"""The process that decides about the system calls of a run's threads (see seccomp_unotify(2)).
+
+``barrier`` starts this file as a script, so it imports only the standard library. A thread of the test's
+process could not do its work: C code often makes a system call while it holds the GIL.
+
+During a run, a call that would change something real fails with ``EPERM``, and is reported. At all other
+times, calls proceed, so a thread pool that a library has started during a run serves later tests as usual.
+This guards against accidents. It is no sandbox for hostile code.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import mmap
+import os
+import select
+import socket
+import stat
+import struct
+import sys
+import time
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+__all__ = ["CALLS", "WRITE_FLAGS", "Call", "Shared", "call_numbers"]
+
+
+class Call(NamedTuple):
+    """A system call that can change something outside the process."""
+
+    name: str
+    x86_64: int
+    aarch64: int | None  # None: this architecture lacks the call
+    subject: str  # what it acts on: "path", "descriptor", "address", "process" or ""
+    position: int = 0  # of the argument with the subject
+    directory: int | None = None  # the position of the descriptor at which a relative path starts
+
+
+CALLS: Final = (
+    Call("open", 2, None, "path"),
+    Call("creat", 85, None, "path"),
+    Call("openat", 257, 56, "path", 1, 0),
+    Call("openat2", 437, 437, "path", 1, 0),
+    Call("mkdir", 83, None, "path"),
+    Call("mkdirat", 258, 34, "path", 1, 0),
+    Call("mknod", 133, None, "path"),
+    Call("mknodat", 259, 33, "path", 1, 0),
+    Call("rmdir", 84, None, "path"),
+    Call("unlink", 87, None, "path"),
+    Call("unlinkat", 263, 35, "path", 1, 0),
+    Call("rename", 82, None, "path"),
+    Call("renameat", 264, 38, "path", 1, 0),
+    Call("renameat2", 316, 276, "path", 1, 0),
+    Call("link", 86, None, "path", 1),
+    Call("linkat", 265, 37, "path", 3, 2),
+    Call("symlink", 88, None, "path", 1),
+    Call("symlinkat", 266, 36, "path", 2, 1),
+    Call("truncate", 76, 45, "path"),
+    Call("chmod", 90, None, "path"),
+    Call("fchmodat", 268, 53, "path", 1, 0),
+    Call("fchmodat2", 452, 452, "path", 1, 0),
+    Call("chown", 92, None, "path"),
+    Call("lchown", 94, None, "path"),
+    Call("fchownat", 260, 54, "path", 1, 0),
+    Call("utime", 132, None, "path"),
+    Call("utimes", 235, None, "path"),
+    Call("futimesat", 261, None, "path", 1, 0),
+    Call("utimensat", 280, 88, "path", 1, 0),
+    Call("setxattr", 188, 5, "path"),
+    Call("lsetxattr", 189, 6, "path"),
+    Call("setxattrat", 463, 463, "path", 1, 0),
+    Call("removexattr", 197, 14, "path"),
+    Call("lremovexattr", 198, 15, "path"),
+    Call("removexattrat", 466, 466, "path", 1, 0),
+    Call("execve", 59, 221, "path"),
+    Call("execveat", 322, 281, "path", 1, 0),
+    Call("chdir", 80, 49, "path"),
+    Call("chroot", 161, 51, "path"),
+    Call("mount", 165, 40, "path", 1),
+    Call("umount2", 166, 39, "path"),
+    Call("write", 1, 64, "descriptor"),
+    Call("writev", 20, 66, "descriptor"),
+    Call("pwrite", 18, 68, "descriptor"),
+    Call("pwritev", 296, 70, "descriptor"),
+    Call("pwritev2", 328, 287, "descriptor"),
+    Call("sendfile", 40, 71, "descriptor"),
+    Call("splice", 275, 76, "descriptor", 2),
+    Call("copy_file_range", 326, 285, "descriptor", 2),
+    Call("mmap", 9, 222, "descriptor", 4),
+    Call("ftruncate", 77, 46, "descriptor"),
+    Call("fallocate", 285, 47, "descriptor"),
+    Call("fchmod", 91, 52, "descriptor"),
+    Call("fchown", 93, 55, "descriptor"),
+    Call("fsetxattr", 190, 7, "descriptor"),
+    Call("fremovexattr", 199, 16, "descriptor"),
+    Call("fchdir", 81, 50, "descriptor"),
+    Call("listen", 50, 201, "descriptor"),
+    Call("accept", 43, 202, "descriptor"),
+    Call("accept4", 288, 242, "descriptor"),
+    Call("shutdown", 48, 210, "descriptor"),
+    Call("sendmsg", 46, 211, "descriptor"),
+    Call("sendmmsg", 307, 269, "descriptor"),
+    Call("connect", 42, 203, "address", 1),
+    Call("bind", 49, 200, "address", 1),
+    Call("sendto", 44, 206, "address", 4),
+    Call("kill", 62, 129, "process"),
+    Call("fork", 57, None, ""),
+    Call("vfork", 58, None, ""),
+    Call("clone", 56, 220, ""),
+    Call("io_uring_setup", 425, 425, ""),
+    Call("io_uring_enter", 426, 426, ""),
+    Call("io_submit", 209, 2, ""),
+    Call("mq_open", 240, 180, ""),
+    Call("mq_unlink", 241, 181, ""),
+    Call("settimeofday", 164, 170, ""),
+    Call("clock_settime", 227, 112, ""),
+    Call("sethostname", 170, 161, ""),
+)
+WRITE_FLAGS: Final = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+
+# From linux/seccomp.h
+_RECEIVE: Final = 0xC0502100
+_SEND: Final = 0xC0182101
+_CONTINUE: Final = 1
+_NOTIFICATION: Final = struct.Struct("QIIiIQ6Q")
+_RESPONSE: Final = struct.Struct("QqiI")
+
+_AT_FDCWD: Final = -100
+_AF_UNIX: Final = 1
+_AF_NETLINK: Final = 16
+_O_TMPFILE: Final = 0o20000000
+_PATH_BYTES_MAX: Final = 4096
+#: RTM_GETLINK and RTM_GETADDR, with which glibc lists the network interfaces.
+_NETLINK_QUERIES: Final = (18, 22)
+#: Writing to these changes no data. glibc implements each ``multiprocessing.Lock`` as a file in /dev/shm.
+_HARMLESS_PATHS: Final = (
+    "/dev/null", "/dev/zero", "/dev/tty", "/dev/pts/", "/dev/urandom", "/dev/stdout", "/dev/stderr",
+    "/proc/self/task/", "/dev/shm/sem.",
+)  # fmt: skip
+#: glibc tries these daemons when it looks up a user, and reads the files in /etc if they are absent.
+_NAME_SERVICES: Final = ("/var/run/nscd/", "/run/nscd/", "/run/systemd/userdb/", "/var/lib/sss/pipes/")
+#: How long a blocked thread waits for the test's process to read its stack. That fails if it holds the GIL.
+_STACK_WAIT_SECONDS: Final = 0.1
+
+
+class _Report(ctypes.Structure):
+    _fields_ = (
+        ("thread", ctypes.c_int),  # the native ID of the caller
+        ("call", ctypes.c_char * 32),
+        ("subject", ctypes.c_char * 512),
+    )
+
+
+class Shared(ctypes.Structure):
+    """The memory that the test's process shares with the supervisor."""
+
+    _fields_ = (
+        ("run", ctypes.c_int),  # the number of the run in progress, from 1; 0 between runs
+        ("allowed", ctypes.c_char * 8192),  # lines with the beginnings of subjects that the run may use
+        ("reported", ctypes.c_int),  # how many ``reports`` the supervisor has written
+        ("seen", ctypes.c_int),  # how many of them the test's process has read
+        ("reports", _Report * 5),
+    )
+
+
+def call_numbers() -> dict[int, Call]:
+    """Return ``CALLS`` by their numbers on this machine, which must be x86-64 or AArch64."""
+    machine = os.uname().machine
+    return {getattr(call, machine): call for call in CALLS if getattr(call, machine) is not None}
+
+
+class _Supervisor:
+    """Serves one process.
+
+    Args:
+        channel: Delivers the listener of each run's filter.
+        process: A descriptor of the process's directory in /proc.
+        memory: A descriptor of its memory. The process has opened it, so no permission to trace is needed.
+        exemption: The address of ``escape_guard.exempt_thread``.
+    """
+
+    def __init__(self, channel: int, process: int, memory: int, shared: int, exemption: int) -> None:
+        self._channel = socket.socket(fileno=channel)
+        self._process = process
+        self._memory = memory
+        self._exemption = exemption
+        self._shared = Shared.from_buffer(mmap.mmap(shared, ctypes.sizeof(Shared)))
+        self._calls = call_numbers()
+        #: By listener, the calls that were blocked, with their subjects.
+        self._blocked: dict[int, set[tuple[str, str]]] = {}
+        #: By listener, the number of the run that has installed the filter.
+        self._runs: dict[int, int] = {}
+        #: The files that the simulator has opened for writing in the latest run, such as bytecode caches.
+        self._own_files: set[str] = set()
+
+    def serve(self) -> None:
+        """Return when the process has ended, and no thread with a filter is left."""
+        self._exempt_thread()  # fails if this system does not let us read the memory
+        self._channel.send(b"ready")
+        poller = select.poll()
+        poller.register(self._channel, select.POLLIN)
+        while self._channel.fileno() >= 0 or self._blocked:
+            for descriptor, events in poller.poll():
+                if descriptor == self._channel.fileno():
+                    self._add_listener(poller)
+                elif events & select.POLLIN:
+                    with suppress(FileNotFoundError, InterruptedError):  # a signal has interrupted the call
+                        self._respond(descriptor)
+                else:
+                    poller.unregister(descriptor)
+                    os.close(descriptor)
+                    del self._blocked[descriptor], self._runs[descriptor]
+
+    def _add_listener(self, poller: select.poll) -> None:
+        run, listeners, _, _ = socket.recv_fds(self._channel, 32, 1)
+        if not listeners:
+            poller.unregister(self._channel)
+            self._channel.close()
+            return
+        poller.register(listeners[0], select.POLLIN)
+        self._blocked[listeners[0]] = set()
+        self._runs[listeners[0]] = int(run)
+        self._own_files.clear()
+
+    def _respond(self, listener: int) -> None:
+        import fcntl  # not on Windows
+
+        notification = bytearray(_NOTIFICATION.size)
+        fcntl.ioctl(listener, _RECEIVE, notification)
+        cookie, thread, _, number, _, _, *args = _NOTIFICATION.unpack(notification)
+        try:
+            error = self._decide(listener, thread, self._calls[number], args)
+        except (OSError, OverflowError, struct.error):  # an argument points to unmapped memory
+            error = errno.EFAULT
+        fcntl.ioctl(listener, _SEND, _RESPONSE.pack(cookie, 0, -error, 0 if error else _CONTINUE))
+
+    def _decide(self, listener: int, thread: int, call: Call, args: list[int]) -> int:
+        """Return the errno with which a call fails, or 0 if it may proceed."""
+        run = self._shared.run
+        blocked = self._blocked[listener]
+        if not run and not blocked:
+            return 0
+        if not os.access(f"task/{thread}", os.F_OK, dir_fd=self._process):
+            return 0  # a child process, which a thread has started after its run
+        subject = self._subject(call, args)
+        if thread == self._exempt_thread():
+            if call.name in ("open", "openat"):
+                self._own_files.add(os.path.realpath(subject))
+            return 0
+        if run != self._runs[listener] and (call.name, subject) in blocked:
+            return errno.EPERM  # a background thread retries what its program has requested
+        if not run or self._is_harmless(call, args, subject):
+            return 0
+        if call.name == "io_uring_setup":  # libraries then use ordinary calls
+            return errno.ENOSYS
+        if call.name == "connect" and subject.startswith(_NAME_SERVICES):
+            return errno.ENOENT
+        if (call.name, subject) not in blocked:
+            blocked.add((call.name, subject))
+            self._report(thread, call, subject)
+        return errno.EPERM
+
+    def _report(self, thread: int, call: Call, subject: str) -> None:
+        shared = self._shared
+        if shared.reported >= len(shared.reports):
+            return
+        report = shared.reports[shared.reported]
+        report.thread = thread
+        report.call = call.name.encode()
+        report.subject = os.fsencode(subject)[: _Report.subject.size - 1]
+        shared.reported += 1
+        deadline = time.monotonic() + _STACK_WAIT_SECONDS
+        while shared.seen < shared.reported and time.monotonic() < deadline:
+            time.sleep(0.002)
+
+    # -- which calls are harmless -----------------------------------------------------------------
+
+    def _is_harmless(self, call: Call, args: list[int], subject: str) -> bool:
+        allowed = os.fsdecode(self._shared.allowed).splitlines()
+        if subject.startswith((*_HARMLESS_PATHS, *allowed)):
+            return True
+        if call.name in ("open", "openat"):
+            return bool(args[call.position + 1] & _O_TMPFILE)
+        if call.name == "openat2":
+            (flags,) = struct.unpack("Q", self._read(args[2], 8))
+            return not flags & WRITE_FLAGS
+        if call.name == "mmap" and not args[2] & mmap.PROT_WRITE:
+            return True
+        if call.name == "kill":
+            return args[1] == 0 or os.access(f"task/{subject}", os.F_OK, dir_fd=self._process)
+        if subject == "netlink" and call.name == "sendto":
+            (request,) = struct.unpack("4xH", self._read(args[1], 6))
+            return request in _NETLINK_QUERIES
+        if subject == "netlink":
+            return True
+        if call.subject == "descriptor":
+            return subject in self._own_files or self._holds_no_data(_as_int(args[call.position]))
+        return False
+
+    def _holds_no_data(self, descriptor: int) -> bool:
+        """Return whether a descriptor is closed, or is a standard stream, a pipe or a file without a name."""
+        try:
+            status = os.stat(f"fd/{descriptor}", dir_fd=self._process)
+        except FileNotFoundError:
+            return True
+        for stream in (1, 2):
+            with suppress(FileNotFoundError):
+                if os.path.samestat(status, os.stat(f"fd/{stream}", dir_fd=self._process)):
+                    return True
+        if stat.S_ISREG(status.st_mode) and status.st_nlink == 0:  # pytest captures output in such files
+            return True
+        return self._name_of(descriptor).startswith(("pipe:", "anon_inode:"))
+
+    # -- reading the arguments --------------------------------------------------------------------
+
+    def _read(self, address: int, size: int) -> bytes:
+        return os.pread(self._memory, size, address)
+
+    def _exempt_thread(self) -> int:
+        return int.from_bytes(self._read(self._exemption, 4), sys.byteorder)
+
+    def _subject(self, call: Call, args: list[int]) -> str:
+        """Return the absolute path, the address or the PID that a call acts on, or "" if it has none."""
+        argument = args[call.position]
+        if call.subject == "path":
+            directory = _AT_FDCWD if call.directory is None else _as_int(args[call.directory])
+            path = self._read(argument, _PATH_BYTES_MAX).partition(b"\0")[0] if argument else b""
+            return os.path.normpath(os.path.join(self._name_of(directory), os.fsdecode(path)))
+        if call.subject == "descriptor":
+            return self._name_of(_as_int(argument))
+        if call.subject == "address" and argument:
+            size = min(_as_int(args[call.position + 1]), _PATH_BYTES_MAX)
+            return _format_address(self._read(argument, max(size, 0)))
+        if call.subject == "address":  # the socket is connected
+            return self._name_of(_as_int(args[0]))
+        if call.subject == "process":
+            return str(_as_int(argument))
+        return ""
+
+    def _name_of(self, descriptor: int) -> str:
+        """Return a descriptor's path, or a name such as "socket:[1234]"."""
+        try:
+            return os.readlink("cwd" if descriptor == _AT_FDCWD else f"fd/{descriptor}", dir_fd=self._process)
+        except FileNotFoundError:
+            return f"descriptor {descriptor}"
+
+
+def _as_int(register: int) -> int:
+    return ctypes.c_int(register).value
+
+
+def _format_address(address: bytes) -> str:
+    family = int.from_bytes(address[:2], sys.byteorder)
+    port = int.from_bytes(address[2:4], "big")
+    if family == socket.AF_INET and len(address) >= 8:
+        return f"{socket.inet_ntop(family, address[4:8])}:{port}"
+    if family == socket.AF_INET6 and len(address) >= 24:
+        return f"[{socket.inet_ntop(family, address[8:24])}]:{port}"
+    if family == _AF_UNIX and address[2:3] == b"\0":
+        return "@" + os.fsdecode(address[3:].partition(b"\0")[0])
+    if family == _AF_UNIX:
+        return os.fsdecode(address[2:].partition(b"\0")[0])
+    return "netlink" if family == _AF_NETLINK else f"address family {family}"
+
+
+if __name__ == "__main__":
+    if os.fork() == 0:  # so that the test's process has no child for which ``os.wait`` would wait
+        _Supervisor(*map(int, sys.argv[1:])).serve()
+    os._exit(0)
