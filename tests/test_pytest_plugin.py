@@ -34,6 +34,7 @@ def test_guide_race_is_found_and_the_printed_command_reproduces_it(tmp_path: Pat
     (tmp_path / "test_of_trio.py").write_text("async def test_beside_it(nursery):\n    pass\n")
     output = run_pytest(tmp_path)
     assert "1 failed, 1 passed" in output
+    assert "StateLeaked" not in output
     command = re.search(r"pytest '(test_jobs.py::test_no_job_runs_twice)' --tercet-replay '([^']+)'", output)
     assert command is not None, output
     replay_output = run_pytest(tmp_path, command[1], "--tercet-replay", command[2])
@@ -46,6 +47,33 @@ def test_guide_example_with_fixtures_passes(tmp_path: Path) -> None:
     assert example is not None
     (tmp_path / "test_greeting.py").write_text(example[1])
     assert "1 passed" in run_pytest(tmp_path, "-p", "_hypothesis_pytestplugin")
+
+
+LEAK = """
+import tercet
+
+USERS = set()
+
+@tercet.simulate(faults="none", seeds=0)
+async def test_register(world):
+    USERS.add("ann")
+
+@tercet.simulate(faults="none", seeds=0)
+async def test_no_users(world):
+    assert not USERS
+"""
+
+
+def test_failure_that_needs_an_earlier_test_is_reported_as_leaked_state(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONHASHSEED", "1")
+    (tmp_path / "test_users.py").write_text(LEAK)
+    output = run_pytest(tmp_path)
+    assert (
+        "state leaked from an earlier run: the same plan passes in a new interpreter" in output
+    )
+    assert "1 failed, 1 passed" in output
 
 
 ORDER = """

@@ -28,6 +28,7 @@ from tercet.sim.host_os.preemption import Preempt, Preemption
 from tercet.sim.schedules import require_valid_schedule
 
 from .distinct_failures import DistinctFailures
+from .earlier_runs import find_leak
 from .failure_report import format_failure, format_failure_list
 from .fixtures import Fixtures
 from .plan import FileSystem, TestPlan, read_plan
@@ -149,6 +150,7 @@ class DecoratedTest:
         self.forced_seed: object = None  # from ``--hypothesis-seed``
         self.generated: tuple[str, ...] = ()  # the parameters that ``@given`` supplies
         self.fixtures: Fixtures | None = None  # None outside pytest
+        self.pytest_command: list[str] | None = None  # runs this test in a new interpreter
         self.is_registered = False  # with Hypothesis
 
     def run(self, test: AsyncTest, arguments: dict[str, Any], settings: hypothesis.settings) -> None:
@@ -174,7 +176,12 @@ class DecoratedTest:
             error.add_note(note)
         error.add_note(format_failure(shown, self._commands(shown, error, trace), found))
         self._list_failures(failures, error)
-        raise error.with_traceback(_trim_traceback(error))
+        error = error.with_traceback(_trim_traceback(error))
+        # A new interpreter would generate other data.
+        if self.replay is None and not hypothesis.currently_in_test_context():
+            if leak := find_leak(found, summary.runs > 0, play, self.pytest_command):
+                raise leak from error
+        raise error
 
     def _list_failures(self, failures: DistinctFailures, error: BaseException) -> None:
         """Add the failures of a long search to the error that ends the test."""

@@ -481,7 +481,8 @@ class _Patches:
 
     def _add_rows(self, is_available: Callable[[str], bool]) -> None:
         for name in list(self._unresolved):
-            if not is_available(name.partition(".")[0]):
+            package = name.partition(".")[0]
+            if not is_available(package):
                 continue
             path, _, attribute = name.rpartition(".")
             stand_in = self._unresolved.pop(name)

@@ -35,6 +35,12 @@ __all__ = [
 
 _SHARD = "tercet_shard"  # the parameter of a test that selects its shard
 _SUMMARY = "tercet summary"  # the name of the user property, which pytest-xdist and JUnit files carry
+#: The arguments that turn options off when a failure is repeated in a new interpreter.
+_OVERRIDES = {
+    "xmlpath": "--junitxml=",
+    "log_file": f"--log-file={os.devnull}",
+    "cov_source": "--no-cov",
+}
 
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
@@ -156,6 +162,22 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     cache = getattr(item.config, "cache", None)  # None with -p no:cacheprovider
     simulation.folder = None if cache is None else cache.mkdir("tercet")
     simulation.render_page = _render_page
+    simulation.pytest_command = _command_for(item, simulation.name)
+
+
+def _command_for(item: pytest.Item, name: str) -> list[str]:
+    """Return a command that runs only the test with this ID, with the options of this session."""
+    config = item.config
+    paths = config.getoption("file_or_dir") or ()
+    options = [argument for argument in config.invocation_params.args if argument not in paths]
+    command = [sys.executable, "-m", "pytest", *map(str, options), f"{item.path}::{name.partition('::')[2]}"]
+    command += [f"--rootdir={config.rootpath}", "-k", ""]
+    for option, override in _OVERRIDES.items():
+        if config.getoption(option, None):
+            command.append(override)
+    if hasattr(config, "workerinput"):  # this is a worker of pytest-xdist
+        command.append("-n0")
+    return command
 
 
 @pytest.hookimpl(tryfirst=True)

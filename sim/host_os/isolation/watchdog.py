@@ -1,8 +1,8 @@
 """End a run in which the thread that has the turn neither waits in the simulator nor returns.
 
 Such a thread waits for something real, or computes forever. Virtual time stalls meanwhile, so only the
-thread that waits for the run can notice. The limits depend on the machine. Therefore the error fails the whole test, and is not
-shrunk.
+thread that waits for the run can notice. The limits depend on the machine. Therefore the error fails the
+whole test, and is not shrunk.
 """
 
 from __future__ import annotations

@@ -124,18 +124,49 @@ def add_log_handler(logger: logging.Logger, handler: logging.Handler) -> None:
 
 
 @contextmanager
-def restored_settings() -> Iterator[None]:
-    """Undo what the body changes in the real process, so that it affects no later run or test."""
-    variables, timeout = dict(os.environ), socket.getdefaulttimeout()
-    zone, log_level = time.tzname, logging.root.level
-    hooks = sys.stdout, sys.stderr, sys.excepthook, threading.excepthook
+def _restored_loggers() -> Iterator[None]:
+    """Undo calls such as ``logging.config.dictConfig``, which disables the loggers that it does not name."""
+    manager = logging.root.manager
+    threshold = manager.disable
+    saved = [
+        (logger, logger.level, logger.disabled, logger.propagate, list(logger.handlers))
+        for logger in (logging.root, *manager.loggerDict.values())
+        if isinstance(logger, logging.Logger)
+    ]
     try:
         yield
     finally:
+        if manager.disable != threshold:
+            logging.disable(threshold)
+        for logger, level, is_disabled, propagates, handlers in saved:
+            if logger.level != level:
+                logger.setLevel(level)
+            logger.disabled = is_disabled
+            logger.propagate = propagates
+            if logger.handlers != handlers:  # a handler that a late import has added stays
+                logger.handlers += [handler for handler in handlers if handler not in logger.handlers]
+
+
+@contextmanager
+def restored_settings() -> Iterator[None]:
+    """Undo what the body changes in the real process, so that it affects no later run or test."""
+    variables, timeout = dict(os.environ), socket.getdefaulttimeout()
+    zone = time.tzname
+    recursion_limit = sys.getrecursionlimit()
+    standard_input = sys.stdin
+    argv = sys.argv
+    arguments = list(argv)
+    hooks = sys.stdout, sys.stderr, sys.excepthook, threading.excepthook
+    try:
+        with _restored_loggers():
+            yield
+    finally:
+        sys.setrecursionlimit(recursion_limit)
+        sys.stdin = standard_input
+        sys.argv = argv
+        argv[:] = arguments
         sys.stdout, sys.stderr, sys.excepthook, threading.excepthook = hooks
         socket.setdefaulttimeout(timeout)
-        if logging.root.level != log_level:
-            logging.root.setLevel(log_level)
         for name in os.environ.keys() - variables.keys():
             del os.environ[name]
         os.environ.update(variables.items() - os.environ.items())

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from hypothesis.errors import FailedHealthCheck, Unsatisfiable
 
 import tercet
+from tercet.jepsen_like.testing.earlier_runs import StateLeaked
 from tercet.jepsen_like.testing.plan import TestPlan, read_plan
 from tercet.jepsen_like.testing.runs import SimulationResult
 from tercet.jepsen_like.testing.search import shrink
@@ -201,9 +202,10 @@ def test_state_shared_between_runs_is_reported() -> None:
         await trio.sleep(len(runs))
         assert len(runs) < 2
 
-    with pytest.raises(AssertionError) as caught:
+    with pytest.raises(StateLeaked, match="earlier run: the first run passed, but fails when") as caught:
         test()
-    assert "The test is nondeterministic" in caught.value.__notes__[-1]
+    assert caught.value.__cause__ is not None
+    assert "The test is nondeterministic" in caught.value.__cause__.__notes__[-1]
 
 
 def test_replay_rejects_a_fault_on_an_unknown_host() -> None:

@@ -58,10 +58,14 @@ def test_killed_program_that_collected_garbage_is_finalized_in_the_run(generatio
 
 
 def test_run_restores_the_settings_of_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    log = logging.getLogger("isolation")
+
     def settings() -> object:
         os.umask(mask := os.umask(0))
         hooks = sys.stdout, sys.stderr, sys.excepthook, threading.excepthook
-        return dict(os.environ), mask, socket.getdefaulttimeout(), hooks
+        loggers = log.level, log.disabled, set(logging.root.handlers), logging.root.manager.disable
+        interpreter = list(sys.argv), sys.stdin, sys.getrecursionlimit()
+        return dict(os.environ), mask, socket.getdefaulttimeout(), hooks, loggers, interpreter
 
     def program() -> None:
         os.environ["ADDED"] = os.environ["CHANGED"] = os.environ.pop("REMOVED")
@@ -69,6 +73,13 @@ def test_run_restores_the_settings_of_the_process(monkeypatch: pytest.MonkeyPatc
         socket.setdefaulttimeout(3)
         sys.stdout = sys.stderr = open("output", "w")  # noqa: SIM115
         sys.excepthook = threading.excepthook = print
+        sys.stdin = sys.stdout
+        sys.argv.append("--verbose")
+        sys.setrecursionlimit(12_345)
+        log.setLevel(logging.DEBUG)
+        log.disabled = True
+        logging.root.handlers.clear()
+        logging.disable()
 
     monkeypatch.setenv("CHANGED", "1")
     monkeypatch.setenv("REMOVED", "2")

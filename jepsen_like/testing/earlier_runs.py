@@ -1,0 +1,88 @@
+"""Find out whether a failure depends on state that an earlier run has left in a module."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import tempfile
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from tercet.net.common.exception_groups import only_leaf
+from tercet.sim.engine.escape_guard import Escape
+
+from .plan import TestPlan
+from .runs import SimulationResult
+
+__all__ = ["StateLeaked", "find_leak"]
+
+#: Real seconds for a new interpreter. After that, the failure is reported as it is.
+_TIMEOUT_SECONDS: Final = 120.0
+#: If Python has drawn this process's hash seed, the failure may need another one, so several are tried.
+_HASH_SEEDS: Final = ("1", "2", "3", "4")
+_ADVICE: Final = (
+    "All runs share the state of modules, such as globals, caches, pools and class attributes. Create that"
+    " state inside the test or its programs, or reset it at the start of the test."
+)
+
+
+class StateLeaked(AssertionError):
+    """The test fails only after earlier runs in the same interpreter. Its own error is the cause."""
+
+
+def find_leak(
+    failure: SimulationResult,
+    has_passed: bool,
+    play: Callable[[TestPlan], SimulationResult],
+    pytest_command: Sequence[str] | None,
+) -> StateLeaked | None:
+    """Return the error to report if the failure needs an earlier run, or None if nothing shows that.
+
+    Args:
+        has_passed: Whether the first run of the test, which has no faults, has passed.
+        play: Runs the test in this interpreter.
+        pytest_command: Runs only this test in a new interpreter. None if the test is not run by pytest.
+    """
+    assert failure.error is not None
+    error = only_leaf(failure.error)
+    if isinstance(error, Escape):  # it names its own cause
+        return None
+    passes_anew = None
+    if pytest_command is not None:
+        with tempfile.TemporaryDirectory() as directory:  # pytest would clear the directories of this session
+            own_files = [f"--basetemp={directory}/tmp", "-o", f"cache_dir={directory}/cache"]
+            replay = f"--tercet-replay={failure.plan}"
+            passes_anew = _passes_in_new_interpreter([*pytest_command, *own_files, replay])
+    if passes_anew:
+        evidence = "the same plan passes in a new interpreter"
+    elif passes_anew is None and has_passed and not failure.plan.schedule and play(TestPlan()).error:
+        evidence = "the first run passed, but fails when it is repeated"
+    else:
+        return None
+    return StateLeaked(
+        f"state leaked from an earlier run: {evidence}.\n{_ADVICE}\n"
+        "If there is no such state, the test depends on something random, such as the order of a set.\n"
+        f"The consequence was {type(error).__name__}: {error}"
+    )
+
+
+def _passes_in_new_interpreter(command: Sequence[str]) -> bool | None:
+    """Return None if pytest cannot run the test."""
+    own_seed = os.environ.get("PYTHONHASHSEED", "")
+    for seed in [own_seed] if own_seed.isdigit() else _HASH_SEEDS:
+        try:
+            done = subprocess.run(
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                env=os.environ | {"PYTHONHASHSEED": seed},
+                timeout=_TIMEOUT_SECONDS,
+            )
+        except (OSError, subprocess.TimeoutExpired):
+            return None
+        if done.returncode == 1:  # pytest.ExitCode.TESTS_FAILED
+            return False
+        if done.returncode != 0:
+            return None
+    return True
