@@ -70,9 +70,7 @@ def test_failure_that_needs_an_earlier_test_is_reported_as_leaked_state(
     monkeypatch.setenv("PYTHONHASHSEED", "1")
     (tmp_path / "test_users.py").write_text(LEAK)
     output = run_pytest(tmp_path)
-    assert (
-        "state leaked from an earlier run: the same plan passes in a new interpreter" in output
-    )
+    assert "state leaked from an earlier run: the same plan passes in a new interpreter" in output
     assert "1 failed, 1 passed" in output
 
 
