@@ -31,7 +31,7 @@ from .databases import sqlite
 from .fs import directories, file_objects, files, locks, memory_map, metadata
 from .io import buffering, descriptors, polling
 from .isolation import mocking
-from .isolation.barrier import Barrier
+from .isolation.barrier import Barrier, supervisor_connection
 from .isolation.loop_thread import LoopThread
 from .isolation.real_calls import unlisted_calls
 from .isolation.rebinding import References
@@ -586,7 +586,8 @@ def _without_uvloop() -> Iterator[None]:
 
 
 def prepare() -> None:
-    """Find the functions to replace, and the references to them, before a test's fixtures can hide any."""
+    """Find the functions to replace and start the barrier, before a test's fixtures can mock any function."""
+    supervisor_connection()
     _patches().resolve()
 
 

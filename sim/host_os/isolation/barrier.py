@@ -24,6 +24,8 @@ import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
+from os import fstat as _real_fstat
+from os import getpid as _real_getpid
 from typing import Any, Final, NamedTuple
 
 from ...engine import escape_guard
@@ -32,7 +34,7 @@ from ..kernel import Kernel
 from . import supervisor
 from .supervisor import WRITE_FLAGS, Call, Shared, call_numbers
 
-__all__ = ["UNGUARDED", "Barrier"]
+__all__ = ["UNGUARDED", "Barrier", "supervisor_connection"]
 
 #: What the summary of a search lists as trusted if the system has no barrier.
 UNGUARDED: Final = "that C code changes no real file and reaches no real address"
@@ -167,7 +169,7 @@ class _Connection:
     def is_alive(self) -> bool:
         """Return whether the supervisor still runs, and the test has not closed its descriptor."""
         try:
-            is_open = os.path.samestat(os.fstat(self._descriptor), self._identity)
+            is_open = os.path.samestat(_real_fstat(self._descriptor), self._identity)
         except OSError:
             return False
         return is_open and not self._hangup.poll(0)
@@ -202,16 +204,23 @@ def _connect(pid: int) -> _Connection | None:
     return None
 
 
+def supervisor_connection() -> _Connection | None:
+    """Start the supervisor unless it runs. Return None if the system has no barrier."""
+    pid = _real_getpid()  # a test that mocks ``os.getpid`` must not lose the barrier
+    connection = _connect(pid)
+    if connection is not None and not connection.is_alive():
+        _connect.cache_clear()
+        connection = _connect(pid)
+    return connection
+
+
 class Barrier:
     """The barrier of one run. Create it before anything is simulated."""
 
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
         #: None if the system has no barrier.
-        self._connection = _connect(os.getpid())
-        if self._connection is not None and not self._connection.is_alive():
-            _connect.cache_clear()
-            self._connection = _connect(os.getpid())
+        self._connection = supervisor_connection()
         #: Whether blocked calls count as escapes of this run.
         self._is_closed = False
 
@@ -231,7 +240,7 @@ class Barrier:
         shared.allowed = b""
         shared.reported = shared.seen = 0
         loop: Any = current_run_loop()
-        self.allow(f"socket:[{os.fstat(loop.entry_queue.wakeup.write_sock.fileno()).st_ino}]")
+        self.allow(f"socket:[{_real_fstat(loop.entry_queue.wakeup.write_sock.fileno()).st_ino}]")
         for handler in logging.root.handlers:
             if isinstance(handler, logging.FileHandler) and type(handler).__module__.startswith("_pytest."):
                 self.allow(os.path.realpath(handler.baseFilename))  # from --log-file

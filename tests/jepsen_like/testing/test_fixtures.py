@@ -107,6 +107,17 @@ async def test_stand_in_that_a_teardown_puts_back_is_removed(world: SimulatedWor
     stack.enter_context(mock.patch("time.sleep"))
 
 
+def test_mock_of_the_pid_does_not_remove_the_barrier() -> None:
+    def trusted() -> frozenset[str]:
+        world = SimulatedWorld(1)
+        world.run(lambda world: world.host("a").run(os.getpid))
+        return world._trusted()
+
+    expected = trusted()
+    with mock.patch("os.getpid", return_value=3):
+        assert trusted() == expected
+
+
 def test_changes_in_a_run_end_with_it_and_earlier_ones_stay() -> None:
     real = time.sleep, os.getpid, os.getcwd()
     table = {"before": 0}
