@@ -47,7 +47,7 @@ E = TypeVar("E", bound="TimelineEvent")
 
 #: The kinds of event that a long timeline shows only near other ones.
 _ORDINARY_KINDS: Final = ("note", "call", "member")
-_LONG_CALL_SECONDS: Final = 0.001  # the text of a longer call says when it began
+_LONG_CALL_SECONDS: Final = 0.001  # the text of a longer call includes its start time
 _TEXT_MAX: Final = 400  # characters of one line
 _RUNNING: dict[Engine, Timeline] = {}
 

@@ -138,7 +138,7 @@ class CallLog:
         return self._describe_descriptor(file)
 
     def _describe_descriptor(self, file: Any) -> str | None:
-        """Return text such as "<lock #7>". The number tells a file from one that has replaced it."""
+        """Return text such as "<lock #7>". The number distinguishes a file from its replacement."""
         if type(file).__module__ in ("_io", "tempfile"):
             try:
                 file = file.fileno()

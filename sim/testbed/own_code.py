@@ -1,4 +1,4 @@
-"""Tell the user's own code from the libraries that it uses, and find its line behind a call.
+"""Distinguish the user's own code from the libraries that it uses, and find its line behind a call.
 
 A module is the user's own unless it belongs to the standard library, to Tercet, or to an installed package. A
 package that was installed from a directory of this machine, as tox and ``pip install .`` do, is the user's.

@@ -90,7 +90,7 @@ def test_processes_and_threads_with_equal_names_are_numbered() -> None:
         for _ in range(2):
             threading.Thread(target=use, name="helper").start()
 
-    recorded = calls(run(work, work, plan="3,preempt=calls+stalls"))
+    recorded = calls(run(work, work, plan="3,preempt=calls+delays"))
     acquirers = {call.partition(":")[0] for call in recorded if "acquire the lock created at" in call}
     assert acquirers == {"work/helper", "work/helper#2", "work#2/helper", "work#2/helper#2"}
 
