@@ -235,13 +235,14 @@ async def branch_keeps_updates(world: SimulatedWorld, *, packs: bool) -> None:
 
     def increment() -> None:
         refs, done = dulwich.refs.DiskRefsContainer("."), 0
+        began = time.monotonic()
         while done < 2:
             with suppress(dulwich.file.FileLocked, KeyError):
                 old = refs[BRANCH]
                 done += refs.set_if_equals(BRANCH, old, b"%040d" % (int(old) + 1))
                 if packs:
                     refs.pack_refs(all=True)
-            time.sleep(0.001)
+            time.sleep(0.001 if time.monotonic() - began < 0.1 else 0.5)  # the other process may be stalled
 
     host = world.host("app")
     await host.run(lambda: dulwich.refs.DiskRefsContainer(".").add_if_new(BRANCH, b"%040d" % 1))
