@@ -55,10 +55,10 @@ _RATES: Final = (1.0, 0.3, 0.1, 0.03)
 #: The longest delay, which is CPython's switch interval. The shortest is a thousandth of it.
 _DELAY_MICROSECONDS: Final = 5000
 #: The part of a run's preemptions at calls that become stalls. The seed chooses one.
-_STALL_SHARES: Final = (0.5, 0.15, 0.03)
+_STALL_SHARES: Final = (0.6, 0.2, 0.06, 0.02)
 _STALLS_MAX: Final = 3  # that the seed chooses in a run
 #: The range of a stall in ms. Its end is that of the search's longest pauses.
-_STALL_MS: Final = (128, 16_384)
+_STALL_MS: Final = (256, 16_384)
 STALL_THREAD: Final = "stall-thread"
 STALL_PROCESS: Final = "stall-process"
 #: The stand-ins for file and SQLite calls.
@@ -199,6 +199,8 @@ class Preemptor:
         self._mode = mode
         self._scheduled = {(one.targets[0], one.thread, one.site, one.count): one for one in scheduled}
         self._rate = _RATES[int(self._uniform("rate") * len(_RATES))]
+        if Preempt.STALLS in mode:  # only a part of the preemptions become stalls
+            self._rate = max(_RATES)
         if any(site.rpartition(":")[2].startswith(_IN_CODE) for _, _, site, _ in self._scheduled):
             self._events_left = float("inf")
         elif Preempt.CODE in mode:
