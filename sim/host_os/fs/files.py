@@ -9,7 +9,7 @@ import errno
 import operator
 import os
 import stat
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from ...engine.engine import SECOND
@@ -62,6 +62,17 @@ _PAGE: Final = 4096  # in bytes
 _MAX_SIZE: Final = 1 << 44  # in bytes, as on ext4
 _MAX_HOLE: Final = 1 << 28  # in bytes; a hole before written data takes real memory
 _NOTE_WRITE, _NOTE_SYNC = 0x18, 0x19
+#: After a failed ``flush``, closing a text file repeats the write this often. A real disk fails those too.
+_FAILED_REPEATS: Final = 2
+
+
+class _FailedWrite(NamedTuple):
+    """A write that a fault has failed with the errno ``code``, at the virtual time ``at`` in ns."""
+
+    data: bytes
+    code: int
+    at: int
+    repeats_left: int = _FAILED_REPEATS
 
 
 class OpenFile(NodeDescription):
@@ -73,6 +84,7 @@ class OpenFile(NodeDescription):
         self.inode = None if isinstance(node, Directory) else node.contents
         self.offset = 0
         self._was_cut_short = False  # a fault has made the latest write short, so the next one fails
+        self._failed_write: _FailedWrite | None = None  # the latest write, if a fault has failed it
 
     @property
     def path(self) -> str:
@@ -116,14 +128,7 @@ class OpenFile(NodeDescription):
         inode, system = self._contents(os.O_RDONLY), self.system
         if not data or self.node is system.null:
             return offset, len(data)
-        is_short = report_io("write", "write", self.path, faults_of_write(len(data)))
-        if self._was_cut_short:
-            self._was_cut_short = False
-            raise disk_error(errno.ENOSPC)
-        use_disk(system, allocates=True)
-        if is_short:
-            self._was_cut_short = True
-            data = data[: system.rng.randrange(1, len(data))]
+        data = self._begin_write(data)
         offset = inode.size if self.flags & os.O_APPEND else offset
         if offset + len(data) > _MAX_SIZE:
             raise os_error(errno.EFBIG)
@@ -145,6 +150,26 @@ class OpenFile(NodeDescription):
         system.write(self.node, offset + copied, data[copied:])
         system.disk.engine.note(_NOTE_WRITE, system.machine.index, offset << 16 ^ crc32(data))
         return offset, len(data)
+
+    def _begin_write(self, data: bytes) -> bytes:
+        """Announce a write, and return the part of ``data`` that faults let through. Raise ``OSError``."""
+        now = self.system.disk.engine.now
+        failed = self._failed_write
+        self._failed_write = None
+        try:
+            is_short = report_io("write", "write", self.path, faults_of_write(len(data)))
+            if self._was_cut_short:
+                raise disk_error(errno.ENOSPC)
+            use_disk(self.system, allocates=True)
+        except OSError as error:
+            self._was_cut_short = False
+            self._failed_write = _FailedWrite(bytes(data), error.errno or errno.EIO, now)
+            raise
+        if failed is not None and failed.repeats_left and failed.at == now and failed.data == data:
+            self._failed_write = failed._replace(repeats_left=failed.repeats_left - 1)
+            raise disk_error(failed.code)
+        self._was_cut_short = is_short
+        return data[: self.system.rng.randrange(1, len(data))] if is_short else data
 
     def read(self, size: int) -> bytes:
         data = self.read_at(size, self.offset)

@@ -103,6 +103,17 @@ def test_short_write_needs_two_bytes_and_the_next_write_fails() -> None:
     assert play("short-write@0:a~write1:a", program) == ((2, b"abd"), 1)
 
 
+@pytest.mark.parametrize("kind", ["no-space", "short-write", "io-error"])
+def test_closing_a_buffered_file_does_not_complete_a_failed_write(kind: str) -> None:
+    def program() -> str:
+        with pytest.raises(OSError), open("file", "w") as file:
+            file.write("value")
+            file.flush()
+        return Path("file").read_text()
+
+    assert play(f"{kind}@0:a^write2:a", program)[0] != "value"
+
+
 def test_failed_fsync_leaves_data_that_no_later_fsync_makes_durable() -> None:
     def program() -> None:
         with open("file", "wb", buffering=0) as file:
