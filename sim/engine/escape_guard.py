@@ -56,7 +56,7 @@ _READING = frozenset({
     "os.listdir", "os.scandir", "os.getxattr", "os.listxattr", "socket.gethostname", "socket.__new__",
 })  # fmt: skip
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
-_SIMULATOR = ("tercet.sim.engine.", "tercet.sim.host_os.")
+_SIMULATOR = ("tercet.sim.engine.", "tercet.sim.host_os.", "outcome.")
 _SQLITE_STAND_IN = "tercet.sim.host_os.databases.sqlite"  # opens databases on the simulated disk
 _CLOCKS = (
     "time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns", "process_time",

@@ -273,7 +273,7 @@ class Barrier:
             call = report.call.decode()
             subject = os.fsdecode(report.subject)
             what = f"{call}({subject!r})" if subject else call
-            caller = _caller(report.thread)
+            caller = _caller(report.thread, report.is_waiting)
             text = f"the system call {what} from {caller} was blocked: {_reason(call, subject)}"
             self._kernel.sim.engine.escapes.append(text)
             shared.seen += 1
@@ -287,12 +287,17 @@ class Barrier:
             )
 
 
-def _caller(native_id: int) -> str:
+def _caller(native_id: int, is_waiting: bool) -> str:
+    """Describe the line of a thread. If its C code holds the GIL, the thread has continued by now."""
     for ident, frame in sys._current_frames().items():
         thread = threading._active.get(ident)  # type: ignore[attr-defined]
         if thread is not None and thread.native_id == native_id:
-            return escape_guard.describe_callers(frame)
-    return "a background thread"
+            lines = escape_guard.describe_callers(frame)
+            if is_waiting:
+                return lines
+            if not lines.startswith(("?", "tercet.", "trio.")):
+                return f"C code near {lines}"
+    return "C code"
 
 
 def _reason(call: str, subject: str) -> str:

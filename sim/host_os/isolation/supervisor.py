@@ -147,6 +147,7 @@ _STACK_WAIT_SECONDS: Final = 0.1
 class _Report(ctypes.Structure):
     _fields_ = (
         ("thread", ctypes.c_int),  # the native ID of the caller
+        ("is_waiting", ctypes.c_bool),  # the caller is still in the call
         ("call", ctypes.c_char * 32),
         ("subject", ctypes.c_char * 512),
     )
@@ -269,10 +270,12 @@ class _Supervisor:
         report.thread = thread
         report.call = call.name.encode()
         report.subject = os.fsencode(subject)[: _Report.subject.size - 1]
+        report.is_waiting = True
         shared.reported += 1
         deadline = time.monotonic() + _STACK_WAIT_SECONDS
         while shared.seen < shared.reported and time.monotonic() < deadline:
             time.sleep(0.002)
+        report.is_waiting = False
 
     # -- which calls are harmless -----------------------------------------------------------------
 
