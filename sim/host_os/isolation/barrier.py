@@ -30,9 +30,9 @@ from typing import Any, Final, NamedTuple
 
 from ...engine import escape_guard
 from ...engine.seeds import current_run_loop
-from ..kernel import Kernel
+from ..kernel import FIRST_DESCRIPTOR, Kernel
 from . import supervisor
-from .supervisor import WRITE_FLAGS, Call, Shared, call_numbers
+from .supervisor import SIMULATED, WRITE_FLAGS, Call, Shared, call_numbers
 
 __all__ = ["UNGUARDED", "Barrier", "supervisor_connection"]
 
@@ -87,6 +87,8 @@ def _rule(call: Call, channel: int) -> list[_Instruction]:
         return _test_argument(call.position + 1, _JUMP_IF_ANY_BIT, WRITE_FLAGS, _NOTIFY, _ALLOW)
     if call.name in ("write", "writev"):
         return _test_argument(0, _JUMP_IF_AT_LEAST, 3, _NOTIFY, _ALLOW)
+    if call.name == "fcntl":
+        return _test_argument(0, _JUMP_IF_AT_LEAST, FIRST_DESCRIPTOR, _NOTIFY, _ALLOW)
     if call.name == "mmap":
         return _test_argument(3, _JUMP_IF_ANY_BIT, _MAP_SHARED, _NOTIFY, _ALLOW)
     if call.name == "clone":
@@ -301,6 +303,8 @@ def _caller(native_id: int, is_waiting: bool) -> str:
 
 
 def _reason(call: str, subject: str) -> str:
+    if subject == SIMULATED:
+        return "C code cannot use a simulated file or socket; pass it an io.BytesIO, or bytes"
     if call in _NEW_PROCESS:
         return "C code tried to start a real process; subprocesses are not simulated"
     if call == "connect" and subject.endswith(":53"):

@@ -23,7 +23,7 @@ import time
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-__all__ = ["CALLS", "WRITE_FLAGS", "Call", "Shared", "call_numbers"]
+__all__ = ["CALLS", "SIMULATED", "WRITE_FLAGS", "Call", "Shared", "call_numbers"]
 
 
 class Call(NamedTuple):
@@ -94,6 +94,7 @@ CALLS: Final = (
     Call("fchown", 93, 55, "descriptor"),
     Call("fsetxattr", 190, 7, "descriptor"),
     Call("fremovexattr", 199, 16, "descriptor"),
+    Call("fcntl", 72, 25, "descriptor"),  # only for a simulated descriptor, as in ``fdopen``
     Call("fchdir", 81, 50, "descriptor"),
     Call("listen", 50, 201, "descriptor"),
     Call("accept", 43, 202, "descriptor"),
@@ -118,6 +119,9 @@ CALLS: Final = (
     Call("sethostname", 170, 161, ""),
 )
 WRITE_FLAGS: Final = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+#: The subject of a call on a descriptor that only the simulator knows.
+SIMULATED: Final = "a simulated descriptor"
+_FIRST_SIMULATED: Final = 1 << 24  # ``kernel.FIRST_DESCRIPTOR``
 
 # From linux/seccomp.h
 _RECEIVE: Final = 0xC0502100
@@ -283,6 +287,8 @@ class _Supervisor:
         allowed = os.fsdecode(self._shared.allowed).splitlines()
         if subject.startswith((*_HARMLESS_PATHS, *allowed)):
             return True
+        if subject == SIMULATED:
+            return False
         if call.name in ("open", "openat"):
             return bool(args[call.position + 1] & _O_TMPFILE)
         if call.name == "openat2":
@@ -343,6 +349,8 @@ class _Supervisor:
 
     def _name_of(self, descriptor: int) -> str:
         """Return a descriptor's path, or a name such as "socket:[1234]"."""
+        if descriptor >= _FIRST_SIMULATED:
+            return SIMULATED
         try:
             return os.readlink("cwd" if descriptor == _AT_FDCWD else f"fd/{descriptor}", dir_fd=self._process)
         except FileNotFoundError:

@@ -116,6 +116,11 @@ def test_binding_and_sending_are_blocked(server: socket.socket) -> None:
         run(lambda: libc.send(client.fileno(), b"x", 1, 0))
 
 
+def test_c_code_that_gets_a_simulated_descriptor_fails_with_the_reason() -> None:
+    with pytest.raises(Escape, match="C code cannot use a simulated file"):
+        run(lambda: libc.fdopen(os.open("file", os.O_CREAT | os.O_WRONLY), b"w"))
+
+
 def test_starting_a_process_is_blocked(real: Path) -> None:
     with pytest.raises(Escape, match="real process"):
         run(lambda: libc.system(b"rm " + bytes(real)))
