@@ -153,7 +153,7 @@ def in_a_thread() -> None:
     thread.join()
 
 
-def beside_a_thread() -> None:
+def with_a_lingering_thread() -> None:
     threading.Thread(target=time.sleep, args=(60,)).start()
     save()
 
@@ -174,7 +174,7 @@ async def in_a_task() -> None:
         handling(lambda: int("x")),
         handling(lambda: sys.exit(1)),
         in_a_thread,
-        beside_a_thread,
+        with_a_lingering_thread,
         in_sqlite,
         in_a_task,
     ],
