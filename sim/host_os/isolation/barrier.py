@@ -10,22 +10,23 @@ an address to all code of a run.
 
 from __future__ import annotations
 
+import _socket  # a test may have replaced the names in ``socket`` and ``subprocess``
 import ctypes
 import logging
 import mmap
 import os
 import re
 import select
-import socket
 import struct
-import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import cache
 from os import fstat as _real_fstat
 from os import getpid as _real_getpid
+from subprocess import DEVNULL, Popen, TimeoutExpired
+from tempfile import TemporaryFile
 from typing import Any, Final, NamedTuple
 
 from ...engine import escape_guard
@@ -128,6 +129,25 @@ def _compile_filter(machine: _Machine, channel: int) -> bytes:
     return b"".join(struct.pack("HBBI", *instruction) for instruction in program)
 
 
+def _start_supervisor(channel: int, shared: int) -> None:
+    with ExitStack() as stack:
+        process = os.open("/proc/self", os.O_RDONLY)
+        stack.callback(os.close, process)
+        memory = os.open("/proc/self/mem", os.O_RDONLY)
+        stack.callback(os.close, memory)
+        descriptors = (channel, process, memory, shared)
+        numbers = [*descriptors, ctypes.addressof(escape_guard.exempt_thread)]
+        Popen(
+            [sys.executable, "-I", "-S", supervisor.__file__, *map(str, numbers)],
+            stdin=DEVNULL,
+            stdout=DEVNULL,
+            stderr=DEVNULL,
+            cwd="/",
+            pass_fds=descriptors,
+            start_new_session=True,  # Ctrl-C must not end it before the run
+        ).wait(_START_SECONDS)
+
+
 class _Connection:
     """Starts a supervisor, which ends with this process. Raises ``OSError`` if that fails."""
 
@@ -136,31 +156,18 @@ class _Connection:
         self._libc = ctypes.CDLL(None)
         #: How many runs have installed a filter.
         self.runs = 0
-        self._channel, other_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        with ExitStack() as stack:
-            descriptors = [stack.enter_context(other_end).fileno()]
-            for path in ("/proc/self", "/proc/self/mem", None):
-                descriptors.append(os.memfd_create("tercet") if path is None else os.open(path, os.O_RDONLY))
-                stack.callback(os.close, descriptors[-1])
-            os.ftruncate(descriptors[-1], ctypes.sizeof(Shared))
-            self.shared = Shared.from_buffer(mmap.mmap(descriptors[-1], ctypes.sizeof(Shared)))
-            numbers = [*descriptors, ctypes.addressof(escape_guard.exempt_thread)]
-            subprocess.run(
-                [sys.executable, "-I", "-S", supervisor.__file__, *map(str, numbers)],
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
-                cwd="/",
-                pass_fds=descriptors,
-                start_new_session=True,  # Ctrl-C must not end it before the run
-                timeout=_START_SECONDS,
-            )
-        self._channel.settimeout(_START_SECONDS)
-        if not self._channel.recv(16):
-            raise ConnectionError("the supervisor has exited")
-        self._channel.settimeout(None)
-        # A socket object would warn at exit that it is still open.
-        self._descriptor = self._channel.detach()
+        channel, other_end = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
+        with closing(channel):
+            with closing(other_end), TemporaryFile() as file:
+                file.truncate(ctypes.sizeof(Shared))
+                self.shared = Shared.from_buffer(mmap.mmap(file.fileno(), ctypes.sizeof(Shared)))
+                _start_supervisor(other_end.fileno(), file.fileno())
+            channel.settimeout(_START_SECONDS)
+            if not channel.recv(16):
+                raise ConnectionError("the supervisor has exited")
+            channel.settimeout(None)
+            # A socket object would warn at exit that it is still open.
+            self._descriptor = channel.detach()
         self._identity = os.fstat(self._descriptor)
         self._hangup = select.poll()
         self._hangup.register(self._descriptor, select.POLLIN)
@@ -184,9 +191,10 @@ class _Connection:
         if listener < 0:
             return False
         self.runs += 1
-        channel = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET, 0, self._descriptor)
+        channel = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET, 0, self._descriptor)
         try:
-            socket.send_fds(channel, [str(self.runs).encode()], [listener])
+            rights = (_socket.SOL_SOCKET, _socket.SCM_RIGHTS, struct.pack("i", listener))
+            channel.sendmsg([str(self.runs).encode()], [rights])
         finally:
             channel.detach()
             os.close(listener)
@@ -200,7 +208,7 @@ def _connect(pid: int) -> _Connection | None:
         return None
     if tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) < _LINUX_MIN:
         return None
-    with suppress(OSError, subprocess.TimeoutExpired):
+    with suppress(OSError, TimeoutExpired):
         if os.readlink("/proc/self") == str(pid):  # otherwise /proc has other thread IDs
             return _Connection(_MACHINES[os.uname().machine])
     return None
