@@ -150,7 +150,9 @@ class Search:
         self._shard, self._summary = shard, summary
         self._failures = failures
         self._stages = stages_for(baseline, kinds, file_system)
-        self._points = crash_points(baseline, baseline.hosts[members:])  # campaigns crash the members
+        points = crash_points(baseline, baseline.hosts[members:])  # campaigns crash the members
+        self._points = _before_healing(points, baseline)
+        summary.add_late_points(points[len(self._points) :])
         #: The user has set no budget, so the search may exceed it to crash at every line.
         self._covers_all_lines = False
 
@@ -247,7 +249,10 @@ class Search:
         """Try the stage's crashes at their points, within a part of the stage."""
         crashes = {stage.crash: self._points}
         if stage.crash == "kill":  # the programs that survive may see what the killed one has left
-            crashes["kill-process"] = crash_points(self._baseline, self._baseline.shared_hosts)
+            shared_hosts = self._baseline.shared_hosts
+            crashes["kill-process"] = _before_healing(
+                crash_points(self._baseline, shared_hosts), self._baseline
+            )
         crashes = {kind: points for kind, points in crashes.items() if points and kind in stage.kinds}
         # The bugs of protocols and threads need several faults, so the random runs matter more for those.
         is_concurrent = self._baseline.has_threads or any(one.io.event == "send" for one in self._points)
@@ -400,6 +405,11 @@ class Search:
 def _interleaved(lists: Iterable[list[T]]) -> list[T]:
     """Return the first item of each list, then the second of each, and so on."""
     return [item for item in chain.from_iterable(zip_longest(*lists)) if item is not None]
+
+
+def _before_healing(points: list[CrashPoint], baseline: SimulationResult) -> list[CrashPoint]:
+    """Omit the points that follow ``wait_until_healed``, at which no fault can start."""
+    return [point for point in points if point.io.at <= baseline.active_seconds]
 
 
 def _identity(points: Sequence[CrashPoint]) -> tuple[object, ...]:

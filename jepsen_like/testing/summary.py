@@ -28,6 +28,7 @@ class Summary:
         self._seen: dict[str, set[Hashable]] = {}
         self._tried: dict[str, set[Hashable]] = {}
         self._points: set[CrashPoint] = set()  # those of the run without faults
+        self._late: set[SourceLine] = set()  # the lines that write or send after ``wait_until_healed``
         self._crashed: set[CrashPoint] = set()  # those of them at which any kind of crash has happened
 
     def add_run(self, result: SimulationResult) -> None:
@@ -53,6 +54,10 @@ class Summary:
         """Record crash points of the run without faults."""
         self._points.update(points)
 
+    def add_late_points(self, points: Iterable[CrashPoint]) -> None:
+        """Record the crash points that follow ``wait_until_healed``, and so cannot be tried."""
+        self._late |= _lines_of(points)
+
     def add_crash(self, point: CrashPoint) -> None:
         """Record that some kind of crash has happened at one of the points of ``add_points``."""
         self._crashed.add(point)
@@ -65,6 +70,8 @@ class Summary:
             parts.append(f"crashed at {crashed} lines of your code that write or send ({points})")
         elif self._points:
             parts.append(f"crashed at {points}")
+        if late := self._late - lines:
+            parts.append(f"lines that run only after wait_until_healed: {len(late):,}")
         if len(self._fired) > _FAULT_NAMES_MAX:
             parts.append(f"{len(self._fired)} kinds of fault fired")
         else:
@@ -85,7 +92,7 @@ class Summary:
         ]
         if points:
             lines.append(f"crash points tried: {', '.join(points)}")
-        if missed := _lines_of(self._points) - _lines_of(self._crashed):
+        if missed := (_lines_of(self._points) | self._late) - _lines_of(self._crashed):
             lines.append(f"lines without a crash: {', '.join(map(str, sorted(missed)))}")
         if len(self._fired) > _FAULT_NAMES_MAX:
             lines.append(f"faults that fired: {', '.join(sorted(self._fired))}")

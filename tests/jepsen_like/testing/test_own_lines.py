@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
 from hypothesis import settings
 
 import tercet
@@ -114,3 +115,27 @@ def test_short_search_crashes_at_every_line(
 
     test()
     assert "crashed at 5 of 5 lines of your code that write or send" in capsys.readouterr().err
+
+
+def test_line_is_crashed_at_before_healing_and_later_lines_are_counted_apart(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    storage = install(tmp_path)
+
+    def program(is_final: bool) -> None:
+        storage.save("a")
+        if is_final:
+            storage.save("b")
+
+    @settings(database=None, derandomize=True, max_examples=4)
+    @tercet.simulate(clients=1, faults="kill")
+    async def test(world: tercet.SimulatedWorld) -> None:
+        await world.clients[0].run(program, False)
+        await world.wait_until_healed()
+        await trio.sleep(1)
+        await world.clients[0].run(program, True)
+
+    test()
+    summary = capsys.readouterr().err
+    assert "crashed at 1 of 1 lines" in summary
+    assert "lines that run only after wait_until_healed: 1" in summary
