@@ -176,6 +176,7 @@ def test_only_known_modules_use_trio_internals() -> None:
         "sim/engine/seeds.py",
         "sim/host_os/isolation/rebinding.py",
         "sim/host_os/preemption.py",
+        "sim/testbed/own_code.py",
     ]
 
 
