@@ -180,6 +180,10 @@ class _Session:
         """Close the connection and its cursors. The caller holds the lock."""
         for cursor in list(self.cursors.values()):  # an unfinished statement would keep the files open
             _close_cursor(cursor)
+            # If the program has closed the connection first, that call fails. Initializing the cursor again
+            # still releases its statement, which SQLite would otherwise finalize after the run.
+            with suppress(sqlite3.Error):
+                _RealCursor.__init__(cursor, cursor.connection)
         if (connection := self._connection()) is not None:
             with suppress(sqlite3.Error):
                 _RealConnection.close(connection)

@@ -456,3 +456,21 @@ def test_trusted_sqlite_is_reported_waits_in_virtual_time_and_cannot_attach(tmp_
 
     assert run(program)[0] == ([7], {"SQLite"})
     assert os.listdir(tmp_path) == []
+
+
+def test_cursor_that_outlives_its_closed_connection_leaves_no_file_open() -> None:
+    """A traceback can hold such a cursor until the interpreter exits, when the VFS no longer exists."""
+    cursors = []
+
+    def program() -> None:
+        db = sqlite3.connect("db")
+        db.execute("CREATE TABLE numbers AS VALUES (1), (2), (3)")
+        cursors.append(db.execute("SELECT * FROM numbers"))
+        db.close()
+
+    async def test(world: SimulatedWorld) -> None:
+        await world.host("a").run(program)
+
+    before = set(sqlite_vfs._open_files)
+    SimulatedWorld(0).run(test)
+    assert set(sqlite_vfs._open_files) <= before
