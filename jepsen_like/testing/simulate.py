@@ -172,6 +172,11 @@ class DecoratedTest:
         shown = found if is_one_of_many else _repeat(play, found, trace)
         error = shown.error or found.error
         assert error is not None
+        if self.replay is not None:
+            try:
+                _require_faults_can_fire(shown)
+            except ValueError as mistake:  # the test may have failed before it reached the fault
+                error.add_note(f"Also, {mistake}")
         for note in shown.notes:
             error.add_note(note)
         error.add_note(format_failure(shown, self._commands(shown, error, trace), found))
@@ -242,7 +247,10 @@ class DecoratedTest:
     ) -> SimulationResult | None:
         is_example = hypothesis.currently_in_test_context()
         if self.replay is not None:
-            result = play(read_plan(self.replay))
+            plan = read_plan(self.replay)
+            faults = (fault for fault in plan.schedule if not isinstance(fault, Preemption))
+            require_valid_schedule(faults, seconds=self.setup.limit)
+            result = play(plan)
             if result.error is not None:
                 return result
             _require_faults_can_fire(result)

@@ -59,7 +59,8 @@ _TEST = "test"
 _JITTER_NS = 2_000_000
 _BUG_IN_TERCET: Final = (
     "This is a bug in Tercet, not in your test: one of its members or clients broke a rule that it must keep"
-    " under every fault. Please report it with the test and its seed."
+    " under every fault. Unless the test patches code that members use, such as Trio, please report it with"
+    " the test and its seed."
 )
 _DESTRUCTIVE: Final = "The test injected the fault {} into a member, so Tercet could not keep its guarantees:"
 
@@ -257,9 +258,9 @@ class SimulatedWorld:
         the test never creates that host, ``run`` raises ``ValueError``.
 
         Raises:
-            ValueError: A fault is malformed. None has been scheduled.
+            ValueError: A fault is malformed, or starts after the time limit. None has been scheduled.
         """
-        require_valid_schedule(schedule)
+        require_valid_schedule(schedule, seconds=self._limit)
         self._played += schedule
         self._nemesis.play(schedule)
 
@@ -360,12 +361,20 @@ class SimulatedWorld:
             raise
         except BaseException as error:  # pytest.fail raises a BaseException
             self._check_members(error)
+            try:
+                self._require_known_hosts()
+            except ValueError as mistake:  # the test may have failed before it created the host
+                error.add_note(f"Also, {mistake}")
             raise
         self._check_members(None)
+        self._require_known_hosts()
+        return result
+
+    def _require_known_hosts(self) -> None:
+        """Raise ``ValueError`` if a fault of the test names a host that the run has never had."""
         require_valid_schedule(self._played, self._names())
         if not self._is_generated:
             require_valid_schedule(self._schedule, self._names())
-        return result
 
     def _check_members(self, test_error: BaseException | None) -> None:
         """Raise ``PropertyViolation`` for a violation or a member's crash. ``test_error`` is its cause."""

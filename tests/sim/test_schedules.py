@@ -105,3 +105,24 @@ def test_replay_rejects_a_fault_after_the_end_of_the_test() -> None:
     test.tercet_simulation.replay = "0,kill@1500+10:a"
     with pytest.raises(ValueError, match=r"it starts at 1\.5 s, but the run ends at 1 s"):
         test()
+
+
+def test_failing_replay_also_names_a_fault_that_could_not_fire() -> None:
+    @tercet.simulate()
+    async def test(world: tercet.SimulatedWorld) -> None:
+        await idle(world)
+        raise KeyError("lost")
+
+    test.tercet_simulation.replay = "0,kill@0+10:b"
+    with pytest.raises(KeyError) as caught:
+        test()
+    assert any("unknown host 'b'" in note for note in caught.value.__notes__)
+
+
+def test_world_does_not_play_a_fault_after_its_time_limit() -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        world.host("a")
+        world.play(read_faults("kill@700000+10:a"))
+
+    with pytest.raises(ValueError, match="the run ends at 600 s"):
+        tercet.SimulatedWorld(0).run(test)

@@ -3,9 +3,9 @@
 ``barrier`` starts this file as a script, so it imports only the standard library. A thread of the test's
 process could not do its work: C code often makes a system call while it holds the GIL.
 
-During a run, a call that would change something real fails with ``EPERM``, and is reported. At all other
-times, calls proceed, so a thread pool that a library has started during a run serves later tests as usual.
-This guards against accidents. It is no sandbox for hostile code.
+During a run, a call that would change something real fails with ``EPERM``, and is reported; a ``write``
+discards its data instead. At all other times, calls proceed, so a thread pool that a library has started
+during a run serves later tests as usual. This guards against accidents. It is no sandbox for hostile code.
 """
 
 from __future__ import annotations
@@ -234,11 +234,17 @@ class _Supervisor:
         notification = bytearray(_NOTIFICATION.size)
         fcntl.ioctl(listener, _RECEIVE, notification)
         cookie, thread, _, number, _, _, *args = _NOTIFICATION.unpack(notification)
+        call = self._calls[number]
         try:
-            error = self._decide(listener, thread, self._calls[number], args)
+            error = self._decide(listener, thread, call, args)
         except (OSError, OverflowError, struct.error):  # an argument points to unmapped memory
             error = errno.EFAULT
-        fcntl.ioctl(listener, _SEND, _RESPONSE.pack(cookie, 0, -error, 0 if error else _CONTINUE))
+        response = _RESPONSE.pack(cookie, 0, -error, 0 if error else _CONTINUE)
+        if error == errno.EPERM and call.name == "write" and self._shared.run == self._runs[listener]:
+            # After an error, a buffered file such as that of a log handler would keep the data, and write it
+            # after the run. So the call appears to succeed. Its report still fails the test.
+            response = _RESPONSE.pack(cookie, args[2], 0, 0)
+        fcntl.ioctl(listener, _SEND, response)
 
     def _decide(self, listener: int, thread: int, call: Call, args: list[int]) -> int:
         """Return the errno with which a call fails, or 0 if it may proceed."""

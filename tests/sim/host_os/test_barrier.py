@@ -263,3 +263,19 @@ def test_caught_escape_is_the_headline_of_a_later_failure() -> None:
     with pytest.raises(Escape, match=r"subprocess\.Popen") as raised:
         run(program)
     assert "exited with 3" in str(raised.value.__cause__)
+
+
+def test_blocked_write_of_a_buffered_file_is_not_repeated_after_the_run(tmp_path: Path) -> None:
+    path = tmp_path / "real.log"
+    with path.open("w") as file:
+
+        def program() -> None:
+            file.write("line")
+            file.flush()
+
+        async def test(world: SimulatedWorld) -> None:
+            await world.host("a").run(program)
+
+        with pytest.raises(Escape, match=r"real\.log"):
+            SimulatedWorld(0).run(test)
+    assert path.read_text() == ""
