@@ -36,7 +36,16 @@ from tercet.sim.run import Result
 from tercet.sim.violation import Checker, Violation
 
 from ..campaign.member_flags import entries_retained, flags_of_fields, format_flags, generate_flags
-from ..campaign.plan import Clients, Plan, Record, RunResult, check_run, resolve_plan, workload_for
+from ..campaign.plan import (
+    Clients,
+    Plan,
+    Record,
+    RunResult,
+    check_run,
+    resolve_plan,
+    without_impossible_faults,
+    workload_for,
+)
 from ..campaign.store import save_run
 from ..workloads.registry import WORKLOADS, faults_for, is_limited, with_main
 from .fault_atlas import ProcessFaultAtlas
@@ -138,6 +147,8 @@ def _supported_plan(plan: Plan) -> Plan:
     if plan.schedule is None and plan.faults == "all":
         needed = faults_for(workloads, schedule, plan.seconds)
         schedule = tuple(fault for fault in needed if fault.kind in SUPPORTED_FAULTS)
+    if plan.schedule is None:
+        schedule = without_impossible_faults(msgspec.structs.replace(plan, schedule=schedule)).all_faults
     return resolve_plan(
         msgspec.structs.replace(
             plan,

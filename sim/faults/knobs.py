@@ -96,7 +96,7 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "core.wire.peer.BATCH_BYTES": (100, 2_000),
     "net.world.RECEIVE_BYTES": (200, 1_500),
     "net.client.rpc.batcher.BYTES_MAX": (500,),
-    "net.client.rpc.batcher.CALLS_MAX": (3, 5),
+    "net.client.rpc.batcher.BATCH_CALLS_MAX": (3, 5),
     "net.client.rpc.framing.CONNECTION_WINDOW": (70_000,),
     "net.client.rpc.framing.STREAM_WINDOW": (400, 2_000),
     "net.client.rpc.watch.PROGRESS_SECONDS": (1,),

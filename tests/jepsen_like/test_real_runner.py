@@ -330,3 +330,8 @@ def test_intermittent_failure_is_shrunk(tmp_path: Path) -> None:
     assert any(line.startswith("kill in ") and line.endswith("still fails") for line in messages)
     assert (tmp_path / "n1.log").read_bytes() == b"said"
     assert shrink(seconds=0, carry_out=carry_out_sometimes) is None
+
+
+def test_generated_plans_of_a_single_member_have_no_fault_of_a_link() -> None:
+    plans = (Plan(seed=seed, nodes=1, faults="one-way,kill", against="sleep") for seed in range(20))
+    assert {fault.kind for plan in plans for fault in runner._supported_plan(plan).all_faults} == {"kill"}

@@ -36,7 +36,7 @@ CALL: Final = "/tercetpb.Machines/Call"
 CALL_MANY: Final = "/tercetpb.Machines/CallMany"
 
 #: Limits of a batch: calls, and bytes of arguments plus expected results. A larger call is not batched.
-CALLS_MAX: Final = 256
+BATCH_CALLS_MAX: Final = 256
 BYTES_MAX: Final = 64 << 10
 #: The initial estimate of a result's size. The leader holds all results of a batch in memory together.
 RESULT_BYTES: Final = 4 << 10
@@ -249,7 +249,7 @@ class CallBatcher:
                 self._send(batch)
                 await batch.wait(self._clock)
             else:
-                if batch.slots == CALLS_MAX or batch.size > BYTES_MAX:
+                if batch.slots == BATCH_CALLS_MAX or batch.size > BYTES_MAX:
                     self._send(batch)
                 sleeps = batch.is_timed and not batch.has_ended
                 if sleeps:

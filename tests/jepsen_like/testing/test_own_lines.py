@@ -55,7 +55,7 @@ def lines_that_write(program: Callable[[], object]) -> set[str]:
     [
         ("site-packages", None, False),
         ("target", None, False),
-        ("site-packages", "file:///home/conda/missing", False),
+        ("site-packages", "file:///missing/build", False),
         ("site-packages", "file:///", True),
     ],
 )

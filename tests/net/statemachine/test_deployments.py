@@ -6,6 +6,7 @@ import random
 import re
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -58,12 +59,18 @@ class Broken(Ranked, name="votes", version=2):
 @tercet.simulate(members=3, machines=[Votes], seeds=4)
 async def test_deployment_under_faults_loses_and_repeats_no_command(world: tercet.SimulatedWorld) -> None:
     async with tercet.connect(timeout=60) as db, trio.open_nursery() as nursery:
-        await db.call(Votes.add, "first")
+
+        async def call(*arguments: Any) -> Any:
+            while True:
+                with suppress(tercet.Unreachable):  # a partition delays the activation of the new class
+                    return await db.call(*arguments)
+
+        await call(Votes.add, "first")
         nursery.start_soon(world.deploy, Ranked)
         count = 1
         while nursery.child_tasks or count < 5:
             count += 1
-            assert (await db.call(Votes.add, str(count)), await db.call(Votes.count)) == (count, count)
+            assert (await call(Votes.add, str(count)), await call(Votes.count)) == (count, count)
             await trio.sleep(0.1)
 
 

@@ -64,7 +64,7 @@ _FAILING_WAYS: Final = ("refuse", "removed", "missing", "fenced")
     options={"machines": (definition_of(Journal),)},
     knobs={
         "net.client.rpc.batcher.BYTES_MAX": (500, 64 << 10, 64 << 10),
-        "net.client.rpc.batcher.CALLS_MAX": (3, 5, 256),
+        "net.client.rpc.batcher.BATCH_CALLS_MAX": (3, 5, 256),
         "net.server.machines.leader.PARTIAL_BYTES_MAX": (500,),
         "net.statemachine.evaluator.ENTRY_BYTES": (300, 256 << 10),
         "net.statemachine.layout.EVENTS_MAX": (24,),
