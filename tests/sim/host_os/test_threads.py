@@ -258,9 +258,8 @@ def test_cycle_that_a_third_thread_or_a_timeout_breaks_is_no_deadlock() -> None:
     cycle = partial(nest_bare, a, b), partial(nest_bare, b, a)
     assert beside_a_timer(*cycle, lambda: (time.sleep(5), a.release(), b.release())).error is None
     error = beside_a_timer(*cycle).error
-    assert isinstance(
-        error, SimTimeout
-    ) and "for a lock created before the run, which program/Thread-" in str(error)
+    assert isinstance(error, SimTimeout)
+    assert "for a lock created before the run, which program/Thread-" in str(error)
 
     def give_up() -> None:
         with b:

@@ -16,6 +16,7 @@ from tercet.core.rpc_errors import RpcError
 from tercet.net.client.transaction import Transaction
 
 from ...clients.faulty_proxy import CallFault
+from ..base import Indeterminate
 from .model import NAMES, Change, Keys, Rows, applied, as_type_of
 from .session import READS, WRITES
 
@@ -54,6 +55,8 @@ async def check_transaction(keys: Keys) -> None:
     function.must_change = bool(faults)
     with keys.session.proxy.failing_calls(WRITES, faults):
         outcome = await keys.session.attempt("transaction", partial(keys.session.db.transaction, function))
+    if function.is_interfering:  # the other read has failed, which cancels a write that may still apply
+        raise Indeterminate("the witness's write was cancelled")
     allowed = 1 + has_conflict + function.compactions
     feature.check(function.attempts <= allowed, f"a transaction ran {function.attempts} times, not {allowed}")
     if isinstance(outcome, TercetError):
@@ -73,6 +76,7 @@ class _Function:
     def __init__(self, keys: Keys, has_conflict: bool) -> None:
         self.attempts = 0  # started so far
         self.compactions = 0  # the attempts that found their snapshot compacted
+        self.is_interfering = False  # a concurrent write of the witness has not returned
         self.must_change = False  # end with a put, so that a read shows whether the commit was applied
         self.reads: list[_Read] = []  # of the last attempt
         self.writes: list[Change] = []  # the same
@@ -137,7 +141,9 @@ class _Function:
         async def read(key: bytes) -> None:
             await self._get(txn, key)
             if len(self.reads) == 1:
+                self.is_interfering = True
                 await self._keys.write_as_witness(*changes)
+                self.is_interfering = False
 
         with self._keys.session.proxy.failing_calls(READS, [CallFault.REFUSE]):
             await self._keys.feature.concurrently(*(partial(read, key) for key in keys))
