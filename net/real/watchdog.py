@@ -115,7 +115,7 @@ class _Timer:
     @classmethod
     def create(cls, exits: bool) -> _Timer | None:
         """Return a timer that is not set; None if the system does not provide one."""
-        if sys.platform != "linux":
+        if sys.platform != "linux" or not signals_named("RT"):
             return None
         libc = ctypes.PyDLL(None)
         if not hasattr(libc, "timer_create"):

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping, Sized
 from errno import ETIMEDOUT
 from operator import attrgetter
 from types import MappingProxyType
-from typing import Final
+from typing import Final, cast
 
 import trio
 
@@ -52,7 +52,7 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     "ProposalQueue": "entries changes held",
     "ReadIndexQueue": "_waiting _rounds _confirmed _unconfirmed _held",
     # Storage and snapshots.
-    "Committer": "_busy _staging _discarded _compaction_waiters _chunks.has_dirty _chunks.repacking",
+    "Committer": "_busy _staging _discarded _compaction_waiters _chunks._dirty _chunks.repacking",
     "DiskMonitor": "stalled_seconds",
     "OpenViews": "_limits",
     "Persister": "_next writing paused",
@@ -105,6 +105,7 @@ _OTHER_TASKS: Final = OPTIONAL_TASKS | {
     "ApplyVersionMonitor.run", "ConnectionLimiter._serve_connection", "PeerServer._close_when_idle",
     "Peers._dial_until_removed", "Peers._ping", "until_error",
 }  # fmt: skip
+_DIRTY_CHUNKS: Final = "Committer._chunks._dirty"
 _LISTED_MAX: Final = 8  # items in the detail of a violation
 _TICKS_LATE_MAX: Final = 5
 
@@ -129,7 +130,10 @@ class QuiescenceChecker:
         for name in self._cluster.names:
             for rule, item, value in self._inspect(name):
                 key = (rule, name, item)
-                since = earlier[key][0] if key in earlier else self._cluster.sim.now
+                since, earlier_value = earlier.get(key, (self._cluster.sim.now, value))
+                # With small knobs, a commit cleans one of thousands of chunks. Each step is progress.
+                if item == _DIRTY_CHUNKS and cast("int", value) < cast("int", earlier_value):
+                    since = self._cluster.sim.now
                 self._unfinished[key] = (since, value)
         return not self._unfinished
 

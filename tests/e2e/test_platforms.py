@@ -67,6 +67,16 @@ ALLOWED |= {
     "sim/host_os/fs/metadata.py: os.pathconf_names",
     *(f"sim/host_os/process/signals.py: signal.SIG_{how}" for how in ("BLOCK", "UNBLOCK", "SETMASK")),
 }
+#: The seccomp barrier is installed only on Linux.
+ALLOWED |= {
+    f"sim/host_os/isolation/{module}.py: {name}"
+    for module, names in {
+        "barrier": "/proc os.open os.uname select.POLLIN select.poll",
+        "supervisor": "/proc fcntl mmap.PROT_WRITE os.fork os.pread os.uname select.POLLIN select.poll "
+        "socket.recv_fds",
+    }.items()
+    for name in names.split()
+}
 
 
 def declared(body: list[ast.stmt], platform: str) -> Iterator[str]:

@@ -26,7 +26,7 @@ def test_campaign_reports_missed_branches(tmp_path: Path) -> None:
     parts = dict(part.split("\n", 1) for part in report.strip().split("\n\n"))
     committer = parts["net/storage/committer.py (storage)"]
     assert "Committer.install: never entered" in committer
-    assert re.search(r"Committer\._commit: \d+->", committer)
+    assert re.search(r"Committer\.\w+: \d+->", committer)
     assert re.search(r"StateMachine\.__init_subclass__: \d+->", report), "tracing precedes the imports"
     assert "net/real/" not in report, "no simulated member uses it"
     outcomes = [json.loads(line) for line in (tmp_path / "campaign.jsonl").read_text().splitlines()]

@@ -57,7 +57,7 @@ def load(name):
 
 
 def import_hook(name, globals=None, locals=None, fromlist=(), level=0, real=builtins.__import__):
-    if globals is None or globals.get("__name__") != "tercet.net.common.portable" or "." in name:
+    if globals is None or globals.get("__name__") != "tercet.net.common.portable" or level or "." in name:
         return real(name, globals, locals, fromlist, level)
     globals["open"] = without_proc(open)
     return load(name)
