@@ -20,11 +20,27 @@ async def test_no_job_is_lost(world: tercet.SimulatedWorld) -> None:
         host.start(work, do)
     async with tercet.connect() as db:
         for job in JOBS:
-            await db.queue("jobs").put(job)
-        async for remaining in db.views(prefix="jobs/jobs/"):
-            if not remaining:
-                break
+            await put_with_retries(db, job)
+        while await has_jobs(db):  # noqa: ASYNC110 - a watch could not start without a quorum
+            await trio.sleep(0.2)
     assert sorted(set(done)) == sorted(JOBS)
+
+
+async def put_with_retries(db: tercet.Client, job: str) -> None:
+    """Add a job at least once. A request can time out while the cluster has no quorum."""
+    while True:
+        try:
+            return await db.queue("jobs").put(job)
+        except tercet.TercetError:
+            await trio.sleep(0.1)
+
+
+async def has_jobs(db: tercet.Client) -> bool:
+    """Return False if the queue is known to be empty."""
+    try:
+        return await db.queue("jobs").size() > 0
+    except tercet.TercetError:
+        return True
 
 
 @tercet.simulate(members=3, clients=2, faults="none", seeds=2)

@@ -1,5 +1,7 @@
 """Subscribers receive every message once and in order, even if they crash."""
 
+from contextlib import suppress
+
 import trio
 from news import publish, subscribe
 
@@ -15,11 +17,16 @@ async def test_no_message_is_lost_or_duplicated(world: tercet.SimulatedWorld) ->
 
     async def listen(name: str) -> None:
         async with tercet.connect() as db:
-            async for message in subscribe(db, "all", bookmarks.get(name, 1)):
-                received[name].append(message.value)
-                bookmarks[name] = message.revision
-                if len(received[name]) == len(MESSAGES):
-                    break
+            while len(received[name]) < len(MESSAGES):
+                with suppress(tercet.Unreachable):  # a subscription can start only while there is a quorum
+                    await receive(db, name)
+
+    async def receive(db: tercet.Client, name: str) -> None:
+        async for message in subscribe(db, "all", bookmarks.get(name, 1)):
+            received[name].append(message.value)
+            bookmarks[name] = message.revision
+            if len(received[name]) == len(MESSAGES):
+                break
 
     listeners = [host.start(listen, str(host)) for host in world.clients]
     async with tercet.connect() as db:
@@ -35,11 +42,16 @@ async def test_no_message_is_lost_or_duplicated(world: tercet.SimulatedWorld) ->
 async def publish_with_retries(db: tercet.Client, message: str, last: int) -> int:
     """Publish exactly once, retrying whenever the outcome is unknown."""
     while True:
-        try:
-            return await publish(db, "all", message, after=last)
-        except tercet.Conflict:  # an earlier attempt succeeded
-            entry = await db.entry("news/all")
-            assert entry is not None
-            return entry.mod_revision
-        except tercet.TercetError:
-            await trio.sleep(0.1)
+        with suppress(tercet.TercetError):
+            return await publish_or_look_up(db, message, last)
+        await trio.sleep(0.1)
+
+
+async def publish_or_look_up(db: tercet.Client, message: str, last: int) -> int:
+    """Return the revision of the message, which this attempt or an earlier one has published."""
+    try:
+        return await publish(db, "all", message, after=last)
+    except tercet.Conflict:
+        entry = await db.entry("news/all")
+        assert entry is not None
+        return entry.mod_revision

@@ -41,4 +41,5 @@ async def test_server_is_registered_again_after_faults(world: tercet.SimulatedWo
     one, _ = world.clients
     one.start(serve, str(one), 80)
     await trio.sleep(15)
+    await world.wait_until_healed()
     await wait_for_servers(world, 1)
