@@ -3,7 +3,8 @@
 A run reaches few of the situations that the rules are about: a candidate with a longer but older log, an
 acknowledgment from an earlier term, a joint configuration. The core is pure, so a *probe* can branch from a
 member's real state without affecting the run. It is a short random walk of events that the member's peers and
-drivers could produce, with terms and indexes at and around the boundaries of that state.
+drivers could produce, with terms and indexes at and around the boundaries of that state. If it ends at
+a leader, the cluster then becomes idle, and the leader must resume replication without a further proposal.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 from tercet.core.errors import Corruption
 from tercet.core.raft import step, types
 from tercet.core.raft.membership import meta_of
+from tercet.core.raft.progress import ProgressState
 from tercet.core.raft.snapshot import snapshot_meta
 from tercet.core.raft.state import Config, RaftState
 from tercet.core.raft.types import Change, ChangeKind, Effects, Entry, Event, Receive, Role
@@ -31,6 +33,7 @@ __all__ = ["RuleChecker", "probe"]
 _PROBES_MAX: Final = 50  # per run; the k-th probe comes k steps after the previous one
 _PROBE_MOVES: Final = 40  # a move is one event, or a burst of similar ones
 _OTHER_CONFIG_RATE: Final = 0.15  # of the probes
+_IDLE_HEARTBEATS: Final = 4  # one to note a stall, one to probe, one to request a snapshot, and one spare
 _NEW_MEMBERS: Final = (1, 2, 3)  # IDs that a probe may add
 
 
@@ -71,6 +74,35 @@ def probe(state: RaftState, rng: random.Random) -> None:
                 break
             _check(state, event, effects, after, "in a probe, it would break this rule on")
             state = after
+    _check_idle_leader(state)
+
+
+def _check_idle_leader(state: RaftState) -> None:
+    """Check that heartbeats and their responses make a leader contact every follower that lacks entries."""
+    if state.leadership is None or state.log.term_at(state.persisted_index) != state.current_term:
+        return
+    node_id = state.config.node_id
+    neglected = {
+        peer.node_id: peer
+        for peer in state.leadership.progress
+        if peer.node_id != node_id
+        and peer.match_index < state.log.last_index
+        and peer.state != ProgressState.SNAPSHOT  # the driver reports the end of the transfer
+    }
+    for _ in range(_IDLE_HEARTBEATS * state.config.heartbeat_ticks):
+        events: list[Event] = [types.Tick()]
+        while events:
+            state, effects = step(state, events.pop())
+            for message in effects.send:
+                if type(message) is types.HeartbeatRequest:
+                    reply = types.HeartbeatReply(sender=message.to, to=node_id, term=message.term)
+                    events.append(Receive(reply))
+                elif type(message) in (types.AppendRequest, types.SnapshotRequest):
+                    neglected.pop(message.to, None)
+        if not neglected or state.leadership is None:
+            return
+    text = "an idle leader resumes replication to a follower that responds to heartbeats"
+    raise RuleViolation("replication (5.3)", f"{text}; in a probe, it would not for {[*neglected.values()]}")
 
 
 def _other_config(config: Config, rng: random.Random) -> Config:
@@ -143,6 +175,13 @@ class _Moves:
     def _term_at(self, index: int) -> int:
         return max(0, self._log.term_at(index) - self._rarely())
 
+    def _commit_fields(self) -> dict[str, int]:
+        """Return the commit index and its term for a vote message. The sender's log may differ there."""
+        if self._rng.random() < 0.5:
+            return {}
+        index = self._index()
+        return {"commit_index": index, "commit_term": self._term_at(index) + self._rarely()}
+
     def _some_peers(self) -> list[int]:
         return [peer for peer in self._peers if self._rng.random() < 0.6]
 
@@ -194,14 +233,16 @@ class _Moves:
                 types.VoteRequest, sender=sender, term=self._term + rng.randrange(2), pre_vote=pre_vote,
                 last_log_index=self._index(), last_log_term=max(0, self._log.last_term + rng.randint(-1, 1)),
                 forced=not pre_vote and rng.random() < (0.2 if self._state.role else 0.5),
+                **self._commit_fields(),
             )  # fmt: skip
 
     def _votes(self) -> Iterator[Event]:
         for sender in self._some_peers():
             pre_vote, granted = (self._state.role == Role.PRE_CANDIDATE) != self._rarely(), not self._rarely()
             term = self._term + (pre_vote and granted)
+            commit = {} if granted else self._commit_fields()
             yield self._message(
-                types.VoteReply, sender=sender, term=term, pre_vote=pre_vote, vote_granted=granted
+                types.VoteReply, sender=sender, term=term, pre_vote=pre_vote, vote_granted=granted, **commit
             )
 
     def _append(self) -> Iterator[Event]:

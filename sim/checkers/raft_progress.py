@@ -21,6 +21,7 @@ from .invariants import RuleViolation
 
 __all__ = ["check_progress", "is_quorum"]
 
+_PROBE: Final = int(ProgressState.PROBE)
 _REPLICATE: Final = int(ProgressState.REPLICATE)
 _FLOW_CONTROL: Final = "flow control (thesis 10.2.1)"
 
@@ -97,11 +98,19 @@ def _check_followers(
         if config.max_inflight_bytes and len(peer.inflight_bytes) != len(peer.inflight):
             text = f"the window of {peer.node_id} has one size per request, not {peer.inflight_bytes}"
             raise RuleViolation(_FLOW_CONTROL, text)
+        # Heartbeats repeat only a probe that counts as sent. Any other would wait for the next proposal.
+        if _is_probe_unsent(peer) and not _is_probe_unsent(earlier) and _may_send(before):
+            text = f"a leader that starts to probe {peer.node_id} sends a request, or awaits a heartbeat"
+            raise RuleViolation(_FLOW_CONTROL, text)
         if peer.next_index > after.log.last_index or peer.state != _REPLICATE:
             continue
         has_cause = effects.entries or peer.match_index > earlier.match_index
         if has_cause and peer.node_id != config.node_id and _has_room(config, peer) and _may_send(before):
             raise RuleViolation(_FLOW_CONTROL, f"a leader sends entries to {peer.node_id} while it has room")
+
+
+def _is_probe_unsent(peer: Progress) -> bool:
+    return peer.state == _PROBE and not peer.probe_wait
 
 
 def _has_room(config: Config, peer: Progress) -> bool:

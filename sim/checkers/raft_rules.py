@@ -62,6 +62,11 @@ def check_step(before: RaftState, event: object, effects: Effects, after: RaftSt
     """Raise ``RuleViolation`` if the step from ``before`` to ``after`` breaks a rule."""
     message = event.message if type(event) is Receive and event.message.to == before.config.node_id else None
     step = _Step(before, event, effects, after, message, effects.send + effects.send_after_persist)
+    if type(message) is VoteRequest or type(message) is VoteReply:
+        _check_commit_from_vote(step, message)
+    elif after.commit_index != before.commit_index and before.leadership is None:
+        has_source = type(message) in _FROM_LEADER or type(event) is SnapshotInstalled
+        _require(has_source, "commit (5.3)", "a follower commits only what another node has committed")
     if message is not None and message.term < before.current_term and type(message) not in _ANY_TERM:
         _check_stale(step, message)
         step = step._replace(message=None)
@@ -98,6 +103,17 @@ def _has_committed_own_term(state: RaftState) -> bool:
 
 def _acknowledged(step: _Step) -> list[int]:
     return [reply.match_index for reply in step.sent if type(reply) is AppendReply and reply.success]
+
+
+def _check_commit_from_vote(step: _Step, message: VoteRequest | VoteReply) -> None:
+    """Check the commit index that a vote message of any term carries."""
+    before = step.before
+    expected = before.commit_index
+    may_learn = before.leadership is None and before.installing is None
+    if may_learn and before.log.term_at(message.commit_index) == message.commit_term:
+        expected = max(expected, message.commit_index)
+    text = "a vote message commits the entry that it names exactly if the node has that entry"
+    _require(step.after.commit_index == expected, "commit (5.3)", text)
 
 
 def _check_stale(step: _Step, message: Message) -> None:

@@ -5,7 +5,8 @@ is compared periodically, after a start, and in the step that installs a snapsho
 transfer has left in the staging backend show in the next installation.
 
 Two kinds of derived state outlive the state machine that a snapshot replaces. A member may forget tokens, but
-must accept none that the log has invalidated. A watcher must continue where it was.
+must accept none that the log has invalidated. A watcher must continue where it was. No event
+announces the changes in a snapshot, so the tasks that wait for keys or permissions must be woken.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from typing import Final
+
+import trio
 
 from tercet.core.auth.tokens import SimpleTokens, TokenEvent
 from tercet.core.errors import Corruption
@@ -32,6 +35,7 @@ from .state_dump import dump
 __all__ = ["StateChecker"]
 
 _INTERVAL: Final = 64  # entries between two comparisons of a member
+_OWN_WAITER: Final = 0  # a number that ``KeyWaiters`` gives to no task
 _SAME_STATE: Final = "same state at an index"
 _SNAPSHOT: Final = "snapshot equals log"
 
@@ -57,7 +61,7 @@ class StateChecker:
     def attach(self, name: str, node: Node, services: Services, is_alive: Callable[[], bool]) -> None:
         """Observe a member that has just started."""
         member = self._members[name] = _Member(name, node, services, is_alive)
-        node.on_installed.insert(0, partial(self._note_watchers, member))
+        node.on_installed.insert(0, partial(self._before_listeners, member))
         node.on_installed.append(partial(self._on_installed, member))
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
@@ -98,13 +102,23 @@ class StateChecker:
 
         replay.expect(machine.applied_index, difference, self._violation(member, rule))
 
-    def _note_watchers(self, member: _Member, revision: int) -> None:
+    def _before_listeners(self, member: _Member, revision: int) -> None:
+        # Few installations coincide with a waiting Lock call, so the checker stands in for one.
+        member.services._key_waiters._waiting[_OWN_WAITER] = trio.Event()
         member.positions = {one: _position(one, revision) for one in member.services.watch.hub._watchers}
 
     def _on_installed(self, member: _Member, _: int) -> None:
+        services = member.services
+        own_waiter = services._key_waiters._waiting.pop(_OWN_WAITER)
         if not member.is_alive():
             return
         self._compare(member, _SNAPSHOT)
+        if not own_waiter.is_set():
+            detail = "the snapshot does not wake the Lock and Election calls that wait for a key"
+            self.violation = self.violation or self._violation(member, _SNAPSHOT, detail)
+        if services._authenticator._last_version != member.node.machine.auth.active_revision:
+            detail = "the snapshot does not wake the streams that wait for a change of permissions"
+            self.violation = self.violation or self._violation(member, _SNAPSHOT, detail)
         for watcher, before in member.positions.items():
             if (after := _position(watcher, member.node.machine.revision)) != before:
                 detail = f"a watch of {watcher.start!r} continues at revision {after} instead of {before}"

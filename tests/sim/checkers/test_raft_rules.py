@@ -5,7 +5,7 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from tercet.core.raft import Config, Entry, restart, step
+from tercet.core.raft import Config, Entry, follower, progress, replication, restart, step
 from tercet.core.raft.membership import meta_of
 from tercet.core.raft.types import HardState, Receive, SnapshotMeta, SnapshotRequest
 from tercet.jepsen_like.mutations import MUTATIONS
@@ -32,6 +32,27 @@ def test_unmodified_core_breaks_no_rule() -> None:
 @pytest.mark.parametrize("name", [name for name, bug in MUTATIONS.items() if bug.world == "both"])
 def test_planted_bug_breaks_a_rule(name: str) -> None:
     with MUTATIONS[name].apply(), pytest.raises(RuleViolation, match="it would break this rule"):
+        run_probes(1000)
+
+
+def test_commit_index_that_is_learned_without_its_term_breaks_a_rule(monkeypatch: pytest.MonkeyPatch) -> None:
+    learn = follower.learn_commit
+    monkeypatch.setattr(
+        follower, "learn_commit", lambda state, index, _: learn(state, index, state.log.term_at(index))
+    )
+    with pytest.raises(RuleViolation, match="a vote message commits the entry that it names"):
+        run_probes(1000)
+
+
+def test_probe_that_no_heartbeat_repeats_breaks_a_rule(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(progress, "unreachable", lambda peer: progress.rewound(peer, peer.match_index + 1))
+    with pytest.raises(RuleViolation, match="a leader that starts to probe"):
+        run_probes(1000)
+
+
+def test_idle_leader_that_ignores_a_stalled_pipeline_breaks_a_rule(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replication, "_probe_pipeline", lambda state, peer, out: peer)
+    with pytest.raises(RuleViolation, match="an idle leader resumes replication"):
         run_probes(1000)
 
 

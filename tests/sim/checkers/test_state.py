@@ -13,6 +13,7 @@ from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.config import MemberConfig
 from tercet.net.node.apply import Applier
 from tercet.net.parts import MemberParts
+from tercet.net.server.services.key_waiters import KeyWaiters
 from tercet.net.server.services.watch_hub import WatchHub
 from tercet.net.storage.committer import Committer
 from tercet.net.telemetry.metrics import Sample
@@ -121,7 +122,12 @@ class _MissedChanges:
                     await context.world.clock.sleep(0.05)
 
 
+def _key_waiters_sleep(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(KeyWaiters, "wake_all", lambda _: None)
+
+
 @pytest.mark.parametrize(("plant", "words"), [
+    (_key_waiters_sleep, "does not wake the Lock and Election calls"),
     (_new_state_is_not_saved, "puts is absent on n3"),
     (_rows_of_an_abandoned_transfer_remain, "custom.groups['old']"),
     (_tokens_survive, "accepts the token of 'root'"),

@@ -18,7 +18,7 @@ from .timers import Bell, check_timers
 __all__ = ["run_calls"]
 
 _WEIGHTS: Final = {
-    check_session: 3, check_keys: 3, check_fencing: 4, check_subscriptions: 5, check_timers: 3,
+    check_session: 3, check_keys: 3, check_fencing: 3, check_subscriptions: 5, check_timers: 3,
     check_invalid_requests: 2,
 }  # fmt: skip
 _PERMISSIONS_CHECKED: Final = "g/machine-calls/permissions"
@@ -52,4 +52,6 @@ async def run_calls(feature: FeatureClient) -> None:
         feature.recorder.shared[_PERMISSIONS_CHECKED] = True
         await check_permissions(feature)
     else:
+        if not feature.iterations:  # a run has few iterations, and this check makes only a few calls
+            await check_fencing(feature, late_fraction=1.0)
         await feature.rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()))[0](feature)

@@ -248,8 +248,12 @@ async def _check_stored_keys(feature: FeatureClient) -> None:
         feature.check(fits, f"{len(outcomes)} idempotency keys with {size} bytes exceed their limits")
 
 
-async def check_fencing(feature: FeatureClient) -> None:
-    """Delete a lock at about the time of a call that depends on it, and of one that does not."""
+async def check_fencing(feature: FeatureClient, late_fraction: float = 0.5) -> None:
+    """Delete a lock at about the time of a call that depends on it, and of one that does not.
+
+    Args:
+        late_fraction: The probability of a delay that lets the call win. The deletion wins most close races.
+    """
     client, name, token = feature.client, feature.name(), unique_number(feature)
     auth = await auth_status(feature)
     put = await feature.expect_ok("put", partial(client.put, name.encode(), b""), key=name)
@@ -258,7 +262,7 @@ async def check_fencing(feature: FeatureClient) -> None:
     responses: dict[str, Any] = {}
 
     async def soon(what: str, action: Any, *arguments: Any) -> None:
-        is_late = what == "delete" and feature.rng.random() < 0.5  # the deletion wins most close races
+        is_late = what == "delete" and feature.rng.random() < late_fraction
         await feature.clock.sleep(_LATE_DELAY if is_late else feature.rng.choice(_DELAYS))
         responses[what] = await action(*arguments)
 
