@@ -99,4 +99,6 @@ def _check_etcd(history: History, limits: Limits | None) -> Verdict:
         check_hashes(history),
         *([check_leases(history)] if any(o.f == "grant" for o in history.operations) else ()),
     )
-    return next((verdict for verdict in others if verdict.verdict != "valid"), found.verdict)
+    invalid = [verdict for verdict in others if verdict.verdict == "invalid"]
+    unknown = [verdict for verdict in others if verdict.verdict == "unknown"]
+    return (*invalid, *unknown, found.verdict)[0]

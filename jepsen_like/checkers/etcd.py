@@ -40,12 +40,15 @@ class EtcdCheck(msgspec.Struct, frozen=True):
     """A verdict and the operation that created each revision, which the watch checker needs.
 
     ``doubted`` lists watches of which at least one is wrong, whichever indeterminate writes took effect.
+    ``watch_limit`` names the limit that ended the search for an order that also agrees with the watches. The
+    order then ignores them, so it cannot refute them. None means that no such limit was reached.
     """
 
     verdict: Verdict
     facts: Evidence | None = None
     gaps: dict[int, Operation | None] = {}
     doubted: tuple[Watch, ...] = ()
+    watch_limit: str | None = None
 
 
 def check_etcd(history: History, limits: Limits | None = None) -> Verdict:
@@ -71,6 +74,7 @@ def examine(history: History, limits: Limits | None = None) -> EtcdCheck:
     failed = [o for o in history.operations if o.outcome == "fail"] if facts.gaps else []
     done = replay(facts, after, history.header, budget, failed)
     doubted: tuple[Watch, ...] = ()
+    watch_limit = done.limit
     if facts.covering and (done.contradiction is not None or done.limit is not None):
         if done.contradiction is not None and history.header.closed:
             doubted = history.watches
@@ -91,7 +95,9 @@ def examine(history: History, limits: Limits | None = None) -> EtcdCheck:
         )
         return EtcdCheck(verdict, facts)
     valid = Verdict(verdict="valid", checker="etcd", checked=total, total=total, steps=budget.steps)
-    return EtcdCheck(valid, facts, done.order, doubted)
+    if doubted or not done.order:  # a watch is wrong in every order, or there is only one order
+        watch_limit = None
+    return EtcdCheck(valid, facts, done.order, doubted, watch_limit)
 
 
 def _invalid(found: Contradiction, history: History, budget: Budget, facts: Evidence | None) -> Verdict:

@@ -13,7 +13,8 @@ The checker also verifies prev_kv, is_create and filters.
 The reference is a replay of the acknowledged writes and of the search's choices for unclaimed revisions.
 Where indeterminate writes are indistinguishable, watch events decide the choice, because they are evidence in
 ``etcd_evidence``. Where there was no event, its absence counts against the choice, not against the watch,
-unless no other choice remains.
+unless no other choice remains. If the search reached a limit before it found choices that agree with the
+watches, a disagreement makes the verdict unknown.
 """
 
 from __future__ import annotations
@@ -83,12 +84,19 @@ def check_watches(history: History, found: EtcdCheck) -> Verdict:
     chosen = [msgspec.structs.replace(change, guessed=False) for change in log if found.doubted]
     compared = [(watch, log) for watch in history.watches] + [(watch, chosen) for watch in found.doubted]
     # If the store has other writers, a watch may report changes that no recorded operation made.
+    closed = history.header.closed
+    is_undecided = False
+    if found.watch_limit is not None:
+        is_undecided = any(any(_violations(watch, log, compactions, closed=closed)) for watch, _ in compared)
+        # Without a reference, only the guarantees remain that hold in every order.
+        compared = [(watch, []) for watch in history.watches]
+        closed = False
     for watch, expected in compared:
-        violation = next(_violations(watch, expected, compactions, closed=history.header.closed), None)
+        violation = next(_violations(watch, expected, compactions, closed=closed), None)
         if violation is not None:
             guarantee, text, change = violation
-            time = _first_wrong_batch(watch, expected, compactions, closed=history.header.closed)
-            check = partial(_violations, log=expected, compactions=compactions, closed=history.header.closed)
+            time = _first_wrong_batch(watch, expected, compactions, closed=closed)
+            check = partial(_violations, log=expected, compactions=compactions, closed=closed)
             evidence = _evidence(watch, violation, check, time)
             shown = {event.kv.mod_revision for batch in evidence.batches for event in batch.events}
             writes = {one.revision: one.operation for one in expected if one.revision in shown}
@@ -108,6 +116,9 @@ def check_watches(history: History, found: EtcdCheck) -> Verdict:
                 total=len(history.watches),
                 checked=history.watches.index(watch),
             )
+    if is_undecided:
+        reason = f"the search found no order of the writes that agrees with the watches: {found.watch_limit}"
+        return Verdict(verdict="unknown", checker="watch", reason=reason, total=len(history.watches))
     return Verdict(verdict="valid", checker="watch", checked=len(history.watches), total=len(history.watches))
 
 

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from tercet.core import rpc_errors
 from tercet.core.mvcc.record import make_record, make_tombstone
 from tercet.jepsen_like.campaign import plan as campaign_plan
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
@@ -24,6 +25,7 @@ from tercet.jepsen_like.history.format import (
     WatchBatch,
     WatchEvent,
 )
+from tercet.jepsen_like.workloads.features.call_text import describe_response
 from tercet.jepsen_like.zoo.simulator_search import _plans
 
 from ..seeds import Scan
@@ -85,3 +87,14 @@ def test_watch_is_not_blamed_for_the_guess_of_a_search_that_ended_early(
     result: Any = SimpleNamespace(changes=changes, virtual_seconds=1.0)
     _, verdict = campaign_plan._check_with_applied_changes(history, result)
     assert verdict.verdict == expected, verdict.reason
+    # A real run has no applied changes to guide the search.
+    assert check_history(history).verdict == expected
+    assert check_history(history, limits=Limits(steps=0)).verdict == "unknown"
+    (watch,) = history.watches
+    repeating = replace(history, watches=(replace(watch, batches=watch.batches * 2),))
+    assert check_history(repeating, limits=Limits(steps=0)).property == "unique"
+
+
+def test_call_that_timed_out_is_not_described_as_rejected() -> None:
+    assert describe_response(rpc_errors.TIMEOUT) == "unknown"
+    assert describe_response(rpc_errors.KEY_NOT_FOUND) == "rejected"

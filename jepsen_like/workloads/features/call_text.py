@@ -10,7 +10,8 @@ import msgspec
 from google.protobuf.message import Message
 from google.protobuf.text_format import MessageToString
 
-from tercet.core.rpc_errors import RpcError
+from tercet.core.errors import OutcomeUnknown
+from tercet.core.rpc_errors import RpcRejected
 from tercet.net.client.client import Client
 from tercet.sim.testbed.client_calls import format_call, format_value
 
@@ -46,4 +47,7 @@ def describe_response(value: object) -> str:
     if isinstance(value, tuple | list):
         more = [f"... {len(value) - _ITEMS_MAX} more"] if len(value) > _ITEMS_MAX else []
         return f"[{', '.join([*map(describe_response, value[:_ITEMS_MAX]), *more])}]"
-    return "rejected" if isinstance(value, RpcError) else format_value(value)  # the history has the error
+    # The history has the text of an error.
+    if isinstance(value, OutcomeUnknown):
+        return "unknown"
+    return "rejected" if isinstance(value, RpcRejected) else format_value(value)
