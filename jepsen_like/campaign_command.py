@@ -14,7 +14,7 @@ import msgspec
 
 from tercet.net.common.command_hints import command
 from tercet.sim.commands import list_faults_callback, parse_seeds
-from tercet.sim.faults.catalog import describe_schedule, parse_kinds
+from tercet.sim.faults.catalog import describe_schedule, parse_kinds, require_campaign_kinds
 from tercet.sim.output_files import OutputFile
 
 from .campaign.branch_coverage import BranchTracer, write_coverage
@@ -119,7 +119,7 @@ class _RunOptions(msgspec.Struct, frozen=True):
             if self.faults.startswith("scenarios"):
                 scenarios_named(self.faults)
             else:
-                parse_kinds(self.faults)
+                require_campaign_kinds(parse_kinds(self.faults))
             if self.workload.endswith(".py"):
                 resolve_plan(self.plan(0))  # calls the file's ``faults``
             return parse_seeds(self.seeds) if self.seeds else _random_seeds()

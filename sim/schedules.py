@@ -118,6 +118,9 @@ def fault_problem(fault: Fault, hosts: Collection[str] | None, seconds: float) -
         return "it needs at >= 0 and duration >= 0"
     if fault.at > round(seconds * 1000, 3):
         return f"it starts at {fault.at / 1000:g} s, but the run ends at {seconds:g} s"
+    if fault.event and fault.at + fault.lag > round(seconds * 1000, 3):
+        earliest = (fault.at + fault.lag) / 1000
+        return f"with its lag, it starts at {earliest:g} s or later, but the run ends at {seconds:g} s"
     return _trigger_problem(fault) or _target_problem(fault) or _host_problem(fault, hosts)
 
 

@@ -24,6 +24,7 @@ from tercet.sim.faults.catalog import (
     generate_schedule,
     has_trait,
     parse_kinds,
+    require_campaign_kinds,
 )
 from tercet.sim.faults.client_faults import client_names, generate_client_faults, hits_members
 from tercet.sim.faults.knobs import generate_knobs
@@ -300,6 +301,7 @@ def resolve_plan(plan: Plan) -> Plan:
     require_workloads(plan.workloads)
     resolved = resolve_choices(plan)
     require_valid_schedule(resolved.all_faults, resolved.hosts, resolved.seconds)
+    require_campaign_kinds(fault.kind for fault in resolved.all_faults)
     for fault in resolved.all_faults:
         if fault.is_before or (fault.event and plan.is_real):
             needed = "a simulated test" if fault.is_before else "the simulator"
@@ -392,12 +394,15 @@ def _check_with_applied_changes(history: History, result: Result) -> tuple[Histo
             return history, verdict
         guided = with_applied_changes(history, result.changes, round(result.virtual_seconds * 1e9) + 1)
         if verdict.checker == "watch":
-            # At its step limit, the search ignores the watches and can guess an order that they refute.
+            # A search that has reached its step limit cannot decide a watch, but the applied order can.
             second = check_history(guided, limits=msgspec.structs.replace(limits, steps=_GUIDED_STEPS))
             if second.verdict == "valid" or second.checker not in ("etcd", "watch"):
                 return guided, second
-            return history, verdict
-        if verdict.verdict == "unknown":
+            if verdict.verdict == "invalid":
+                return history, verdict
+            if second.verdict == "invalid" and second.checker == "watch":
+                return guided, second
+        elif verdict.verdict == "unknown":
             verdict = check_history(guided, limits=limits)
             # After a contradiction, the changes may be at fault, so the history is checked alone.
             if verdict.verdict == "valid" or verdict.checker not in ("etcd", "watch"):

@@ -11,7 +11,7 @@ was acknowledged as durable. The exceptions are marked ``DESTRUCTIVE`` and are n
 from __future__ import annotations
 
 import random
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from enum import Flag, auto
 from types import MappingProxyType
 from typing import TypeAlias
@@ -40,6 +40,7 @@ __all__ = [
     "has_trait",
     "needs_of",
     "parse_kinds",
+    "require_campaign_kinds",
 ]
 
 #: Client hosts that exist in every campaign.
@@ -120,6 +121,16 @@ def parse_kinds(text: str, environment: Environment = Environment.CAMPAIGN) -> t
         for name in list(chosen):
             chosen |= dict.fromkeys(_FOR_PROGRAMS.get(name, ()))
     return tuple(chosen)
+
+
+def require_campaign_kinds(kinds: Iterable[str]) -> None:
+    """Raise ``ValueError`` if one of these keys of ``KINDS`` can have no effect in a campaign."""
+    for name in kinds:
+        if Trait.PROGRAM_ONLY in KINDS[name].traits:
+            raise ValueError(
+                f"the fault {name} applies only to the programs of a simulated test (tercet.simulate), "
+                "and a campaign has none"
+            )
 
 
 def generate_schedule(

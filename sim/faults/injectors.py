@@ -713,7 +713,7 @@ def _duplicate_message(
     return _on_next_message(context, targets, MessageFault("duplicate", fault.amount * _MS))
 
 
-@fault_kind("kill-process", "process", "one", Trait.TESTBED, unit="k", amounts=(1, 12))
+@fault_kind("kill-process", "process", "one", Trait.TESTBED | Trait.PROGRAM_ONLY, unit="k", amounts=(1, 12))
 def _kill_process(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Kill the k-th running program of a host with SIGKILL, while the others go on. The count wraps around.
     With k = 0, a triggered fault kills the program that made the call.
@@ -723,7 +723,12 @@ def _kill_process(context: FaultContext[SimWorld], fault: Fault, targets: tuple[
 
 
 @fault_kind(
-    "terminate", "process", "one", Trait.TESTBED | Trait.ON_REQUEST, unit="ms", amounts=(10_000, 30_000)
+    "terminate",
+    "process",
+    "one",
+    Trait.TESTBED | Trait.PROGRAM_ONLY | Trait.ON_REQUEST,
+    unit="ms",
+    amounts=(10_000, 30_000),
 )
 def _terminate(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Send SIGTERM to the programs of a host, and SIGKILL after a grace period (10 s if the amount is 0).
@@ -733,19 +738,19 @@ def _terminate(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str
     return None if manager is None else manager.terminate(grace_period(fault) * _MS)
 
 
-@fault_kind(NO_SPACE, "failed-call", "one", Trait.TESTBED, durations=INSTANT)
+@fault_kind(NO_SPACE, "failed-call", "one", Trait.TESTBED | Trait.PROGRAM_ONLY, durations=INSTANT)
 def _no_space(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Fail a program's next call that needs disk space with ENOSPC."""
     return _on_next_call(context, targets[0], fault)
 
 
-@fault_kind(SHORT_WRITE, "failed-call", "one", Trait.TESTBED, durations=INSTANT)
+@fault_kind(SHORT_WRITE, "failed-call", "one", Trait.TESTBED | Trait.PROGRAM_ONLY, durations=INSTANT)
 def _short_write(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Cut short a program's next write of 2 or more bytes. The next write to that file fails with ENOSPC."""
     return _on_next_call(context, targets[0], fault)
 
 
-@fault_kind(IO_ERROR, "failed-call", "one", Trait.TESTBED, durations=INSTANT)
+@fault_kind(IO_ERROR, "failed-call", "one", Trait.TESTBED | Trait.PROGRAM_ONLY, durations=INSTANT)
 def _io_error(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Fail a program's next change or fsync of a file or directory with EIO."""
     return _on_next_call(context, targets[0], fault)

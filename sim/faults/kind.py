@@ -52,6 +52,9 @@ class Fault(msgspec.Struct, frozen=True, order=True, forbid_unknown_fields=True,
             triggering send. Any other fault starts when a file call returns, at the host's next call, or
             when the program next waits.
         is_before: Start before the write or sync of a test's program takes effect.
+
+    Raises:
+        ValueError: ``targets`` is a string.
     """
 
     at: int
@@ -65,6 +68,11 @@ class Fault(msgspec.Struct, frozen=True, order=True, forbid_unknown_fields=True,
     count: int = 1
     lag: int = 0
     is_before: bool = False
+
+    def __post_init__(self) -> None:
+        targets: object = self.targets
+        if isinstance(targets, str):  # each of its characters would count as a host
+            raise ValueError(f"targets must be a tuple of host names, such as ({targets!r},), not a string")
 
 
 #: Takes a ``context.FaultContext``, a fault and its targets. Returns the function that heals it, or None.
@@ -82,6 +90,7 @@ class Trait(Flag):
     REAL = auto()  # can be injected into real processes on one host
     LOCAL = auto()  # has an effect in a cluster of fewer than three members
     MEMBER_ONLY = auto()  # has no effect on a user's programs
+    PROGRAM_ONLY = auto()  # has no effect on members or on the clients of a campaign
     ON_REQUEST = auto()  # only the built-in workloads tolerate it, so tests inject it only by name
     GENTLE = auto()  # leaves no interval in which leases are not timed or checkpointed
     WALL_CLOCK = auto()  # steps the wall clock

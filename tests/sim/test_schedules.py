@@ -30,7 +30,15 @@ MISTAKES = [
     ({"lag": 5}, "it needs an event"),
     ({"lags": 5}, "unknown field `lags`"),
     ({"at": 1001}, "it starts at 1.001 s, but the run ends at 1 s"),
+    ({"at": 600, "event": "sync", "lag": 401}, "with its lag, it starts at 1.001 s or later"),
+    ({"kind": "kill-process"}, "applies only to the programs of a simulated test"),
+    ({"kind": "no-space"}, "applies only to the programs of a simulated test"),
 ]
+
+
+def test_targets_must_not_be_a_string() -> None:
+    with pytest.raises(ValueError, match=r"a tuple of host names, such as \('n1',\), not a string"):
+        Fault(0, "kill", 10, "n1")  # type: ignore[arg-type]
 
 
 def test_every_event_survives_the_text_form_and_json() -> None:
