@@ -34,7 +34,7 @@ import trio
 
 __all__ = [
     "Escape", "describe_callers", "escapes_first", "exempt_thread", "guard", "hand_over", "harness",
-    "is_active", "is_guarded_thread", "is_importing", "refuse",
+    "is_active", "is_guarded_thread", "is_importing", "refuse", "set_modules_private",
 ]  # fmt: skip
 
 _FORBIDDEN = (
@@ -77,6 +77,7 @@ class Escape(RuntimeError):
 _escapes: list[str] | None = None  # escapes of the guarded run; None outside runs
 _thread = 0  # ID of the thread that executes the guarded run
 _installed = False
+_modules_are_private = False  # the process that has the turn executes its own copy of each module
 #: The native ID of the thread that is inside ``harness``, or 0. The barrier's supervisor reads this memory.
 exempt_thread = ctypes.c_int(0)
 _native_id = (get_native_id,)  # in a tuple, where no run replaces it
@@ -151,9 +152,20 @@ def harness() -> Iterator[None]:
         _escapes = saved
 
 
+def set_modules_private(are_private: bool) -> None:
+    """Tell ``is_importing`` whether the process that has the turn has its own modules, as a command does."""
+    global _modules_are_private
+    _modules_are_private = are_private
+
+
 def is_importing() -> bool:
-    """Return whether the caller runs as part of an import, which happens only once per process."""
-    return any(frame.f_globals.get("__name__") in _READERS for frame, _ in walk_stack(sys._getframe()))
+    """Return whether the caller runs as part of an import that happens only once per real process."""
+    for frame, _ in walk_stack(sys._getframe()):
+        if frame.f_globals.get("__name__") in _READERS:
+            return True
+        if _modules_are_private and frame.f_code.co_name == "<module>":
+            return False
+    return False
 
 
 def _patches() -> list[tuple[Any, str, Any]]:

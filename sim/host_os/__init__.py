@@ -7,7 +7,7 @@ table of what is replaced. Tercet's members do not use this package: they reach 
 Layers (``pyproject.toml`` enforces them). A row imports only from the rows below it::
 
     patches
-    trio_api  databases  isolation
+    commands  trio_api  databases  isolation
     network  process
     fs
     io

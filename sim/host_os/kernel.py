@@ -161,6 +161,8 @@ class ProcessState:
         self.signalled = WaitQueue()  # fires when a signal is caught or becomes pending
         self.wakeup_descriptor = -1
         self.has_disk_error = False  # a fault has failed one of its file calls
+        self.runs_command = False  # it has its own modules
+        self.is_logging = False  # one of its threads is in the handlers of a log record
 
     def or_signal(self, ready: Callable[[], object]) -> Callable[[], object]:
         """Return the condition of a wait that a caught signal also ends. It needs the queue ``signalled``."""
@@ -228,6 +230,14 @@ class Kernel:
         self.on_close: list[Callable[[Description], None]] = []
         #: Receives the programs' calls. It is None except in the run that a failure report shows.
         self.call_log: CallRecorder | None = None
+        #: Called right before a command starts.
+        self.on_command: Callable[[], None] = lambda: None
+        #: The top-level packages of which all commands use the test's copy, in addition to the usual ones.
+        self.shared_packages: tuple[str, ...] = ()
+        #: Puts the modules of a process in place. Its tasks and their threads need not call this.
+        self.switch_to: Callable[[Process | None], None] = lambda process: None
+        #: Whether any fault has begun, apart from a preemption.
+        self.has_had_fault = False
         self._singletons: dict[object, Any] = {}
         self._last_descriptor = FIRST_DESCRIPTOR
         self._states: dict[Process, ProcessState] = {}
@@ -244,6 +254,17 @@ class Kernel:
             and self.state(process).has_disk_error
             and is_caused_by_disk_error(error)
         )
+
+    def tolerates_error(self, process: Process, error: BaseException) -> bool:
+        """Return whether a fault may have caused a command's unhandled error, which then fails no test.
+
+        Many services exit if their database is unreachable, and rely on being restarted.
+        """
+        if not self.state(process).runs_command:
+            return False
+        if isinstance(error, AssertionError) or not isinstance(error, Exception | SystemExit):
+            return False
+        return self.has_had_fault or any(preemption.is_stall for preemption in self.preemptor.fired)
 
     def singleton(self, kind: Callable[[], T]) -> T:
         """Return this run's only instance of ``kind``, creating it if necessary."""
@@ -588,7 +609,9 @@ class HostThread:
         assert self._giving_way is not None
         self._giving_way.cancel()
         self._result, self._is_ahead, self._is_hurried = outcome.Value(None), True, True
+        self.kernel.switch_to(self.process)
         self._lend_turn()
+        self.kernel.switch_to(CURRENT_PROCESS.get(None))
         self._is_hurried = False
 
     def abandon(self) -> None:

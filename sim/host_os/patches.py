@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dbm.dumb
 import gc
+import importlib._bootstrap
 import logging
 import os
 import pkgutil
@@ -27,6 +28,7 @@ import trio
 from ..engine.escape_guard import harness, is_guarded_thread, refuse
 from ..world.host import ProcessDied
 from . import trio_api
+from .commands.main import current_commands
 from .databases import sqlite
 from .fs import directories, file_objects, files, locks, memory_map, metadata
 from .io import buffering, descriptors, polling
@@ -72,6 +74,7 @@ _CAPABILITIES: Final = (
 #: The keywords under which a call can pass its first argument.
 _SUBJECTS: Final = ("fd", "file", "path")
 _real_call_handlers, _real_asctime = logging.Logger.callHandlers, time.asctime
+_real_load_module = vars(importlib._bootstrap)["_load_unlocked"]
 
 
 class _Class(NamedTuple):
@@ -164,17 +167,46 @@ def _seconds(read_ns: Callable[..., int]) -> Callable[..., float]:
 
 
 def _log_unless_dead(logger: logging.Logger, record: logging.LogRecord) -> None:
-    with suppress(ProcessDied):
-        if not (process := current_process()).alive:
-            return
-        current_kernel().on_log(process.host.name, record)
-    _real_call_handlers(logger, record)
+    with ExitStack() as stack:
+        with suppress(ProcessDied):
+            if not (process := current_process()).alive:
+                return
+            current_kernel().on_log(process.host.name, record)
+            state = current_kernel().state()
+            state.is_logging = True
+            stack.callback(setattr, state, "is_logging", False)
+        _real_call_handlers(logger, record)
 
 
 def _load_module(spec: Any) -> object:
+    if current_commands().is_in_command:
+        module = _real_load_module(spec)
+        _patch_private_copy(spec.name)
+        return module
     module = finalizers.load_module(spec)
     _patches().add_package(spec.name)
     return module
+
+
+def _patch_private_copy(package: str) -> None:
+    """Install the stand-ins in a command's copy of a top-level package. The copy ends with the run."""
+    for name, stand_in in _stand_ins_by_package().get(package, ()):
+        path, _, attribute = name.rpartition(".")
+        with suppress(ImportError, AttributeError):  # this version of the package lacks it
+            owner = pkgutil.resolve_name(path)
+            if isinstance(stand_in, _Fresh):
+                setattr(owner, attribute, stand_in.create())
+            else:
+                setattr(owner, attribute, _replacement_of(getattr(owner, attribute), stand_in))
+
+
+@cache
+def _stand_ins_by_package() -> dict[str, list[tuple[str, Any]]]:
+    packages: dict[str, list[tuple[str, Any]]] = {}
+    for names, stand_in in STAND_INS.items():
+        for name in names.split():
+            packages.setdefault(name.partition(".")[0], []).append((name, stand_in))
+    return packages
 
 
 _NO_PROCESSES: Final = "subprocesses are not simulated; run the code on another host"
@@ -442,6 +474,12 @@ def _replacement(original: Any, stand_in: Any, is_method: bool) -> Any:
     return replacement if is_method else staticmethod(replacement)
 
 
+def _replacement_of(original: Any, stand_in: Any) -> Any:
+    if isinstance(stand_in, _Class):
+        return stand_in.value
+    return _replacement(original, stand_in, isinstance(original, FunctionType | MethodDescriptorType))
+
+
 class _Patches:
     """The resolved table. A process has one, so that a replacement from an earlier run is recognized."""
 
@@ -503,11 +541,7 @@ class _Patches:
                 self.rows.append((_SYSTEM_MODULE, attribute, stand_in))
 
     def _pair(self, owner: Any, original: Any, stand_in: Any) -> Any:
-        if isinstance(stand_in, _Class):
-            replacement = stand_in.value
-        else:
-            is_method = isinstance(original, FunctionType | MethodDescriptorType)
-            replacement = _replacement(original, stand_in, is_method)
+        replacement = _replacement_of(original, stand_in)
         if not isinstance(owner, type):
             self._replacements[id(original)], self._originals[id(replacement)] = replacement, original
             self._known |= {id(original): original, id(replacement): replacement}
@@ -633,6 +667,7 @@ async def _running(kernel: Kernel, barrier: Barrier) -> AsyncIterator[None]:
         Kernel.current, sys.unraisablehook = kernel, report_unless_dead
         stack.enter_context(_patches().applied())
         stack.enter_context(thread_locks.simulated_locks(kernel))
+        stack.callback(current_commands().close)
         with kernel.sim.engine.exit_stack() as tracking:
             tracking.enter_context(_without_uvloop())
             tracking.enter_context(mocking.undone_afterwards())

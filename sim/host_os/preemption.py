@@ -21,7 +21,8 @@ import importlib._bootstrap
 import re
 import sys
 import threading
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
 from enum import Flag, auto
 from functools import lru_cache
 from hashlib import blake2b
@@ -48,7 +49,7 @@ __all__ = [
 TESTED, LIBRARY, SIMULATOR, HARNESS = range(4)
 _HARNESS: Final = (
     "trio._core.", "importlib._bootstrap.", "_frozen_importlib.", "_pytest.", "hypothesis.",
-    "coverage.", "execnet.",
+    "coverage.", "execnet.", "tercet.sim.host_os.commands.seeded_hash.",
 )  # fmt: skip
 _LIBRARIES: Final = frozenset({*sys.stdlib_module_names, "tercet", "trio", "outcome", "sniffio"})
 _RATES: Final = (1.0, 0.3, 0.1, 0.03)
@@ -73,7 +74,11 @@ _PREEMPTIONS_MAX, _EVENTS_MAX = 1000, 50_000
 _IN_CODE: Final = ("enter-", "after-")
 _ITERATION: Final = "after-iteration"
 #: Modules that call the code under test on its own behalf: its main function, and its constructors.
-_WRAPPERS: Final = ("tercet.sim.testbed.host", "tercet.sim.host_os.process.hashes")
+_WRAPPERS: Final = (
+    "tercet.sim.testbed.host",
+    "tercet.sim.host_os.commands.main",
+    "tercet.sim.host_os.process.hashes",
+)
 _imports_in_progress: Final = vars(importlib._bootstrap)["_module_locks"]
 
 
@@ -193,6 +198,7 @@ class Preemptor:
         self._sites_by_name: dict[str, _Site] = {}  # files in different directories can have one name
         self._started: dict[str, int] = {}
         self._running: dict[str, dict[Preemptible, None]] = {}
+        self._ignored: set[Preemptible] = set()  # the threads that are inside ``ignoring_code``
 
     def plan(self, mode: Preempt, scheduled: Iterable[Preemption]) -> None:
         """Set the preemptions of the run, before it begins."""
@@ -252,7 +258,7 @@ class Preemptor:
 
     def watch_code(self, thread: Preemptible) -> None:
         """Visit the sites inside Python code from now on, if the run has any. ``thread`` is the caller."""
-        if self._events_left <= 0 or sys.getprofile() is not None:
+        if self._events_left <= 0 or sys.getprofile() is not None or thread in self._ignored:
             return
 
         def on_event(frame: FrameType, event: str, argument: Any) -> None:
@@ -280,6 +286,21 @@ class Preemptor:
                     self._watch_loops(thread, frame)
             sys.settrace(_enable_frame_tracing)
         sys.setprofile(on_event)
+
+    @contextmanager
+    def ignoring_code(self, thread: Preemptible | None) -> Iterator[None]:
+        """Preempt the calling thread only at calls in the body. Imports would use up the events of a run."""
+        if thread is None or self._events_left <= 0 or thread in self._ignored:
+            yield
+            return
+        self._ignored.add(thread)
+        self.stop_watching()
+        try:
+            yield
+        finally:
+            self._ignored.remove(thread)
+            if thread.is_preemptible:
+                self.watch_code(thread)
 
     def stop_watching(self) -> None:
         """Undo ``watch_code`` for the calling thread."""

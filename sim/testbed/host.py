@@ -1,17 +1,18 @@
-"""A simulated host that runs ordinary functions: async ones on Trio, and plain ones in a thread.
+"""A simulated host that runs commands and functions: async ones on Trio, and plain ones in a thread.
 
-The host's main process is a service manager. It runs each function in a process of its own, and restarts it
+The host's main process is a service manager. It runs each program in a process of its own, and restarts it
 after a crash until it has finished once. Exceptions are never lost: they propagate to the task that awaits
-the program, or otherwise fail the test. The one exception is an exit that a scheduled disk fault explains,
-which counts as a crash.
+the program, or otherwise fail the test. Two kinds of exit count as a crash instead: one that a scheduled disk
+fault explains, and that of a command with an error after any fault.
 """
 
 from __future__ import annotations
 
+import os
 import signal
 import threading
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from inspect import isawaitable, iscoroutinefunction
@@ -23,6 +24,10 @@ import trio
 from tercet.net.common.exception_groups import only_leaf
 from tercet.net.world import World
 
+from ..engine.escape_guard import harness
+from ..host_os.commands.command_line import default_environment, find_target, parse_command
+from ..host_os.commands.main import run_command
+from ..host_os.commands.output import Output, open_standard_streams
 from ..host_os.kernel import current_kernel, current_process
 from ..host_os.process import shutdown, signals
 from ..host_os.process.threads import run_in_thread
@@ -32,13 +37,18 @@ from .client_calls import describe_error
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["Function", "Program", "ProgramExited", "SimulatedHost"]
+__all__ = ["CommandLine", "CommandProgram", "Function", "Program", "ProgramExited", "SimulatedHost"]
 
 T = TypeVar("T")
 #: What a host can run: an async function for Trio, or a plain one, which may call ``asyncio.run``.
 Function: TypeAlias = Callable[..., Awaitable[T]] | Callable[..., T]
+#: A line of the shell, or a program with its arguments.
+CommandLine: TypeAlias = str | Sequence[str]
 #: How long after a fatal signal a program restarts, as with the default ``RestartSec`` of systemd.
 _RESTART_NS: Final = 100_000_000
+#: How long after its first failure a command restarts. The delay doubles with each further one.
+_BACKOFF_NS: Final = 1_000_000_000
+_ERROR_LINES: Final = 20  # of standard error, in the message of ``ProgramExited``
 
 
 class ProgramExited(Exception):
@@ -58,10 +68,9 @@ class Program(Generic[T]):
         self._result: outcome.Outcome[T] | None = None
         self._finished = trio.Event()
         self._process: Process | None = None  # None while it is not running
-        self._is_stopping = (
-            False  # a signal or a disk error ends the process, so the program has not finished
-        )
-        self._has_disk_error = False  # it is a disk error
+        self._is_stopping = False  # a signal or a fault ends the process, so the program has not finished
+        self._has_failed = False  # it is an error that a fault explains
+        self._restart_ns = _RESTART_NS  # the delay before the next start
         self._holds: set[object] = set()  # it does not restart while there are any
 
     @property
@@ -100,7 +109,8 @@ class Program(Generic[T]):
         self.starts += 1
         if self.starts > 1:
             self.host.log(f"restarts {self.name}")
-        self._is_stopping = self._has_disk_error = False
+        self._is_stopping = self._has_failed = False
+        self._restart_ns = _RESTART_NS
         current_kernel().durations.add_start(self.host._sim.host(self.host.name))
         self._process = process = self.host._sim.spawn(self.host.name, self._run, f"{self.host}: {self.name}")
         process.name = self.name
@@ -117,7 +127,7 @@ class Program(Generic[T]):
             self._finished.set()
         if process.ended is None and not self.exited and not self._holds:
             release = self._hold()
-            self.host._sim.engine.after(_RESTART_NS, lambda _: release())
+            self.host._sim.engine.after(self._restart_ns, lambda _: release())
         self.host._changed.set()
 
     async def _run(self, process: Process) -> None:
@@ -130,7 +140,7 @@ class Program(Generic[T]):
                 await self._run_on_trio(process, lambda: awaitable)
             process.check()
             self.exited = not self._is_stopping or isinstance(self._result, outcome.Error)
-            if not self.exited and not self._has_disk_error:
+            if not self.exited and not self._has_failed:
                 self.host.log(f"{self.name} has shut down")
             self.host._sim.end_process(process)
 
@@ -160,8 +170,8 @@ class Program(Generic[T]):
         process.check()
         if isinstance(result, outcome.Error):
             error = only_leaf(result.error)
-            if current_kernel().explains_exit(process, error):
-                self._is_stopping = self._has_disk_error = True
+            if self._restarts_after(process, error):
+                self._is_stopping = self._has_failed = True
                 self.host.log(f"{self.name} exits with {describe_error(error)}")
                 return
             if isinstance(error, KeyboardInterrupt):
@@ -171,24 +181,95 @@ class Program(Generic[T]):
             if isinstance(error, KeyboardInterrupt | SystemExit):
                 result = outcome.Value(None)
             if isinstance(error, SystemExit) and error.code and not self._is_stopping:
-                result = outcome.Error(ProgramExited(f"{self.name} exited with {error.code!r}"))
+                result = outcome.Error(ProgramExited(self._describe_exit(error.code)))
                 result.error.__cause__ = error
         if isinstance(result, outcome.Error) or not self._is_stopping:
             self._result = result
         if isinstance(result, outcome.Error) and not self.awaited:
             self.host.on_unhandled(self, result.error)
 
+    def _restarts_after(self, process: Process, error: BaseException) -> bool:
+        """Return whether an error of the main function counts as a crash."""
+        return current_kernel().explains_exit(process, error)
+
+    def _describe_exit(self, status: object) -> str:
+        return f"{self.name} exited with {status!r}"
+
     def _on_lingering(self) -> None:
         """Return the result early, because a thread that the function has left running may never end."""
-        if self._has_disk_error:  # the test is waiting for the restart
+        if self._has_failed:  # the test is waiting for the restart
             self.kill()
             current_process().check()
         elif self._result is not None:
             self._finished.set()
 
 
+class CommandProgram(Program[str]):
+    """A command that runs on a host with its own modules. Its result is its standard output."""
+
+    def __init__(self, host: SimulatedHost, line: CommandLine) -> None:
+        environment = default_environment(host.name) | host._sim.environment | host.env
+        self._command = parse_command(line, environment, host.directory)
+        self._target = find_target(self._command)
+        self._stdout = Output(self._on_line)
+        self._stderr = Output(self._on_line)
+        self._failures = 0  # how often it has exited with an error and was restarted
+        super().__init__(host, host._unique_name(self._target.name), self._main, ())
+
+    @property
+    def stdout(self) -> str:
+        """The last MiB of the standard output of the command and its children, across restarts."""
+        return self._stdout.text
+
+    @property
+    def stderr(self) -> str:
+        """The same for standard error."""
+        return self._stderr.text
+
+    async def wait(self) -> str:
+        """Return the standard output once the command has exited with status 0, across any crashes.
+
+        Raises:
+            ProgramExited: It has exited with another status.
+            Exception: Its main module has raised this.
+        """
+        await super().wait()
+        return self.stdout
+
+    def _main(self) -> str:
+        run_command(self._command, self._target, partial(open_standard_streams, self._stdout, self._stderr))
+        return self.stdout
+
+    def _on_line(self, line: str) -> None:
+        if line and not current_kernel().state().is_logging:  # the timeline already has the log record
+            self.host.on_output(line)
+
+    def _restarts_after(self, process: Process, error: BaseException) -> bool:
+        if super()._restarts_after(process, error):
+            return True
+        has_succeeded = isinstance(error, SystemExit) and not error.code
+        if self.awaited or has_succeeded or not current_kernel().tolerates_error(process, error):
+            return False
+        self._restart_ns = _BACKOFF_NS << self._failures
+        self._failures += 1
+        return True
+
+    def _describe_exit(self, status: object) -> str:
+        last_lines = self.stderr.splitlines()[-_ERROR_LINES:]
+        return "\n  ".join([super()._describe_exit(status), *last_lines])
+
+    def _on_lingering(self) -> None:
+        """A command has no result before its process ends. Many servers leave their work to other threads."""
+
+
 async def _in_main_thread(function: Callable[[], T]) -> T:
     return await run_in_thread(function, threading.Thread(name="MainThread", daemon=False))
+
+
+def _name_of(function: Callable[..., Any]) -> str:
+    while isinstance(function, partial):
+        function = function.func
+    return getattr(function, "__name__", "program")
 
 
 class SimulatedHost:
@@ -210,8 +291,15 @@ class SimulatedHost:
         name: str,
         on_unhandled: Callable[[Program[Any], BaseException], None],
         log: Callable[[str], None],
+        on_output: Callable[[str], None],
     ) -> None:
         self.name = name
+        #: The environment variables of the commands that start from now on, besides the default ones.
+        self.env: dict[str, str] = {}
+        with harness():
+            #: The absolute path of the real directory in which commands start.
+            self.directory = os.getcwd()
+        self.on_output = on_output  # called with each line that a command prints
         self.log = log  # adds an event to the timeline
         self.on_unhandled = on_unhandled  # called with the exception of a program that has no waiter
         self.is_shared = False  # it has run several programs at once
@@ -234,38 +322,51 @@ class SimulatedHost:
         return self._sim.running(self.name)
 
     @overload
-    def start(self, function: Callable[..., Awaitable[T]], *args: Any) -> Program[T]: ...
+    def start(self, program: CommandLine, /) -> CommandProgram: ...
 
     @overload
-    def start(self, function: Callable[..., T], *args: Any) -> Program[T]: ...
+    def start(self, program: Callable[..., Awaitable[T]], /, *args: Any) -> Program[T]: ...
 
-    def start(self, function: Callable[..., Any], *args: Any) -> Program[Any]:
-        """Start ``function(*args)`` on this host, in a new process. It restarts after a crash.
+    @overload
+    def start(self, program: Callable[..., T], /, *args: Any) -> Program[T]: ...
 
-        An async function runs on Trio. A plain one runs in a simulated thread, where it may block, start
-        threads and call ``asyncio.run``.
+    def start(self, program: CommandLine | Callable[..., Any], /, *args: Any) -> Program[Any]:
+        """Start a command, or a function with ``args``, in a new process. It restarts after a crash.
+
+        A command, such as ``"uvicorn shop:app"``, has its own modules, and the host's ``env`` and
+        ``directory``. A function shares the modules of the test. An async function runs on Trio. A plain one
+        runs in a simulated thread, where it may block, start threads and call ``asyncio.run``.
+
+        Raises:
+            FileNotFoundError: The program of the command is not installed.
+            ValueError: The command needs a shell, or its program is not written in Python.
         """
-        if not callable(function):
-            raise TypeError(f"expected a function and its arguments, as in run(work, 1), got {function!r}")
-        program = Program(self, self._choose_name(function), function, args)
-        self._programs.append(program)
+        started: Program[Any]
+        if callable(program):
+            started = Program(self, self._unique_name(_name_of(program)), program, args)
+        elif isinstance(program, str | list | tuple) and not args:
+            current_kernel().on_command()
+            started = CommandProgram(self, program)
+        else:
+            raise TypeError(f"expected a command, or a function and its arguments, got {(program, *args)!r}")
+        self._programs.append(started)
         self._changed.set()
-        return program
+        return started
 
     @overload
-    async def run(self, function: Callable[..., Awaitable[T]], *args: Any) -> T: ...
+    async def run(self, program: CommandLine, /) -> str: ...
 
     @overload
-    async def run(self, function: Callable[..., T], *args: Any) -> T: ...
+    async def run(self, program: Callable[..., Awaitable[T]], /, *args: Any) -> T: ...
 
-    async def run(self, function: Callable[..., Any], *args: Any) -> Any:
-        """Start a function on this host and return its result."""
-        return await self.start(function, *args).wait()
+    @overload
+    async def run(self, program: Callable[..., T], /, *args: Any) -> T: ...
 
-    def _choose_name(self, function: Callable[..., Any]) -> str:
-        while isinstance(function, partial):
-            function = function.func
-        name = getattr(function, "__name__", "program")
+    async def run(self, program: Any, /, *args: Any) -> Any:
+        """Like ``start``, but return the function's result or the command's standard output."""
+        return await self.start(program, *args).wait()
+
+    def _unique_name(self, name: str) -> str:
         self._names[name] += 1
         return name if self._names[name] == 1 else f"{name}#{self._names[name]}"
 

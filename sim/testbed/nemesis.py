@@ -104,6 +104,7 @@ class TestbedNemesis(SimNemesis):
             host.paused = False
 
     def _begin(self, fault: Fault) -> bool:
+        self.kernel.has_had_fault = True
         if fault.kind in _DISK_FAULTS:
             self.kernel.hosts_with_disk_faults.update(fault.targets)
         return super()._begin(fault)

@@ -36,6 +36,8 @@ def is_own(frame: FrameType) -> bool:
     """Return whether a frame runs the user's own code."""
     names = frame.f_globals
     module = names.get("__name__")
+    if module == "__main__":  # of a command, which may run an installed module
+        module = getattr(names.get("__spec__"), "name", module)
     return ORIGINS[module] == TESTED and _is_own_module(str(module), names.get("__file__"))
 
 
@@ -43,6 +45,8 @@ def is_own(frame: FrameType) -> bool:
 def _is_own_module(module: str, file: str | None) -> bool:
     if file is None:  # libraries generate code in such namespaces, but users type it into ``__main__``
         return module == "__main__"
+    if module == "__main__" and Path(file).parent.name == "bin" and not file.endswith(".py"):
+        return False  # an installed console script
     package = module.partition(".")[0]
     with harness():
         for directory in Path(file).parents:

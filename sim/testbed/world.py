@@ -8,9 +8,10 @@ sockets and files as usual and resolve each other by name. Cluster members run t
 from __future__ import annotations
 
 import logging
+import os
 import random
 import re
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import PurePath
@@ -42,7 +43,7 @@ from ..world.journal import MODELS, Model
 from .call_log import CallLog, name_of_caller
 from .client_calls import ADDRESS, describe_error, report_client_calls
 from .fault_handle import FaultHandle
-from .host import Program, SimulatedHost
+from .host import CommandLine, Program, SimulatedHost
 from .nemesis import HostIo, TestbedNemesis
 from .own_code import responsible_line
 from .scheduler_hook import HostScheduler, Priorities
@@ -93,6 +94,7 @@ class SimulatedWorld:
         trace: Incrementally receives an encoded trace of all members, including events on other hosts.
         file_system: What a power cut can take from the files of programs and members. "common" loses only
             what ext4 or XFS can lose, and "posix" everything that POSIX does not promise.
+        shared_packages: The top-level packages of which commands use the test's copy instead of their own.
     """
 
     def __init__(
@@ -108,6 +110,7 @@ class SimulatedWorld:
         machines: Sequence[type[StateMachine]] = (),
         trace: Callable[[bytes], None] | None = None,
         file_system: Model = "posix",
+        shared_packages: Sequence[str] = (),
     ) -> None:
         if file_system not in MODELS:
             raise ValueError(unknown_name_message("file system", file_system, MODELS))
@@ -129,6 +132,7 @@ class SimulatedWorld:
         self._timeline = self._simulation.timeline
         self._kernel = self._nemesis.kernel
         self._kernel.on_log = self._on_log
+        self._kernel.shared_packages = tuple(shared_packages)
         self._sim.engine.describe = blocked_tasks
         if not members and seed % 3:
             self._sim.network.jitter_ns = _JITTER_NS
@@ -172,19 +176,46 @@ class SimulatedWorld:
         """Virtual seconds since the test started, independent of the hosts' clocks."""
         return self._timeline.now()
 
-    def host(self, name: str, function: Callable[..., object] | None = None, *args: Any) -> SimulatedHost:
-        """Return the named host, creating it if necessary. Start ``function`` on it, if one is given."""
+    def host(
+        self,
+        name: str,
+        program: CommandLine | Callable[..., object] | None = None,
+        /,
+        *args: Any,
+        env: Mapping[str, str] | None = None,
+        directory: str | os.PathLike[str] | None = None,
+    ) -> SimulatedHost:
+        """Return the named host, creating it if necessary.
+
+        Args:
+            program: A command or a function to start on it; see ``SimulatedHost.start``. None starts nothing.
+            args: The arguments of the function.
+            env: Environment variables to add, for this and all later commands of the host.
+            directory: The real directory in which they start. None keeps the host's, which at first is the
+                working directory of the test.
+
+        Raises:
+            NotADirectoryError: ``directory`` does not exist.
+            TypeError: A value in ``env`` is not a string.
+        """
         if name in self.members or name == _TEST:
             raise ValueError(f"host name {name!r} is reserved; choose another name")
         if name not in self.hosts:
             self._nemesis.nodes = (*self._nemesis.nodes, name)
             self.hosts[name] = SimulatedHost(
-                self._sim, name, self._on_unhandled, partial(self._log_event, name)
+                self._sim, name, self._on_unhandled, partial(self._log_event, name), self.note
             )
             self._sim.host(name).disk.on_loss = lambda text: self._timeline.note(name, text, LostWriteEvent)
-        if function is not None:
-            self.hosts[name].start(function, *args)
-        return self.hosts[name]
+        host = self.hosts[name]
+        for variable, value in (env or {}).items():
+            if not isinstance(value, str):
+                raise TypeError(f"the environment variable {variable} must be a string, got {value!r}")
+            host.env[variable] = value
+        if directory is not None:
+            host.directory = _real_directory(directory)
+        if program is not None:
+            host.start(program, *args)
+        return host
 
     @overload
     async def run_clients(self, function: Callable[..., Awaitable[T]], *args: Any) -> list[T]: ...
@@ -442,11 +473,13 @@ class SimulatedWorld:
         self._fail(f"{program.name} on {program.host}", error)
 
     def _on_thread_error(self, source: str, error: BaseException) -> None:
-        """Fail the test, unless a disk fault explains the error. The program then restarts as a whole."""
+        """Fail the test, unless a fault explains the error. After a disk fault, the program restarts."""
         process = current_process()
         if self._kernel.explains_exit(process, error):
             self._log_event(process.host.name, f"{source} exits with {describe_error(only_leaf(error))}")
             signals.send(process, signals.SIGKILL)
+        elif self._kernel.tolerates_error(process, only_leaf(error)):  # as in CPython, the process goes on
+            self._log_event(process.host.name, f"{source} ends with {describe_error(only_leaf(error))}")
         else:
             self._fail(source, error)
 
@@ -487,6 +520,15 @@ class SimulatedWorld:
 
     def _log_event(self, host: str, text: str) -> None:
         self._timeline.note(host, text)
+
+
+def _real_directory(path: str | os.PathLike[str]) -> str:
+    with harness():
+        if not os.path.isdir(path):
+            raise NotADirectoryError(
+                f"the directory for the commands does not exist: {os.path.abspath(path)}"
+            )
+        return os.path.realpath(path)
 
 
 def _pass_to_harness(receiver: Callable[[bytes], None], data: bytes) -> None:

@@ -117,7 +117,8 @@ def uname() -> os.uname_result:
 
 def add_log_handler(logger: logging.Logger, handler: logging.Handler) -> None:
     """Stand in for ``Logger.addHandler``. The handler is removed when its process ends."""
-    if handler not in logger.handlers and not is_importing():
+    is_shared = isinstance(logger, logging.Logger)  # a command has its own copy of ``logging``
+    if is_shared and handler not in logger.handlers and not is_importing():
         current_process().check()
         current_process().on_end[logger, id(handler)] = lambda: logger.removeHandler(handler)
     _add_log_handler(logger, handler)

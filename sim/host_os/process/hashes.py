@@ -20,7 +20,7 @@ from ..kernel import current_kernel
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["Future", "Task", "as_completed", "can_number", "numbered_hash", "numbering"]
+__all__ = ["Future", "Task", "as_completed", "can_number", "next_hash", "numbered_hash", "numbering"]
 
 #: The hash of each numbered object by its ``id``, and the reference that removes the entry.
 _hashes: dict[int, tuple[int, weakref.ref[Any]]] = {}
@@ -37,9 +37,14 @@ def _next(name: str) -> tuple[int, int]:
     return number, hash((kernel.sim.seed, crc32(name.encode()), number))
 
 
+def next_hash(name: str) -> int:
+    """Return the hash for the next object of the class with this qualified name."""
+    return _next(name)[1]
+
+
 def _number(item: object) -> None:
     if (key := id(item)) not in _hashes:
-        _hashes[key] = _next(type(item).__qualname__)[1], weakref.ref(item, partial(_hashes.pop, key))
+        _hashes[key] = next_hash(type(item).__qualname__), weakref.ref(item, partial(_hashes.pop, key))
 
 
 def numbered_hash(item: object) -> int:
@@ -76,7 +81,7 @@ class Future(asyncio.Future[Any]):
     """The result of ``loop.create_future``. The base class is written in C, and cannot be changed."""
 
     def __init__(self, *, loop: Any = None) -> None:
-        self._hash = _next("Future")[1]
+        self._hash = next_hash("Future")
         super().__init__(loop=loop)
 
     def __hash__(self) -> int:

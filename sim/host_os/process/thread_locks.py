@@ -46,7 +46,15 @@ from ..preemption import HARNESS, LIBRARY, ORIGINS, SIMULATOR, TESTED, locate, t
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["Deadlock", "Lock", "LockTable", "current_locks", "new_reentrant_lock", "simulated_locks"]
+__all__ = [
+    "Deadlock",
+    "Lock",
+    "LockTable",
+    "current_locks",
+    "new_reentrant_lock",
+    "set_methods",
+    "simulated_locks",
+]
 
 #: Like system calls, acquisitions are free up to a number. It is larger, because they are more frequent.
 _FREE_ACQUISITIONS: Final = 20_000
@@ -519,8 +527,8 @@ _METHODS: Final = {
 }
 
 
-def _set_methods(kind: type, methods: dict[str, Any]) -> None:
-    """Like ``setattr``, which built-in types reject. None of the names has a slot to update."""
+def set_methods(kind: type, methods: dict[str, Any]) -> None:
+    """Like ``setattr``, which built-in types reject. It updates no slot of an existing class."""
     namespace = gc.get_referents(vars(kind))[0]
     namespace.update(methods)
     ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))
@@ -550,7 +558,7 @@ def simulated_locks(kernel: Kernel) -> Iterator[None]:
     global _table
     _table = table = LockTable(kernel)
     for kind, methods in _METHODS.items():
-        _set_methods(kind, methods)
+        set_methods(kind, methods)
     for name, default in _CONDITION.items():
         setattr(threading.Condition, name, _rebound(name, default))
     try:
@@ -562,7 +570,7 @@ def simulated_locks(kernel: Kernel) -> Iterator[None]:
             if default is not None:
                 setattr(threading.Condition, name, default)
         for kind, methods in _METHODS.items():
-            _set_methods(kind, {name: _REAL[kind][name] for name in methods})
+            set_methods(kind, {name: _REAL[kind][name] for name in methods})
         for hold in table.held.values():
             _force_release(hold.lock)
 

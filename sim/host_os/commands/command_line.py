@@ -1,0 +1,181 @@
+"""Parse a command as a Procfile or a compose file has it, and find the Python code that it runs.
+
+Sources: the POSIX shell's rules for quoting and assignments, and "Command line and environment" in Python's
+documentation.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import sys
+import sysconfig
+from collections.abc import Mapping, Sequence
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from ...engine.escape_guard import harness
+
+__all__ = [
+    "Command",
+    "NotPython",
+    "Target",
+    "TargetKind",
+    "default_environment",
+    "find_target",
+    "parse_command",
+]
+
+#: A quoted string, an escaped character, or a character that has a meaning for the shell.
+_TOKEN: Final = re.compile(r"""'[^']*'|"(?:\\.|[^"\\])*"|\\.|\$\(|[|&;<>`]""", re.DOTALL)
+_VARIABLE: Final = re.compile(r"\$(?:(?P<bare>[A-Za-z_]\w*)|\{(?P<name>\w+)(?::-(?P<default>[^}]*))?\})")
+_ASSIGNMENT: Final = re.compile(r"[A-Za-z_]\w*=")
+_LITERAL_DOLLAR: Final = "\0"  # no argument can contain it
+_PYTHON: Final = re.compile(r"python(3(\.\d+)?)?")
+#: Python's options that make no difference in the simulator, without and with a value.
+_IGNORED_FLAGS: Final = re.compile(r"-[bBdEIPqsSu]+|-[WX].+")
+_IGNORED_OPTIONS: Final = ("-W", "-X")
+_SCRIPTS_DIRECTORY: Final = sysconfig.get_path("scripts")
+_HEADER_BYTES: Final = 512  # pip writes a header of three lines if the interpreter's path is long
+
+
+class Command(NamedTuple):
+    """What a process starts with."""
+
+    #: The program and its arguments; not empty.
+    arguments: tuple[str, ...]
+    #: All of its environment variables.
+    environment: Mapping[str, str]
+    #: The absolute path of its working directory.
+    directory: str
+
+
+class TargetKind(Enum):
+    """The three ways to give Python a program."""
+
+    MODULE = auto()  # ``python -m``
+    CODE = auto()  # ``python -c``
+    SCRIPT = auto()  # a file, such as an installed console script
+
+
+class Target(NamedTuple):
+    """The Python code that a command runs."""
+
+    kind: TargetKind
+    #: The name of the module, the code, or the path of the script as in ``sys.argv[0]``.
+    source: str
+    #: ``sys.argv[1:]``
+    arguments: tuple[str, ...]
+
+    @property
+    def name(self) -> str:
+        """A short name for reports, such as "gunicorn", "shop.worker" or "manage.py"."""
+        return "python" if self.kind is TargetKind.CODE else os.path.basename(self.source)
+
+
+class NotPython(ValueError):
+    """A command's program exists, but is not written in Python."""
+
+
+def default_environment(host: str) -> dict[str, str]:
+    """Return the variables that every command has. Like a container, it inherits none from the test."""
+    # ``pip install --target`` puts its scripts below the directory that the test has on its path.
+    candidates = [os.path.join(entry, "bin") for entry in sys.path if os.path.isabs(entry)]
+    with harness():
+        directories = [_SCRIPTS_DIRECTORY, *filter(os.path.isdir, candidates), "/usr/local/bin", "/usr/bin"]
+    return {"PATH": os.pathsep.join(directories), "HOME": "/data", "HOSTNAME": host, "LANG": "C.UTF-8"}
+
+
+def parse_command(line: str | Sequence[str], environment: Mapping[str, str], directory: str) -> Command:
+    """Return the command for a line of the shell, or for a list of arguments, which is taken literally.
+
+    A line can have quotes, leading assignments, ``exec``, ``$NAME``, ``${NAME}`` and ``${NAME:-default}``.
+
+    Raises:
+        ValueError: The line is empty, has an unset variable or an unclosed quote, or needs a real shell.
+    """
+    variables = dict(environment)
+    if isinstance(line, str):
+        words = shlex.split(_TOKEN.sub(_protect, line))
+        words = [_expand(word, environment) for word in words]
+        while words and (words[0] == "exec" or _ASSIGNMENT.match(words[0])):
+            name, equals, value = words.pop(0).partition("=")
+            if equals:
+                variables[name] = value
+    else:
+        words = [os.fspath(word) for word in line]
+    if not words:
+        raise ValueError(f"the command {line!r} names no program")
+    return Command(tuple(words), variables, directory)
+
+
+def _protect(token: re.Match[str]) -> str:
+    """Hide the dollar signs that the shell would not expand, and reject its operators."""
+    text = token[0]
+    if text[0] == "'":
+        return text.replace("$", _LITERAL_DOLLAR)
+    if text[0] in '"\\':
+        return text.replace("\\$", _LITERAL_DOLLAR)
+    raise ValueError(
+        f"the command {token.string!r} needs a shell for {text!r}, but only Python programs are simulated."
+        " Start each program with a call of its own; run migrations in the function for simulate(setup=...)"
+    )
+
+
+def _expand(word: str, environment: Mapping[str, str]) -> str:
+    def value_of(variable: re.Match[str]) -> str:
+        name = variable["bare"] or variable["name"]
+        if variable["default"] is not None:
+            return environment.get(name) or variable["default"]
+        if name not in environment:
+            raise ValueError(f"the command uses ${name}, which is not set; pass it with world.host(env=...)")
+        return environment[name]
+
+    return _VARIABLE.sub(value_of, word).replace(_LITERAL_DOLLAR, "$")
+
+
+def find_target(command: Command) -> Target:
+    """Return the code that a command runs. A program other than Python must be a real file.
+
+    Raises:
+        FileNotFoundError: The program is not on the command's ``PATH``.
+        NotPython: The program is not a Python script.
+        ValueError: Python has no program, or an option that is not simulated.
+    """
+    program, *arguments = command.arguments
+    if program == sys.executable or _PYTHON.fullmatch(os.path.basename(program)):
+        return _parse_python_arguments(arguments)
+    with harness():
+        path = _find_program(program, command)
+        with open(path, "rb") as file:
+            header = file.read(_HEADER_BYTES)
+    first_line, _, rest = header.partition(b"\n")
+    if not first_line.startswith(b"#!") or not (b"python" in first_line or rest.startswith(b"'''exec'")):
+        raise NotPython(f"{program} is not a Python program, and only those are simulated")
+    return Target(TargetKind.SCRIPT, program if os.sep in program else path, tuple(arguments))
+
+
+def _find_program(program: str, command: Command) -> str:
+    search_path = command.environment.get("PATH", os.defpath).split(os.pathsep)
+    for directory in [""] if os.sep in program else search_path:
+        path = os.path.join(command.directory, directory, program)
+        if os.path.isfile(path):
+            return path
+    raise FileNotFoundError(2, "No such program; install its package in the environment of the test", program)
+
+
+def _parse_python_arguments(arguments: list[str]) -> Target:
+    while arguments:
+        word = arguments.pop(0)
+        if not word.startswith("-"):
+            return Target(TargetKind.SCRIPT, word, tuple(arguments))
+        if word[:2] in ("-m", "-c") and (word[2:] or arguments):
+            kind = TargetKind.MODULE if word[:2] == "-m" else TargetKind.CODE
+            source = word[2:] or arguments.pop(0)
+            return Target(kind, source, tuple(arguments))
+        if word in _IGNORED_OPTIONS:
+            del arguments[:1]
+        elif not _IGNORED_FLAGS.fullmatch(word):
+            raise ValueError(f"Python's option {word} is not simulated; remove it from the command")
+    raise ValueError("python needs a script, -m MODULE or -c CODE")

@@ -1,0 +1,159 @@
+"""Do the real work of an import only once: finding a module, compiling it, and loading its shared library.
+
+Nothing here has a simulated effect, so a run does not depend on what is in the cache.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import importlib
+import os
+import re
+import shutil
+import sys
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from contextlib import suppress
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.util import spec_from_file_location
+from types import CodeType
+from typing import Any, Final, NamedTuple
+
+from ...engine.escape_guard import harness
+
+__all__ = ["ImportCache", "WarmUp"]
+
+_PATTERNS_MAX: Final = 20_000
+
+_find_spec = PathFinder.find_spec
+_get_code = SourceFileLoader.get_code
+_compile_pattern = vars(re)["_compiler"].compile
+
+#: The name of a module, and the directories in which to look for it.
+_Query = tuple[str, tuple[str, ...]]
+
+
+class _Location(NamedTuple):
+    """Where a module's source file is."""
+
+    file: str
+    package_directories: tuple[str, ...] | None  # None if it is no package
+
+
+class WarmUp(NamedTuple):
+    """What a run has added to its cache. It can be pickled, and ``ImportCache.preload`` repeats the work."""
+
+    locations: dict[_Query, _Location | None]
+    sources: dict[str, str]  # the name of the module in each file
+    patterns: list[tuple[Any, int]]  # regular expressions with their flags
+    shared_modules: list[str]
+    extensions: Counter[str]  # how many copies of each file the run has used
+
+
+class ImportCache:
+    """The cache of one run, or of all runs that are forked from one interpreter."""
+
+    def __init__(self) -> None:
+        #: The results of searches. None means that the module does not exist.
+        self._locations: dict[_Query, _Location | None] = {}
+        #: The code of each source file.
+        self._code: dict[str, CodeType | None] = {}
+        #: Compiled regular expressions. The cache of ``re`` is too small for several applications.
+        self._patterns: dict[tuple[Any, int], re.Pattern[Any]] = {}
+        #: For each extension module's file, the names of loaded copies that no process has initialized.
+        self._spare_copies: defaultdict[str, list[str]] = defaultdict(list)
+        #: What has been added since the last ``preload``.
+        self.added = WarmUp({}, {}, [], [], Counter())
+
+    def find_spec(self, name: str, path: Sequence[str]) -> ModuleSpec | None:
+        """Return what ``PathFinder`` finds for a module in these absolute directories."""
+        query = name, tuple(path)
+        if query not in self._locations:
+            with harness():
+                spec = _find_spec(name, list(path))
+            if spec is not None and type(spec.loader) is not SourceFileLoader:
+                return spec
+            self._locations[query] = None if spec is None else _location_of(spec)
+            self.added.locations[query] = self._locations[query]
+        location = self._locations[query]
+        if location is None:
+            return None
+        directories = location.package_directories
+        return spec_from_file_location(
+            name,
+            location.file,
+            loader=SourceFileLoader(name, location.file),
+            submodule_search_locations=None if directories is None else list(directories),
+        )
+
+    def get_code(self, loader: SourceFileLoader, name: str) -> CodeType | None:
+        """Return the code of a source file. Raises like ``SourceFileLoader.get_code``."""
+        if loader.path not in self._code:
+            with harness():
+                self._code[loader.path] = _get_code(loader, name)
+            self.added.sources[loader.path] = name
+        return self._code[loader.path]
+
+    def compile_pattern(self, pattern: Any, flags: int = 0) -> re.Pattern[Any]:
+        """Compile a regular expression that is not in the cache of ``re``."""
+        if type(pattern) not in (str, bytes) or len(self._patterns) >= _PATTERNS_MAX:
+            return _compile_pattern(pattern, flags)  # type: ignore[no-any-return]
+        key = pattern, int(flags)
+        if key not in self._patterns:
+            self._patterns[key] = _compile_pattern(pattern, flags)
+            self.added.patterns.append(key)
+        return self._patterns[key]
+
+    def take_copy(self, file: str) -> str:
+        """Return the name of a loaded copy of an extension module, which has its own static variables.
+
+        Raises:
+            OSError: The copy cannot be written or loaded.
+        """
+        self.added.extensions[file] += 1
+        if self._spare_copies[file]:
+            return self._spare_copies[file].pop()
+        with harness():
+            return _load_copy(file)
+
+    def preload(self, warm_up: WarmUp) -> None:
+        """Add what a forked run has needed, so that the next fork finds it. No run may be in progress."""
+        self._locations |= warm_up.locations
+        for file, name in warm_up.sources.items():
+            with suppress(OSError, SyntaxError):  # the file has changed since
+                self.get_code(SourceFileLoader(name, file), name)
+        for pattern, flags in warm_up.patterns:
+            self.compile_pattern(pattern, flags)
+        for name in warm_up.shared_modules:
+            with suppress(Exception):  # the runs will import it themselves
+                importlib.import_module(name)
+        for file, count in warm_up.extensions.items():
+            spare = self._spare_copies[file]
+            spare += [_load_copy(file) for _ in range(count - len(spare))]
+        self.added = WarmUp({}, {}, [], [], Counter())
+
+
+def _location_of(spec: ModuleSpec) -> _Location:
+    assert spec.origin is not None
+    directories = spec.submodule_search_locations
+    return _Location(spec.origin, None if directories is None else tuple(directories))
+
+
+def _load_copy(file: str) -> str:
+    """Load a copy of a shared library, and return its name. The linker still knows the deleted file."""
+    mode = sys.getdlopenflags()
+    # The original finds the libraries that its wheel bundles, by a path relative to its own location.
+    ctypes.CDLL(file, mode)
+    # ``tempfile`` would use the generator of names that belongs to the run.
+    copy = os.path.join(_TEMPORARY_DIRECTORY, f"tercet-{os.urandom(8).hex()}-{os.path.basename(file)}")
+    with open(file, "rb") as source, open(copy, "xb") as target:
+        try:
+            shutil.copyfileobj(source, target, 1 << 24)
+            target.flush()
+            ctypes.CDLL(copy, mode)
+        finally:
+            os.unlink(copy)
+    return copy
+
+
+_TEMPORARY_DIRECTORY: Final = os.environ.get("TMPDIR") or "/tmp"

@@ -1,0 +1,203 @@
+"""Stand-ins for the parts of the import system that differ for a command.
+
+The top level of a private module is ordinary program code: it can wait, be preempted and be killed. A shared
+module is imported with the state of the test, so that it never refers to the modules of one process.
+"""
+
+from __future__ import annotations
+
+import _imp
+import importlib._bootstrap
+import os
+import re
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from copy import copy
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import CodeType, ModuleType
+from typing import Any, Final
+
+from ..fs.paths import working_directory
+from ..kernel import HostThread, block, current_kernel
+from .import_cache import ImportCache
+from .interpreter import Interpreter, Switcher
+from .sharing import MISSING, Attribute
+
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
+
+__all__ = ["Importer"]
+
+_BOOTSTRAP: Final[Any] = importlib._bootstrap
+_SHARING_ADVICE: Final = (
+    "Each command loads its own copy of the extension module {module}. If that is the cause, let all commands"
+    " use one copy, with simulate(shared_packages=[{package!r}])."
+)
+
+_find_and_load = _BOOTSTRAP._find_and_load
+_lock_unlock_module = _BOOTSTRAP._lock_unlock_module
+_find_spec = PathFinder.find_spec
+_get_code = SourceFileLoader.get_code
+_create_dynamic = _imp.create_dynamic
+_exec_dynamic = _imp.exec_dynamic
+_compile_pattern = vars(re)["_compiler"].compile
+
+
+class Importer:
+    """The import system of one run's commands."""
+
+    def __init__(self, switcher: Switcher, cache: ImportCache) -> None:
+        self._switcher = switcher
+        self._cache = cache
+
+    def stand_ins(self) -> dict[Attribute, Any]:
+        """Return what to replace while the run has commands. Other callers get the usual behavior."""
+
+        def get_code(loader: SourceFileLoader, name: str) -> CodeType | None:
+            if self._switcher.is_in_command and type(loader) is SourceFileLoader:
+                self._switcher.active.has_imported = True
+                return self._cache.get_code(loader, name)
+            return _get_code(loader, name)
+
+        return {
+            Attribute(_BOOTSTRAP, "_find_and_load"): self._find_and_load,
+            Attribute(_BOOTSTRAP, "_lock_unlock_module"): self._await_initialization,
+            Attribute(PathFinder, "find_spec"): self._find_spec,
+            Attribute(SourceFileLoader, "get_code"): get_code,
+            Attribute(_imp, "create_dynamic"): self._create_extension,
+            Attribute(_imp, "exec_dynamic"): self._execute_extension,
+            Attribute(vars(re)["_compiler"], "compile"): self._cache.compile_pattern,
+            Attribute(time, "tzset"): self._switcher.update_zone,
+            **{Attribute(os, name): self._unless_in_command(name) for name in ("putenv", "unsetenv")},
+            Attribute(os, "register_at_fork"): self._unless_in_command("register_at_fork"),
+        }
+
+    def _unless_in_command(self, name: str) -> Callable[..., None]:
+        """Return a stand-in for a function of ``os`` that would change the real process."""
+        original: Any = getattr(os, name, None)
+
+        def stand_in(*args: Any, **options: Any) -> None:
+            if not self._switcher.is_in_command:
+                original(*args, **options)
+
+        return stand_in
+
+    # -- modules ----------------------------------------------------------------------------------
+
+    def _find_and_load(self, name: str, import_: Any) -> Any:
+        if not self._switcher.is_in_command:
+            return _find_and_load(name, import_)
+        if name in self._switcher.shared:
+            return self._import_shared(name, import_)
+        with _importing(self._switcher.active, name):
+            module = sys.modules.get(name, MISSING)
+            if module is MISSING:
+                return _BOOTSTRAP._find_and_load_unlocked(name, import_)
+        if module is None:
+            raise ModuleNotFoundError(f"import of {name} halted; None in sys.modules", name=name)
+        return module
+
+    def _import_shared(self, name: str, import_: Any) -> Any:
+        if name in sys.modules:
+            return _find_and_load(name, import_)
+        command = self._switcher.active
+        self._switcher.activate(self._switcher.test)
+        try:
+            module = _find_and_load(name, import_)
+        finally:
+            self._switcher.activate(command)
+        self._cache.added.shared_modules.append(name)
+        self._switcher.adopt_shared_modules()
+        return module
+
+    def _await_initialization(self, name: str) -> None:
+        """Python calls this when an import finds a module whose top level is still running."""
+        if self._switcher.is_in_command and name not in self._switcher.shared:
+            _wait_for_importer(self._switcher.active, name)
+        else:
+            _lock_unlock_module(name)
+
+    def _find_spec(self, name: str, path: Sequence[str] | None = None, target: Any = None) -> Any:
+        if not self._switcher.is_in_command:
+            return _find_spec(name, path, target)
+        entries = [entry for entry in (sys.path if path is None else path) if isinstance(entry, str)]
+        return self._cache.find_spec(name, list(map(_absolute, entries)))
+
+    # -- extension modules ------------------------------------------------------------------------
+
+    def _create_extension(self, spec: ModuleSpec, *args: Any) -> ModuleType:
+        """Initialize a copy of the shared library. The original may hold the objects of another process."""
+        if not self._switcher.is_in_command:
+            return _create_dynamic(spec, *args)
+        assert spec.origin is not None
+        spec_of_copy = copy(spec)
+        with _advising_to_share(spec.name):
+            try:
+                spec_of_copy.origin = self._cache.take_copy(spec.origin)
+            except OSError as error:
+                raise ImportError(str(error), name=spec.name, path=spec.origin) from None
+            module = _create_dynamic(spec_of_copy)
+        module.__file__ = spec.origin
+        return module
+
+    def _execute_extension(self, module: ModuleType) -> int:
+        if not self._switcher.is_in_command:
+            return _exec_dynamic(module)
+        with _advising_to_share(module.__name__):
+            return _exec_dynamic(module)
+
+
+def _absolute(entry: str) -> str:
+    """Resolve an entry of ``sys.path`` from the simulated working directory, and not from the real one."""
+    return entry if entry.startswith("/") else os.path.normpath(os.path.join(working_directory().path, entry))
+
+
+@contextmanager
+def _advising_to_share(module: str) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        error.add_note(_SHARING_ADVICE.format(module=module, package=module.partition(".")[0]))
+        raise
+
+
+@contextmanager
+def _importing(interpreter: Interpreter, name: str) -> Iterator[None]:
+    """Hold the import lock of a module. Python's own locks are real, and are shared by all processes."""
+    _wait_for_importer(interpreter, name)
+    if name in interpreter.importers:  # a circular import
+        yield
+        return
+    kernel = current_kernel()
+    interpreter.importers[name] = kernel.thread
+    try:
+        with kernel.preemptor.ignoring_code(kernel.thread):
+            yield
+    finally:
+        del interpreter.importers[name]
+        interpreter.import_ended.fire()
+
+
+def _wait_for_importer(interpreter: Interpreter, name: str) -> None:
+    """Wait while another thread imports a module. Like Python, do not wait if that would be a deadlock."""
+    caller = current_kernel().thread
+    if name not in interpreter.importers or caller is None or _waits_for(interpreter, name, caller):
+        return
+    interpreter.awaited_modules[caller] = name
+    try:
+        block("import", lambda: name not in interpreter.importers, None, interpreter.import_ended)
+    finally:
+        del interpreter.awaited_modules[caller]
+
+
+def _waits_for(interpreter: Interpreter, name: str | None, thread: HostThread) -> bool:
+    """Return whether the import of a module can end only after ``thread`` has continued."""
+    for _ in interpreter.importers:  # a longer chain would be a cycle of other threads
+        if name not in interpreter.importers:
+            break
+        importer = interpreter.importers[name]
+        if importer is thread:
+            return True
+        name = interpreter.awaited_modules.get(importer)
+    return False

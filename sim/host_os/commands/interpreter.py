@@ -1,0 +1,219 @@
+"""The state of Python that each command has for itself, and the switch between the commands of a run.
+
+All simulated processes run in one real interpreter. Whenever the turn passes to another process, ``Switcher``
+exchanges the contents of ``sys.modules`` and the other per-process state. Functions and Tercet's members use
+the state of the test.
+"""
+
+from __future__ import annotations
+
+import asyncio.events
+import operator
+import os
+import socket
+import sys
+import threading
+import time
+import typing
+import urllib.request
+import warnings
+from collections.abc import Mapping
+from functools import partial
+from types import ModuleType
+from typing import Any, Final
+
+import trio
+
+from ...engine import escape_guard
+from ...world.host import CURRENT_PROCESS, Process
+from ..kernel import HostThread, WaitQueue
+from .sharing import MISSING, Attribute, SharedNames, SharedNamespaces
+
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
+
+__all__ = ["Interpreter", "Switcher"]
+
+_STREAMS: Final = ("stdin", "stdout", "stderr", "__stdin__", "__stdout__", "__stderr__")
+#: The attributes of shared objects for which each command has a value of its own.
+_PER_PROCESS: Final = (
+    *(Attribute(sys, name) for name in ("argv", "orig_argv", "path", "meta_path", "path_hooks", *_STREAMS)),
+    Attribute(sys, "excepthook"),
+    Attribute(threading, "excepthook"),
+    Attribute(os.environ, "_data"),
+    Attribute(getattr(os, "environb", os.environ), "_data"),
+    Attribute(warnings, "filters"),
+    Attribute(warnings, "showwarning"),
+    Attribute(warnings, "_showwarnmsg_impl"),
+    Attribute(asyncio.events, "_event_loop_policy"),
+    Attribute(urllib.request, "_opener"),
+)
+_OF_MODULES: Final = frozenset(attribute for attribute in _PER_PROCESS if attribute.name != "_data")
+_NAMESPACES: Final = tuple(vars(attribute.owner) for attribute in _PER_PROCESS)
+_NAMES: Final = tuple(attribute.name for attribute in _PER_PROCESS)
+#: Python ignores these warnings by default.
+_IGNORED_WARNINGS: Final = (DeprecationWarning, PendingDeprecationWarning, ImportWarning, ResourceWarning)
+_UTC: Final = "UTC"
+
+_real_putenv = os.putenv
+_real_unsetenv = os.unsetenv
+_real_tzset = getattr(time, "tzset", lambda: None)  # not on Windows
+
+
+class Interpreter:
+    """The state of one command, or that of the test. Its fields are outdated while it is the active one."""
+
+    def __init__(self, modules: dict[str, Any], values: list[Any], zone: str | None) -> None:
+        #: The contents of ``sys.modules``.
+        self.modules = modules
+        #: The value of each attribute in ``_PER_PROCESS``.
+        self.values = values
+        #: The time zone as in the variable TZ. None stands for that of the machine.
+        self.zone = zone
+        #: The default timeout of new sockets in seconds, or None.
+        self.socket_timeout: float | None = None
+        #: The attributes of the standard library in which it has stored one of its objects. Each has the
+        #: value that is not in place: the shared one while the interpreter is active, and otherwise its own.
+        self.overrides: dict[Attribute, Any] = {}
+        #: It has executed a module since it became active.
+        self.has_imported = False
+        #: The thread that is importing each module; None stands for a Trio task.
+        self.importers: dict[str, HostThread | None] = {}
+        #: The module for which each thread waits.
+        self.awaited_modules: dict[HostThread | None, str] = {}
+        #: Fires when an import ends.
+        self.import_ended = WaitQueue()
+
+
+class Switcher(trio.abc.Instrument):
+    """Activates the interpreter of the process that has the turn. Create it while the test's is active."""
+
+    def __init__(self, shared: SharedNames) -> None:
+        self.shared = shared
+        #: The state of the test, its functions and the members.
+        self.test = Interpreter({}, [], _zone_of_test())
+        #: The one whose state is in place.
+        self.active = self.test
+        #: The interpreter of each process that runs a command.
+        self._interpreters: dict[Process | None, Interpreter] = {}
+        self._namespaces = SharedNamespaces(shared)
+
+    @property
+    def is_in_command(self) -> bool:
+        """Whether the caller runs with the modules of a command."""
+        return self.active is not self.test and escape_guard.is_guarded_thread()
+
+    def add(self, process: Process, environment: Mapping[str, str]) -> None:
+        """Give the calling process a new interpreter, and activate it. It has the test's ``sys.path``."""
+        assert self.active is self.test
+        variables = {os.fsencode(name): os.fsencode(value) for name, value in environment.items()}
+        fresh = {
+            Attribute(sys, "path"): list(sys.path),
+            Attribute(sys, "meta_path"): list(filter(_is_installed_at_startup, sys.meta_path)),
+            Attribute(sys, "path_hooks"): list(sys.path_hooks),
+            Attribute(sys, "excepthook"): sys.__excepthook__,
+            Attribute(threading, "excepthook"): threading.__excepthook__,
+            Attribute(warnings, "filters"): [("ignore", None, kind, None, 0) for kind in _IGNORED_WARNINGS],
+            Attribute(warnings, "showwarning"): vars(warnings)["_showwarning_orig"],
+            Attribute(warnings, "_showwarnmsg_impl"): _print_warning,
+        }
+        values = [
+            variables if attribute.name == "_data" else fresh.get(attribute) for attribute in _PER_PROCESS
+        ]
+        modules = self._shared_modules(sys.modules)
+        modules["__main__"] = ModuleType("__main__")
+        interpreter = Interpreter(modules, values, environment.get("TZ", _UTC))
+        self._interpreters[process] = interpreter
+        self.activate(interpreter)
+
+    def adopt_shared_modules(self) -> None:
+        """Let the active command see the shared modules that have been imported since it started."""
+        for name, module in self._shared_modules(self.test.modules).items():
+            sys.modules.setdefault(name, module)
+
+    def _shared_modules(self, modules: Mapping[str, Any]) -> dict[str, Any]:
+        """Select the shared modules, and the entries of None, which make an import fail."""
+        selected = {name: module for name, module in modules.items() if module is None or name in self.shared}
+        self._namespaces.watch(selected)
+        return selected
+
+    def before_task_step(self, task: trio.lowlevel.Task) -> None:
+        """A simulated thread runs during a step of its task."""
+        self.switch_to(task.context.get(CURRENT_PROCESS))
+
+    def switch_to(self, process: Process | None) -> None:
+        """Activate the interpreter of a process."""
+        interpreter = self._interpreters.get(process, self.test)
+        if interpreter is not self.active:
+            self.activate(interpreter)
+
+    def activate(self, new: Interpreter) -> None:
+        """Save the state of the active interpreter, and put that of ``new`` in its place."""
+        old = self.active
+        if old.has_imported:
+            self._look_for_shared_state(old)
+        old.modules = sys.modules.copy()
+        old.values = list(map(dict.get, _NAMESPACES, _NAMES))
+        old.socket_timeout = socket.getdefaulttimeout()
+        _exchange(old.overrides)
+
+        # No bytecode runs between these two calls, so the watchdog's thread never sees an empty table.
+        steps: list[Any] = [sys.modules.clear, partial(sys.modules.update, new.modules)]
+        list(map(operator.call, steps))
+        list(map(operator.setitem, _NAMESPACES, _NAMES, new.values))
+        if new.socket_timeout != old.socket_timeout:
+            socket.setdefaulttimeout(new.socket_timeout)
+        _exchange(new.overrides)
+        if new.zone != old.zone:
+            _apply_zone(new.zone)
+        self.active = new
+        escape_guard.set_modules_private(new is not self.test)
+
+    def _look_for_shared_state(self, interpreter: Interpreter) -> None:
+        """Take out of the standard library what the imports of a command have left there."""
+        interpreter.has_imported = False
+        known = _OF_MODULES.union(interpreter.overrides)
+        interpreter.overrides |= self._namespaces.private_changes(known)
+        # ``Optional["Order"]`` is cached, and remembers the class that the name referred to in this process.
+        for clear_cache in vars(typing)["_cleanups"]:
+            clear_cache()
+
+    def update_zone(self) -> None:
+        """Give the active interpreter the time zone of its variable TZ, as ``time.tzset`` does."""
+        self.active.zone = os.environ.get("TZ", _UTC) if self.is_in_command else os.environ.get("TZ")
+        _apply_zone(self.active.zone)
+
+    def finish(self) -> None:
+        """Leave the real process with the state of the test."""
+        self.switch_to(None)
+        _apply_zone(os.environ.get("TZ"))
+
+
+def _exchange(overrides: dict[Attribute, Any]) -> None:
+    for attribute, value in overrides.items():
+        overrides[attribute] = attribute.get()
+        attribute.set(value)
+
+
+def _zone_of_test() -> str | None:
+    """A switch of the zone reads a file, so it helps to know that the machine's zone is also UTC."""
+    return _UTC if time.tzname == (_UTC, _UTC) else os.environ.get("TZ")
+
+
+def _apply_zone(zone: str | None) -> None:
+    if zone is None:
+        _real_unsetenv("TZ")
+    else:
+        _real_putenv("TZ", zone)
+    _real_tzset()
+
+
+def _is_installed_at_startup(finder: object) -> bool:
+    """Tell Python's finders and those of ``.pth`` files from those that the test's own modules have added."""
+    module = getattr(finder, "__module__", MISSING)
+    return isinstance(module, str) and module.startswith(("_", "editables.")) and "pytest" not in module
+
+
+def _print_warning(message: warnings.WarningMessage) -> None:
+    if sys.stderr is not None:
+        text = warnings.formatwarning(message.message, message.category, message.filename, message.lineno)
+        sys.stderr.write(text)

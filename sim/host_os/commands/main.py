@@ -1,0 +1,132 @@
+"""Start a command in the calling process, as the ``python`` program does."""
+
+from __future__ import annotations
+
+import builtins
+import os
+import runpy
+import sys
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any, Final
+
+import trio
+
+from ..kernel import current_kernel, current_process
+from .command_line import Command, Target, TargetKind
+from .import_cache import ImportCache
+from .imports import Importer
+from .interpreter import Switcher
+from .seeded_hash import seeded_hashes
+from .sharing import SharedNames
+
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
+
+__all__ = ["Commands", "current_commands", "run_command"]
+
+_STREAM_NAMES: Final = ("stdin", "stdout", "stderr")
+
+
+class Commands:
+    """The support for commands in one run. Nothing is replaced until the first one starts."""
+
+    #: The cache for all runs. Only an interpreter that forks its runs sets it: elsewhere, the files may
+    #: change between two runs.
+    lasting_cache: ImportCache | None = None
+
+    def __init__(self) -> None:
+        #: None until the first command starts.
+        self._switcher: Switcher | None = None
+        #: Undoes the replacements.
+        self._restore = ExitStack()
+
+    @property
+    def is_in_command(self) -> bool:
+        """Whether the caller runs with the modules of a command."""
+        return self._switcher is not None and self._switcher.is_in_command
+
+    def begin(self, command: Command) -> None:
+        """Give the calling process its own modules and environment."""
+        if self._switcher is None:
+            self._switcher = self._install()
+        current_kernel().state().runs_command = True
+        self._switcher.add(current_process(), command.environment)
+
+    def _install(self) -> Switcher:
+        kernel = current_kernel()
+        switcher = Switcher(SharedNames(kernel.shared_packages))
+        kernel.trusted.update(f"that commands can share {name}" for name in kernel.shared_packages)
+        importer = Importer(switcher, self.lasting_cache or ImportCache())
+        for attribute, stand_in in importer.stand_ins().items():
+            self._restore.callback(attribute.set, attribute.get())
+            attribute.set(stand_in)
+        self._restore.enter_context(seeded_hashes(switcher))
+        trio.lowlevel.add_instrument(switcher)
+        self._restore.callback(switcher.finish)
+        self._restore.callback(trio.lowlevel.remove_instrument, switcher)
+        kernel.switch_to = switcher.switch_to
+        return switcher
+
+    def close(self) -> None:
+        """Restore the real process at the end of the run."""
+        self._restore.close()
+
+
+def current_commands() -> Commands:
+    """Return the ``Commands`` of the run in progress."""
+    return current_kernel().singleton(Commands)
+
+
+def run_command(command: Command, target: Target, open_streams: Callable[[], tuple[int, int, int]]) -> None:
+    """Run a command's main module. The caller must be the main thread of a new process.
+
+    Args:
+        open_streams: Returns the descriptors for standard input, output and error.
+
+    Raises:
+        BaseException: Whatever the program raises, including ``SystemExit``.
+    """
+    inherited_path = list(filter(os.path.isabs, sys.path))
+    current_commands().begin(command)
+    os.chdir(command.directory)
+    _set_standard_streams(open_streams())
+    sys.orig_argv = [sys.executable, *_python_arguments(target)]
+    entries = filter(None, command.environment.get("PYTHONPATH", "").split(os.pathsep))
+    sys.path = [*map(os.path.abspath, entries), *inherited_path]
+    namespace = vars(sys.modules["__main__"])
+    namespace["__builtins__"] = builtins
+    if target.kind is TargetKind.MODULE:
+        sys.argv = ["-m", *target.arguments]
+        sys.path.insert(0, command.directory)
+        vars(runpy)["_run_module_as_main"](target.source)
+    elif target.kind is TargetKind.CODE:
+        sys.argv = ["-c", *target.arguments]
+        sys.path.insert(0, "")
+        exec(compile(target.source, "<string>", "exec", dont_inherit=True), namespace)
+    else:
+        sys.argv = [target.source, *target.arguments]
+        _run_script(os.path.abspath(target.source), namespace)
+
+
+def _python_arguments(target: Target) -> list[str]:
+    option = {TargetKind.MODULE: ["-m"], TargetKind.CODE: ["-c"], TargetKind.SCRIPT: []}[target.kind]
+    return [*option, target.source, *target.arguments]
+
+
+def _set_standard_streams(descriptors: tuple[int, int, int]) -> None:
+    """Output is written line by line, so that a kill loses no complete line of the log."""
+    for name, descriptor in zip(_STREAM_NAMES, descriptors, strict=True):
+        mode = "r" if name == "stdin" else "w"
+        errors = "backslashreplace" if name == "stderr" else "surrogateescape"
+        stream = open(descriptor, mode, 1, "utf-8", errors, closefd=False)  # noqa: SIM115 - never closed
+        setattr(sys, name, stream)
+        setattr(sys, f"__{name}__", stream)
+
+
+def _run_script(path: str, namespace: dict[str, Any]) -> None:
+    sys.path.insert(0, os.path.dirname(os.path.realpath(path)))
+    with open(path, "rb") as file:
+        code = compile(file.read(), path, "exec", dont_inherit=True)
+    namespace["__file__"] = path
+    namespace["__cached__"] = None
+    exec(code, namespace)

@@ -1,0 +1,70 @@
+"""The standard streams of a command that the test has started."""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Callable
+from typing import Final
+
+from ..kernel import Description, current_kernel, os_error
+
+__all__ = ["Output", "open_standard_streams"]
+
+_BYTES_MAX: Final = 1 << 20  # of each stream; older output is discarded
+_LINE_BYTES_MAX: Final = 4096  # a longer line is reported in parts
+
+
+class Output:
+    """The last MiB that a command has written to one stream, across its restarts.
+
+    Args:
+        on_line: Called with each complete line, without its line ending.
+    """
+
+    def __init__(self, on_line: Callable[[str], None]) -> None:
+        self._on_line = on_line
+        self._data = bytearray()
+        #: The bytes after the last line ending.
+        self._partial_line = b""
+
+    @property
+    def text(self) -> str:
+        """The output, decoded as UTF-8."""
+        return self._data.decode(errors="replace")
+
+    def add(self, data: bytes) -> None:
+        """Append what the command has written."""
+        self._data += data
+        del self._data[:-_BYTES_MAX]
+        *lines, self._partial_line = (self._partial_line + data).split(b"\n")
+        if len(self._partial_line) > _LINE_BYTES_MAX:
+            lines.append(self._partial_line)
+            self._partial_line = b""
+        for line in lines:
+            self._on_line(line.decode(errors="replace").rstrip())
+
+
+class _Sink(Description):
+    """Behaves like a pipe whose reader is always ready."""
+
+    file_type = stat.S_IFIFO
+
+    def __init__(self, output: Output) -> None:
+        super().__init__()
+        self.flags = os.O_WRONLY
+        self._output = output
+
+    def read(self, size: int) -> bytes:
+        raise os_error(errno.EBADF)
+
+    def write(self, data: bytes) -> int:
+        self._output.add(data)
+        return len(data)
+
+
+def open_standard_streams(output: Output, errors: Output) -> tuple[int, int, int]:
+    """Return the caller's descriptors for an empty standard input, standard output and standard error."""
+    kernel = current_kernel()
+    return os.open(os.devnull, os.O_RDONLY), kernel.add(_Sink(output)), kernel.add(_Sink(errors))

@@ -1,0 +1,48 @@
+"""Give the objects of a command's classes a hash from the seed, so that sets of them have the same order.
+
+``process.hashes`` does that for a few known classes. A command defines thousands, so this module replaces
+``object.__hash__`` instead. That affects only the classes that are defined afterwards: each class has copied
+the hash function of its bases, in C, when it was defined.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+from ..process.hashes import next_hash
+from ..process.thread_locks import set_methods
+from .interpreter import Switcher
+
+__all__ = ["seeded_hashes"]
+
+_address_hash = object.__hash__
+
+
+@contextmanager
+def seeded_hashes(switcher: Switcher) -> Iterator[None]:
+    """Number the objects of commands in the body, in the order in which they are first hashed."""
+    #: By the usual hash of each object, its new one and the reference that removes the entry.
+    known: dict[int, tuple[int, weakref.ref[Any]]] = {}
+
+    def __hash__(self: object) -> int:
+        address = _address_hash(self)
+        entry = known.get(address)
+        if entry is not None:
+            return entry[0]
+        kind = type(self)
+        if not kind.__weakrefoffset__:  # its address could be reused without notice
+            return address
+        is_private = switcher.is_in_command and kind.__module__ not in switcher.shared
+        value = next_hash(kind.__qualname__) if is_private else address
+        known[address] = value, weakref.ref(self, partial(known.pop, address))
+        return value
+
+    set_methods(object, {"__hash__": __hash__})
+    try:
+        yield
+    finally:
+        set_methods(object, {"__hash__": _address_hash})

@@ -1,0 +1,128 @@
+"""What the commands of a run share with the test, and how they keep their changes of it to themselves.
+
+The rule: a command has its own copy of every module, except for the standard library, the simulator with
+the packages that it is built on, and the packages that the test names.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from types import FunctionType, ModuleType
+from typing import Any, Final, NamedTuple
+
+__all__ = ["MISSING", "Attribute", "SharedNames", "SharedNamespaces"]
+
+#: The value of an attribute that does not exist.
+MISSING: Final[Any] = object()
+#: The packages of the standard library whose state is the configuration of one process.
+_PRIVATE: Final = frozenset({"logging", "multiprocessing"})
+#: The simulator and the test runner. ``typing_extensions`` has no state, and changes ``typing``.
+_INFRASTRUCTURE: Final = frozenset({
+    "tercet", "trio", "outcome", "sniffio", "msgspec", "time_machine", "_time_machine", "hypothesis",
+    "pytest", "_pytest", "pluggy", "coverage", "typing_extensions",
+})  # fmt: skip
+_HEAP_TYPE: Final = 1 << 9
+
+
+class SharedNames:
+    """The names of the shared modules. ``packages`` are top-level names that the test adds."""
+
+    def __init__(self, packages: Iterable[str] = ()) -> None:
+        self._packages = (sys.stdlib_module_names - _PRIVATE) | _INFRASTRUCTURE | frozenset(packages)
+
+    def __contains__(self, module: object) -> bool:
+        return isinstance(module, str) and module.partition(".")[0] in self._packages
+
+
+class Attribute(NamedTuple):
+    """An attribute of a module, a class or another object with a ``__dict__``."""
+
+    owner: Any
+    name: str
+
+    def get(self) -> Any:
+        """Return the owner's own value, or ``MISSING``."""
+        return vars(self.owner).get(self.name, MISSING)
+
+    def set(self, value: Any) -> None:
+        """Set the value, or remove it if it is ``MISSING``. No hook of the owner runs."""
+        base: Any = type if isinstance(self.owner, type) else object
+        if value is not MISSING:
+            base.__setattr__(self.owner, self.name, value)
+        elif self.name in vars(self.owner):
+            base.__delattr__(self.owner, self.name)
+
+
+class _Snapshot(NamedTuple):
+    owner: Any
+    namespace: Mapping[str, Any]  # the live one
+    copy: dict[str, Any]
+
+
+class SharedNamespaces:
+    """Finds the objects that a command has stored in the modules and classes of the standard library.
+
+    Sentry wraps ``http.client``, and zope.interface marks every base class that it meets. Another process
+    must not find such an object, because it belongs to a different copy of its package.
+    """
+
+    def __init__(self, shared: SharedNames) -> None:
+        self._shared = shared
+        #: The namespaces as all processes see them.
+        self._snapshots: list[_Snapshot] = []
+        #: The names of the modules that have a snapshot.
+        self._watched: set[str] = set()
+
+    def watch(self, modules: Mapping[str, Any]) -> None:
+        """Take a snapshot of each module of the standard library that has none, and of its classes."""
+        for name in modules.keys() - self._watched:
+            self._watched.add(name)
+            module = modules[name]
+            is_standard = name.partition(".")[0] in sys.stdlib_module_names
+            if is_standard and name in self._shared and type(module) is ModuleType:
+                for owner in (module, *_classes_of(module)):
+                    self._snapshots.append(_Snapshot(owner, vars(owner), dict(vars(owner))))
+
+    def private_changes(self, known: Collection[Attribute]) -> dict[Attribute, Any]:
+        """Return each attribute that now holds an object of a private module, with its previous value.
+
+        All other changes become part of the snapshots. The attributes in ``known`` are skipped.
+        """
+        changes = {}
+        for snapshot in filter(_has_changed, self._snapshots):
+            for name in snapshot.copy.keys() - snapshot.namespace.keys():
+                del snapshot.copy[name]
+            for name, value in list(snapshot.namespace.items()):
+                previous = snapshot.copy.get(name, MISSING)
+                if value is previous or Attribute(snapshot.owner, name) in known:
+                    continue
+                if _defining_module(value) in self._shared:
+                    snapshot.copy[name] = value
+                else:
+                    changes[Attribute(snapshot.owner, name)] = previous
+        return changes
+
+
+def _classes_of(module: ModuleType) -> Iterator[type]:
+    for value in list(vars(module).values()):
+        if issubclass(type(value), type) and value.__flags__ & _HEAP_TYPE:
+            if vars(value).get("__module__") == module.__name__:
+                yield value
+
+
+def _has_changed(snapshot: _Snapshot) -> bool:
+    with suppress(Exception):  # from the ``__eq__`` of a new value; identical values are not compared
+        return snapshot.namespace != snapshot.copy
+    return True
+
+
+def _defining_module(value: object) -> object:
+    """Return the name of the module that has the code of a function, a class or an instance."""
+    if type(value) in (staticmethod, classmethod):
+        value = value.__func__  # type: ignore[attr-defined]
+    if type(value) is FunctionType:
+        return value.__globals__.get("__name__")  # ``functools.wraps`` overwrites ``__module__``
+    kind: Any = value if issubclass(type(value), type) else type(value)
+    return kind.__module__
