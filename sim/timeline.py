@@ -29,6 +29,7 @@ __all__ = [
     "NoteEvent",
     "PreemptionEvent",
     "ProgramCallEvent",
+    "RequestEvent",
     "RestartEvent",
     "SnapshotEvent",
     "SourceLine",
@@ -49,6 +50,8 @@ E = TypeVar("E", bound="TimelineEvent")
 _ORDINARY_KINDS: Final = ("note", "call", "member")
 _LONG_CALL_SECONDS: Final = 0.001  # the text of a longer call includes its start time
 _TEXT_MAX: Final = 400  # characters of one line
+#: A request that changes nothing must be this many times closer to a fault than a write, to be shown.
+_READ_PENALTY: Final = 3
 _RUNNING: dict[Engine, Timeline] = {}
 
 
@@ -179,6 +182,37 @@ class ProgramCallEvent(_Event, kw_only=True):
         return f"{self.thread}: {self.action}  {self.location}".rstrip()
 
 
+class RequestEvent(ProgramCallEvent, kw_only=True):
+    """An HTTP request, an SQL statement or a Redis command that ``host`` has sent to ``server`` at ``began``.
+
+    The server has executed it at ``at``. If the server has not responded, ``at`` equals ``began``.
+
+    Attributes:
+        is_write: It can change the server's state, or belongs to a transaction that does.
+        delays: When it was sent, began to wait in the server, and was received, if not around ``at``.
+        last_at: When its last repetition was sent, if ``count`` is more than 1.
+        warning: Why the client cannot know that the request has, or may have, taken effect; or "".
+        advice: The cause of a wait that has outlasted the test, and the setting that ends it; or "".
+    """
+
+    server: str
+    is_write: bool = False
+    delays: str = ""
+    last_at: float = 0.0
+    warning: str = ""
+    advice: str = ""
+
+    @property
+    def action(self) -> str:
+        """The request and its outcome, without the thread, the lines and the warning."""
+        if self.is_start:
+            return f"begins {self.call} ..."
+        text = f"{self.call} -> {self.outcome}" if self.outcome else self.call
+        if self.count > 1:
+            return f"{text}, {self.count:,} times until {self.last_at:.3f}"
+        return f"{text}, {self.delays}" if self.delays else text
+
+
 class FaultEvent(_Interval, kw_only=True):
     """A fault that has fired. It ends when it is healed.
 
@@ -297,6 +331,7 @@ TimelineEvent: TypeAlias = (
     | ViolationEvent
     | CallEvent
     | ProgramCallEvent
+    | RequestEvent
     | FaultEvent
     | PreemptionEvent
     | HealEvent
@@ -413,7 +448,9 @@ def fold_repeated_calls(events: Sequence[TimelineEvent]) -> list[TimelineEvent]:
     folded: list[TimelineEvent] = []
     last_calls: dict[tuple[str, str], ProgramCallEvent] = {}
     for event in events:
-        if isinstance(event, ProgramCallEvent):
+        if isinstance(event, RequestEvent):  # a repeated write is no polling; see ``request_events``
+            last_calls.pop((event.host, event.thread), None)
+        elif isinstance(event, ProgramCallEvent):
             last = last_calls.get((event.host, event.thread))
             if last is not None and not last.is_start and (last.has_failed or last is folded[-1]):
                 is_equal = (last.call, last.outcome, last.line) == (event.call, event.outcome, event.line)
@@ -429,11 +466,38 @@ def relevant_events(events: Sequence[TimelineEvent], limit: int) -> set[int]:
     """Return the positions of at most ``limit`` calls of programs, and of at most ``limit`` other events."""
     others = [position for position, event in enumerate(events) if event.kind != "program"]
     chosen = _relevant_others([events[position] for position in others], limit)
-    return {others[index] for index in chosen} | _relevant_calls(events, limit)
+    requests = _ranked_requests(events)
+    calls = _ranked_calls(events)
+    del requests[max(limit - len(calls), limit * 2 // 3) :]  # the larger share, if both do not fit
+    return {*(others[index] for index in chosen), *requests, *calls[: limit - len(requests)]}
 
 
-def _relevant_calls(events: Sequence[TimelineEvent], limit: int) -> set[int]:
-    """Choose each thread's calls that are closest to a fault, an error or the end.
+def _ranked_requests(events: Sequence[TimelineEvent]) -> list[int]:
+    """Return the positions of the requests, the most relevant first.
+
+    Those with a warning or advice come first. The others are ranked by the number of requests between them
+    and a fault, an error, such a request, or the end. Writes and failed requests count as closer.
+    """
+    distances: dict[int, int] = {}
+    for is_backward in (True, False):
+        since = 0 if is_backward else len(events)  # the end of the run counts, and its start does not
+        for position in reversed(range(len(events))) if is_backward else range(len(events)):
+            event = events[position]
+            if isinstance(event, RequestEvent):
+                since = 0 if event.warning or event.advice else since + 1
+                distance = since if event.is_write or event.has_failed else since * _READ_PENALTY
+                distances[position] = min(distance, distances.get(position, distance))
+            elif _is_anchor(event):
+                since = 0
+    return sorted(distances, key=lambda position: (distances[position], -position))
+
+
+def _is_anchor(event: TimelineEvent) -> bool:
+    return event.kind in ("fault", "crash", "error") or event.is_suspect
+
+
+def _ranked_calls(events: Sequence[TimelineEvent]) -> list[int]:
+    """Return the positions of the other calls, those closest to a fault, an error or the end first.
 
     The distance counts only the thread's own calls, so a busy thread does not displace a stalled one.
     """
@@ -443,14 +507,16 @@ def _relevant_calls(events: Sequence[TimelineEvent], limit: int) -> set[int]:
         is_anchored = is_backward  # the end of the run counts, and its start does not
         for position in reversed(range(len(events))) if is_backward else range(len(events)):
             event = events[position]
+            if isinstance(event, RequestEvent):
+                continue
             if isinstance(event, ProgramCallEvent) and is_anchored:
                 since[event.host, event.thread] += 1
                 distance = since[event.host, event.thread]
                 distances[position] = min(distance, distances.get(position, distance))
-            elif event.kind in ("fault", "crash", "error") or event.is_suspect:
+            elif _is_anchor(event):
                 since.clear()
                 is_anchored = True
-    return set(sorted(distances, key=lambda position: (distances[position], -position))[:limit])
+    return sorted(distances, key=lambda position: (distances[position], -position))
 
 
 def _relevant_others(events: Sequence[TimelineEvent], limit: int) -> set[int]:
@@ -490,7 +556,10 @@ def format_timeline(events: Sequence[TimelineEvent], heading: str, limit: int) -
     for is_shown, positions in groupby(range(len(events)), shown.__contains__):
         group = [events[position] for position in positions]
         if is_shown or len(group) == 1:
-            lines += [_format_event(event, width, thread_width) for event in group]
+            for event in group:
+                lines.append(_format_event(event, width, thread_width))
+                if isinstance(event, RequestEvent) and event.warning:
+                    lines.append(f"! {'':9}  {'':{width}}  {'':{thread_width}}  ^ {event.warning}")
         else:
             lines.append(f"        ...  {len(group)} events omitted")
     return lines
@@ -500,7 +569,8 @@ def _format_event(event: TimelineEvent, host_width: int, thread_width: int) -> s
     mark = ">" if event.is_suspect else " "
     text = shorten(event.text)
     if isinstance(event, ProgramCallEvent):
-        text = f"{event.thread:<{thread_width}}  {shorten(event.action)}  [{event.location}]"
+        action = event.action if isinstance(event, RequestEvent) else shorten(event.action)
+        text = f"{event.thread:<{thread_width}}  {action}  [{event.location}]"
         text = text.removesuffix("  []")
     elif isinstance(event, NoteEvent) and event.thread and thread_width:
         text = f"{event.thread:<{thread_width}}  {text}"

@@ -5,12 +5,14 @@ from __future__ import annotations
 import linecache
 from collections.abc import Callable, Sequence
 from os.path import basename
+from textwrap import wrap
 
 from tercet.net.common.exception_groups import only_leaf
 from tercet.sim.timeline import (
     FaultEvent,
     PreemptionEvent,
     ProgramCallEvent,
+    RequestEvent,
     TimelineEvent,
     format_timeline,
     relevant_events,
@@ -22,11 +24,20 @@ from .plan import TestPlan
 from .runs import SimulationResult
 from .stages import describe_assumption
 
-__all__ = ["count_faults", "format_failure", "format_failure_list", "format_source", "format_test_timeline"]
+__all__ = [
+    "count_faults",
+    "format_failure",
+    "format_failure_list",
+    "format_source",
+    "format_test_timeline",
+    "pending_waits",
+]
 
 _TIMELINE_LINES_MAX = 60
 _SOURCE_LINES_MAX = 60
 _FAULTS_IN_LIST = 3  # for each failure
+_WAITS_MAX = 3
+_ADVICE_COLUMNS = 110
 _CONTEXT_LINES = 2  # before and after a quoted line
 
 
@@ -42,6 +53,7 @@ def format_failure(result: SimulationResult, commands: list[str], found: Simulat
     lines += [f"  {_span(event)}  {event.description}" for event in faults[:_TIMELINE_LINES_MAX]]
     lines += describe_assumption(result)
     events = result.timeline_with_calls or result.timeline
+    lines += _format_waits(events)
     lines += format_test_timeline(events)
     if source := format_source(events):
         lines += ["Your code around these lines:", *(f"  {line}" for line in source)]
@@ -73,6 +85,24 @@ def format_failure_list(failures: Sequence[DistinctFailure], command: Callable[[
         lines += [f"       {fault.description}" for fault in faults[:_FAULTS_IN_LIST]]
         lines.append(f"     {command(result.plan)}")
     return "\n".join(lines)
+
+
+def pending_waits(events: Sequence[TimelineEvent]) -> list[RequestEvent]:
+    """Return the first few requests that still waited for a known reason, one for each reason."""
+    by_advice: dict[str, RequestEvent] = {}
+    for event in events:
+        if isinstance(event, RequestEvent) and event.advice:
+            by_advice.setdefault(event.advice, event)
+    return list(by_advice.values())[:_WAITS_MAX]
+
+
+def _format_waits(events: Sequence[TimelineEvent]) -> list[str]:
+    lines = []
+    for event in pending_waits(events):
+        location = f"  [{event.location}]" if event.location else ""
+        lines.append(f"  since {event.began:.3f} s  {event.thread} on {event.host}: {event.call}{location}")
+        lines += [f"    {line}" for line in wrap(event.advice, _ADVICE_COLUMNS)]
+    return ["Still waiting when the test ended:", *lines] if lines else []
 
 
 def format_source(events: Sequence[TimelineEvent]) -> list[str]:

@@ -5,6 +5,7 @@ Like a campaign's report, whose charts and style it shares, it is one file witho
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from html import escape
 from itertools import groupby
@@ -12,7 +13,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from tercet.jepsen_like.testing.failure_report import count_faults, format_source
+from tercet.jepsen_like.testing.failure_report import count_faults, format_source, pending_waits
 from tercet.jepsen_like.testing.runs import SimulationResult
 from tercet.net.common.exception_groups import only_leaf
 from tercet.sim.timeline import (
@@ -21,6 +22,7 @@ from tercet.sim.timeline import (
     FaultEvent,
     NoteEvent,
     ProgramCallEvent,
+    RequestEvent,
     TimelineEvent,
     relevant_events,
 )
@@ -33,6 +35,7 @@ __all__ = ["render_test_page"]
 
 _BARS_MAX: Final = 3000
 _ROWS_MAX: Final = 400
+_WARNING_ROWS_MAX: Final = 5
 _ERROR_CHARS_MAX: Final = 3000
 _MARKS_PER_PERCENT: Final = 2
 _ZOOMS_MAX: Final = 3
@@ -50,19 +53,21 @@ def render_test_page(
     """Return the page of the test ``name`` as HTML. ``commands`` reproduce the run."""
     cause = only_leaf(error)
     headline, _, details = shortened(str(cause), _ERROR_CHARS_MAX).partition("\n")
-    events = [result.timeline[position] for position in sorted(relevant_events(result.timeline, _BARS_MAX))]
+    table_events = result.timeline_with_calls or result.timeline
+    drawn = [event for event in table_events if _is_drawn(event)]
+    events = [drawn[position] for position in sorted(relevant_events(drawn, _BARS_MAX))]
     whole = Window(0.0, max(result.seconds, 0.001) * 1.02)
     charts = [f"<h2>Whole run</h2>{_chart(whole, result, events)}"]
     for window in _zoom_windows(events, whole):
         heading = f"<h2>From {window.begin:.3f} to {window.end:.3f} s</h2>"
         charts.append(heading + _chart(window, result, events))
-    table_events = result.timeline_with_calls or result.timeline
     source = escape("\n".join(format_source(table_events)))
     parts = {
         "TITLE": escape(f"{name} fails {count_faults(result.timeline)}"),
         "HEADING": escape(f"{name} fails {count_faults(result.timeline)}").replace("_", "_<wbr>"),
         "REASON": escape(f"{type(cause).__name__}: {headline}".removesuffix(": ")),
         "DETAILS": f"<pre>{escape(details)}</pre>" if details else "",
+        "WAITS": _waits(table_events),
         "CHARTS": "".join(charts),
         "EVENTS": _table(table_events),
         "SOURCE": f"<h2>Your code</h2><pre>{source}</pre>" if source else "",
@@ -71,11 +76,31 @@ def render_test_page(
     return fill_template("page/simulated_test.html", parts)
 
 
+def _is_drawn(event: TimelineEvent) -> bool:
+    """Return whether the charts show an event. Calls that stay on their host are only in the table."""
+    if isinstance(event, RequestEvent):
+        return not event.is_start
+    return not isinstance(event, ProgramCallEvent)
+
+
+def _has_warning(event: TimelineEvent) -> bool:
+    return isinstance(event, RequestEvent) and bool(event.warning or event.advice)
+
+
+def _waits(events: Sequence[TimelineEvent]) -> str:
+    parts = []
+    for event in pending_waits(events):
+        advice = re.sub("`(.+?)`", r"<code>\1</code>", escape(event.advice))
+        heading = escape(f"Since {event.began:.3f} s, {event.thread} on {event.host}: ")
+        parts.append(f"<p><b>{heading}</b><code>{escape(event.call)}</code><br>{advice}</p>")
+    return f"<h2>Still waiting when the test ended</h2>{''.join(parts)}" if parts else ""
+
+
 def _zoom_windows(events: Sequence[TimelineEvent], whole: Window) -> list[Window]:
     """Return windows around the last groups of faults and suspect calls that are close in time."""
     groups: list[list[TimelineEvent]] = []
     for event in events:
-        if event.is_suspect or event.kind == "fault":
+        if event.is_suspect or event.kind == "fault" or _has_warning(event):
             if not groups or event.at - groups[-1][-1].at > max(whole.end / 20, _CLOSE_SECONDS):
                 groups.append([])
             groups[-1].append(event)
@@ -101,6 +126,7 @@ def _chart(window: Window, result: SimulationResult, events: Sequence[TimelineEv
         bars = (lane, *bands, *_io_marks(window, result, host), *(_lane_bar(event, window) for event in own))
         rows.append(Row(label=host, bars=bars, css_class="host"))
     rows += [event_row(event) for event in events if event.kind in ("error", "lost") or event.is_suspect]
+    rows += [event_row(event) for event in events if _has_warning(event)][-_WARNING_ROWS_MAX:]
     return draw_chart(window, rows)
 
 
@@ -118,7 +144,7 @@ def _io_marks(window: Window, result: SimulationResult, host: str) -> list[Bar]:
 def _layer(event: TimelineEvent) -> tuple[bool, bool, bool]:
     """Order the bars of a lane so that long ones do not hide short or important ones."""
     is_open = isinstance(event, CallEvent | CrashEvent) and event.end is None
-    return event.kind == "lost", event.is_suspect, not is_open
+    return event.kind == "lost", event.is_suspect or _has_warning(event), not is_open
 
 
 def _lane_bar(event: TimelineEvent, window: Window) -> Bar:
@@ -127,12 +153,16 @@ def _lane_bar(event: TimelineEvent, window: Window) -> Bar:
     width = window.percent(window.end if bar.end is None else bar.end) - window.percent(bar.begin)
     if isinstance(event, CallEvent) and width > _LABEL_PERCENT:
         return replace(bar, label=event.label)
+    if isinstance(event, RequestEvent) and width > _LABEL_PERCENT:
+        return replace(bar, label=event.call)
     return bar
 
 
 def _call_row(event: ProgramCallEvent, color: int) -> str:
     """Return a row whose color and indentation show which thread made the call."""
     text = f"<b>{escape(event.thread)}</b> {escape(event.action)} <small>{escape(event.location)}</small>"
+    if isinstance(event, RequestEvent) and event.warning:
+        text += f"<strong>{escape(event.warning)}</strong>"
     cells = f"<td>{event.at:.3f} s</td><td>{escape(event.host)}</td><td><div>{text}</div></td>"
     return f'<tr class="thread thread{color}">{cells}</tr>'
 

@@ -15,7 +15,7 @@ from tercet.jepsen_like.campaign.failure_timeline import FailureTimeline
 from tercet.jepsen_like.history.format import Operation, Request, Txn, Watch, WatchBatch
 from tercet.jepsen_like.history.timeline import describe_batch, describe_watch
 from tercet.sim.faults.catalog import KINDS
-from tercet.sim.timeline import CallEvent, CrashEvent, FaultEvent, TimelineEvent, ViolationEvent
+from tercet.sim.timeline import CallEvent, CrashEvent, FaultEvent, RequestEvent, TimelineEvent, ViolationEvent
 from tercet.sim.violation import Checker, Violation
 
 from ..trace.view import STATE_CHANGE, View
@@ -74,6 +74,8 @@ def _written_value(operation: Operation) -> str:
 
 def event_bar(event: TimelineEvent, step: int = -1) -> Bar:
     """Return the bar of an event. A click opens the trace at ``step``, unless that is -1."""
+    if isinstance(event, RequestEvent):
+        return _request_bar(event)
     end = event.end if isinstance(event, CallEvent | CrashEvent | FaultEvent) else event.at
     css_class = _CSS_CLASSES.get(event.kind, event.kind)
     if event.is_suspect:
@@ -81,6 +83,13 @@ def event_bar(event: TimelineEvent, step: int = -1) -> Bar:
     return Bar(
         begin=event.at, end=end, css_class=css_class, title=f"{event.at:.6f} s: {event.text}", step=step
     )
+
+
+def _request_bar(event: RequestEvent) -> Bar:
+    """Return a bar from the request to its execution. That of a request that still waits has no end."""
+    title = f"{event.began:.6f} s: {event.text}\n{event.warning}".rstrip()
+    css_class = "call wrong" if event.warning else "call"
+    return Bar(begin=event.began, end=None if event.advice else event.at, css_class=css_class, title=title)
 
 
 def event_row(event: TimelineEvent, step: int = -1) -> Row:
@@ -99,6 +108,10 @@ def event_row(event: TimelineEvent, step: int = -1) -> Row:
                 small += ", no response"
             elif event.end > event.at:
                 small += f", completed in {_format_duration(event.end - event.at)}"
+        case RequestEvent():
+            label = event.call
+            css_class = "suspect" if event.warning else ""
+            small = event.warning or f"still waiting since {event.began:.3f} s"
         case ViolationEvent():
             label = f"Violation: {event.violation}"
             css_class = "wrong"

@@ -1,4 +1,4 @@
-"""Record the file, lock and SQL calls of programs with their results, for the report of a failure.
+"""Record the file, lock and SQL calls of programs, and their requests, for the report of a failure.
 
 Only the last repetition of a failing run has a ``CallLog``. It must not change that run, so it makes no
 system call, runs none of the program's code, such as a ``__repr__``, and keeps none of its objects alive.
@@ -14,9 +14,10 @@ import stat
 import sys
 from collections import Counter, deque
 from collections.abc import Callable
+from itertools import count
 from pathlib import PurePath
 from types import FrameType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from msgspec.structs import replace
@@ -26,9 +27,12 @@ from ..host_os.fs.paths import NodeDescription
 from ..host_os.kernel import HostThread, Kernel
 from ..host_os.preemption import ORIGINS, TESTED, tested_frame
 from ..host_os.process.thread_locks import current_locks
-from ..timeline import ProgramCallEvent, Timeline, TimelineEvent
+from ..timeline import NoteEvent, ProgramCallEvent, RequestEvent, Timeline, TimelineEvent
 from ..world.host import CURRENT_PROCESS, Process, ProcessDied
-from .own_code import responsible_line, source_line
+from .own_code import own_frame, responsible_line, source_line
+from .protocols.exchange import abbreviate
+from .request_events import request_events
+from .traffic import Author, Moment, RecordedConnection, Traffic
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -38,6 +42,7 @@ _CALLS_MAX: Final = 20_000  # older ones are discarded
 _VALUE_CHARS: Final = 60
 _SQL_CHARS: Final = 200
 _TASK_NAME_CHARS: Final = 30
+_LOCK_WAIT_SECONDS: Final = 0.1  # a longer wait for a library's lock is shown even among requests
 _ITEMS_MAX: Final = 6  # of a list, a row or a dictionary
 #: The file calls that are recorded, with the number of positional arguments that are shown.
 _FILE_CALLS: Final = {
@@ -61,14 +66,26 @@ _INSTALLATION: Final = (f"{sys.prefix}/lib", f"{sys.base_prefix}/lib")
 _Connection, _Cursor = sqlite3.Connection, sqlite3.Cursor  # the real classes
 
 
+class _Entry(NamedTuple):
+    moment: Moment
+    event: ProgramCallEvent
+    is_library_lock: bool = False  # an installed package uses a lock of its own
+
+
 class CallLog:
     """The most recent calls of all programs in one run. It implements ``kernel.CallRecorder``."""
 
     def __init__(self, kernel: Kernel, timeline: Timeline) -> None:
         self._kernel = kernel
         self._timeline = timeline
-        #: The starts and ends of calls, each with the number of the timeline's events before it.
-        self._calls: deque[tuple[int, ProgramCallEvent]] = deque(maxlen=_CALLS_MAX)
+        #: The starts and ends of calls.
+        self._calls: deque[_Entry] = deque(maxlen=_CALLS_MAX)
+        #: Numbers the moments.
+        self._order = count()
+        #: The bytes of the programs' connections.
+        self.traffic = Traffic(self._moment, self._sender)
+        #: When the test ended, and the links that delivered nothing then.
+        self._end: tuple[float, list[tuple[str, str]]] = (0.0, [])
         #: The threads that are in a recorded call, whose inner calls are left out. None: the Trio thread.
         self._busy: set[HostThread | None] = set()
         #: The name of each lock that has been used.
@@ -81,14 +98,55 @@ class CallLog:
         self._queries: dict[HostThread | None, ProgramCallEvent] = {}
 
     def merged(self) -> list[TimelineEvent]:
-        """Return the events of the timeline with the calls between them."""
+        """Return the events of the timeline with the calls and requests between them, after the run."""
+        now, blocked_links = self._end
+
+        def is_cut(connection: RecordedConnection) -> bool:
+            hosts = (connection.client.host, connection.server.host)
+            return hosts in blocked_links or hosts[::-1] in blocked_links
+
+        requests = [_Entry(*placed) for placed in request_events(self.traffic, now, is_cut)]
+        # Drivers and frameworks take dozens of locks for each request.
+        speakers = {
+            host for item in self.traffic.connections for host in (item.client.host, item.server.host)
+        }
+        calls = [call for call in self._calls if not (call.is_library_lock and call.event.host in speakers)]
         events: list[TimelineEvent] = []
         copied = 0
-        for position, call in self._calls:
-            events += self._timeline.events[copied:position]
+        for moment, call, _ in sorted([*calls, *requests], key=lambda entry: entry.moment):
+            events += self._timeline.events[copied : moment.position]
+            copied = moment.position
+            if events and _is_start_of(events[-1], call):  # nothing has happened in between
+                events.pop()
             events.append(call)
-            copied = position
-        return events + self._timeline.events[copied:]
+        events += self._timeline.events[copied:]
+        if self.traffic.dropped:
+            text = f"there was too much traffic, so {self.traffic.dropped:,} connections are not shown"
+            events.append(NoteEvent(at=now, text=text))
+        return events
+
+    # -- connections ------------------------------------------------------------------------------
+
+    def stop_traffic(self) -> None:
+        """Record no more of any connection, because the test has ended. Further calls have no effect."""
+        if not self.traffic.is_stopped:
+            self.traffic.is_stopped = True
+            self._end = (self._timeline.now(), self._kernel.sim.network.blocked_links())
+
+    def _sender(self) -> Author | None:
+        """Return the code that is sending on a connection, or None if it is no program's."""
+        thread = name_of_caller(self._kernel)
+        if not thread:
+            return None
+        frame = own_frame(sys._getframe())
+        if frame is not None:
+            return Author(thread, source_line(frame))
+        if self._kernel.thread is None:
+            return Author(thread)
+        # A library may send from a task of its own. But a thread without a line of the user's, such as a
+        # worker's consumer, does not work for the other threads of its process.
+        line = None if asyncio._get_running_loop() is None else responsible_line(self._kernel)
+        return Author(thread, line)
 
     # -- files ------------------------------------------------------------------------------------
 
@@ -169,7 +227,7 @@ class CallLog:
             return self._fetch(name, perform)
         if name in _STATEMENTS and len(args) > 1 and type(args[1]) is str:
             connection = _Cursor.connection.__get__(subject)
-            call = _shorten(" ".join(args[1].split()), _SQL_CHARS)
+            call = abbreviate(" ".join(args[1].split()), _SQL_CHARS)
             if len(args) > 2 and (parameters := _describe_value(args[2])) not in ("()", "[]"):
                 call += f" with {parameters}"
         elif isinstance(subject, _Connection) and _is_in_transaction(subject):
@@ -198,7 +256,7 @@ class CallLog:
         last = self._calls[-1] if self._calls else None
         result = self._record(f"SQL {call}", perform, describe)
         if connection is not subject and self._calls and self._calls[-1] is not last:
-            self._queries[self._kernel.thread] = self._calls[-1][1]
+            self._queries[self._kernel.thread] = self._calls[-1].event
         return result
 
     def _fetch(self, name: str, perform: Callable[[], Any]) -> Any:
@@ -233,16 +291,22 @@ class CallLog:
             number = self._namesakes[lock_name]
             self._lock_names[lock] = lock_name if number == 1 else f"{lock_name} #{number}"
         call = f"{name} {self._lock_names[lock]}"
-        return self._record(call, perform, lambda result: "False" if result is False else "")
+        return self._record(call, perform, lambda result: "False" if result is False else "", is_lock=True)
 
     # -- events -----------------------------------------------------------------------------------
 
-    def _record(self, call: str, perform: Callable[[], Any], describe: Callable[[Any], str]) -> Any:
+    def _moment(self) -> Moment:
+        return Moment(len(self._timeline.events), next(self._order), self._timeline.now())
+
+    def _record(
+        self, call: str, perform: Callable[[], Any], describe: Callable[[Any], str], *, is_lock: bool = False
+    ) -> Any:
         thread = self._kernel.thread
         process = CURRENT_PROCESS.get(None) if thread is None else thread.process
         if process is None or not process.alive or thread in self._busy or is_importing():
             return perform()
-        start = len(self._timeline.events), self._describe_start(process, call)
+        event = self._describe_start(process, call)
+        start = _Entry(self._moment(), event, is_lock and event.library_line is not None)
         self._queries.pop(thread, None)
         self._calls.append(start)
         self._busy.add(thread)
@@ -274,18 +338,17 @@ class CallLog:
             library_line=caller if has_caller and caller != line else None,
         )
 
-    def _finish(self, start: tuple[int, ProgramCallEvent], outcome: str, *, has_failed: bool) -> None:
+    def _finish(self, start: _Entry, outcome: str, *, has_failed: bool) -> None:
         """Add the end of a call. Its start stays only if something else has happened in between.
 
         A thread that is preempted in ``open`` may have truncated the file long before the call returns.
         """
-        position = len(self._timeline.events)
-        if self._calls[-1] is start and start[0] == position:
+        moment = self._moment()
+        if self._calls[-1] is start and start.moment.position == moment.position:
             self._calls.pop()
-        end = replace(
-            start[1], at=self._timeline.now(), is_start=False, outcome=outcome, has_failed=has_failed
-        )
-        self._calls.append((position, end))
+        end = replace(start.event, at=moment.at, is_start=False, outcome=outcome, has_failed=has_failed)
+        has_waited = moment.at - start.moment.at >= _LOCK_WAIT_SECONDS
+        self._calls.append(_Entry(moment, end, start.is_library_lock and not has_waited))
 
 
 def name_of_caller(kernel: Kernel) -> str:
@@ -297,7 +360,13 @@ def name_of_caller(kernel: Kernel) -> str:
     task = None if loop is None else asyncio.current_task(loop)
     if task is None:
         return kernel.thread.name
-    return f"{kernel.thread.name}/{_shorten(task.get_name(), _TASK_NAME_CHARS)}"
+    return f"{kernel.thread.name}/{abbreviate(task.get_name(), _TASK_NAME_CHARS)}"
+
+
+def _is_start_of(start: TimelineEvent, end: ProgramCallEvent) -> bool:
+    if not (isinstance(start, RequestEvent) and start.is_start) or end.is_start:
+        return False
+    return (start.host, start.thread, start.call, start.began) == (end.host, end.thread, end.call, end.began)
 
 
 def _open_flags(flags: int) -> list[str]:
@@ -346,8 +415,3 @@ def _describe_value(value: Any, depth: int = 0) -> str:
         opening, closing = _BRACKETS.get(kind, ("(", ")"))
         return opening + ", ".join(items) + closing
     return f"<{kind.__name__}>"
-
-
-def _shorten(text: str, limit: int) -> str:
-    """Omit the middle of a long text. That of a statement usually lists columns."""
-    return text if len(text) <= limit else f"{text[: limit // 3]} ... {text[-(limit * 2 // 3) :]}"

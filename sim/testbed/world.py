@@ -38,6 +38,7 @@ from ..schedules import require_valid_schedule
 from ..simulation import Simulation
 from ..timeline import ErrorEvent, LostWriteEvent, PreemptionEvent, TimelineEvent
 from ..violation import PropertyViolation
+from ..world.connection import Endpoint
 from ..world.host import CURRENT_PROCESS, Host
 from ..world.journal import MODELS, Model
 from .call_log import CallLog, name_of_caller
@@ -147,6 +148,8 @@ class SimulatedWorld:
         self._limit = limit
         self._scope = trio.CancelScope()
         self._error: BaseException | None = None
+        #: Called when the outcome is decided, before the test is cancelled and the programs are killed.
+        self._on_test_end: Callable[[], None] = lambda: None
         #: The hosts that run programs, by name, excluding members.
         self.hosts: dict[str, SimulatedHost] = {}
         #: A seeded random generator for the test and its programs.
@@ -349,9 +352,16 @@ class SimulatedWorld:
         return frozenset(self._kernel.trusted)
 
     def _record_calls(self) -> CallLog:
-        """Record the programs' file, lock and SQL calls. Call this before ``run``."""
+        """Record the programs' file, lock and SQL calls, and their requests. Call this before ``run``."""
         log = CallLog(self._kernel, self._timeline)
         self._kernel.call_log = log
+
+        def on_connect(client: Endpoint, server: Endpoint) -> None:
+            if server.process.host.name not in self._cluster.nodes:  # those calls are on the timeline already
+                log.traffic.watch(client, server)
+
+        self._sim.network.on_connect = on_connect
+        self._on_test_end = log.stop_traffic
         return log
 
     def run(self, test: Callable[[SimulatedWorld], Awaitable[T]]) -> T:
@@ -444,6 +454,7 @@ class SimulatedWorld:
             with self._scope, self._timeline.attached_to(self._sim.engine):
                 result.append(await self._run_test(test))
         finally:
+            self._on_test_end()
             self._nemesis.stop()
         if self._error is not None:
             raise self._error
@@ -463,6 +474,7 @@ class SimulatedWorld:
     def _time_out(self, _: object) -> None:
         stacks = "\n  ".join(["", *blocked_tasks()])
         self._error = SimTimeout(f"the test did not finish within {self._limit:g} s of virtual time{stacks}")
+        self._on_test_end()
         self._scope.cancel()
 
     def _on_member_failure(self, name: str, error: BaseException) -> None:
@@ -490,6 +502,7 @@ class SimulatedWorld:
             self._error = error
             with suppress(TypeError):
                 error.add_note(f"{source} raised this {self.now:.3f} s after the test began")
+            self._on_test_end()
             self._scope.cancel()
 
     def _on_preempt(self, fault: Preemption, thread: str, location: str) -> None:

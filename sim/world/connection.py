@@ -13,6 +13,8 @@ import errno
 import os
 from collections import deque
 from collections.abc import Callable
+from enum import Enum, auto
+from typing import Protocol
 from zlib import crc32
 
 import trio
@@ -23,7 +25,7 @@ from ..engine.engine import SECOND, Engine
 from .host import DeferredWakeup, Process, Waiter
 from .link import RTO_MAX, RTO_MIN, Link, MessageFault
 
-__all__ = ["TCP_TIMEOUT", "Endpoint", "Pipe", "connected_pair"]
+__all__ = ["TCP_TIMEOUT", "Ending", "Endpoint", "EndpointObserver", "Pipe", "connected_pair"]
 
 CAPACITY = 262_144  # maximum bytes in flight or unread, per direction
 TCP_TIMEOUT = 15 * SECOND  # a connection times out after this long without an ACK
@@ -44,6 +46,26 @@ def is_tls_handshake(data: bytes) -> bool:
     while position < len(data):  # each record has a type, a version and a length (RFC 8446, section 5.1)
         position += 5 + int.from_bytes(data[position + 3 : position + 5])
     return position == len(data)
+
+
+class Ending(Enum):
+    """Why one end of a connection no longer exists."""
+
+    CLOSED = auto()  # by its program
+    PROCESS_ENDED = auto()
+    POWER_CUT = auto()
+    RESET = auto()
+    TIMED_OUT = auto()
+
+
+class EndpointObserver(Protocol):
+    """Records what one end of a connection does, for a failure report. It must not affect the run."""
+
+    def on_send(self, data: bytes) -> None: ...
+
+    def on_read(self, count: int) -> None: ...
+
+    def on_end(self, ending: Ending) -> None: ...
 
 
 class _Segment:
@@ -114,6 +136,8 @@ class Pipe:
         in_flight = self.in_flight
         self.outstanding += len(data)
         link = self.link
+        if data and self.sender.observer is not None:
+            self.sender.observer.on_send(data)
         if self.carries_tls and is_tls_handshake(data):
             self.handshake_bytes = self.outstanding
         if data and (link.source.on_io or link.message_faults) and (fault := link.announce()):
@@ -166,6 +190,8 @@ class Pipe:
             found = joined[:limit]
             if len(joined) > limit:
                 buffer.append(joined[limit:])
+        if self.receiver.observer is not None:
+            self.receiver.observer.on_read(len(found))
         self.buffered -= len(found)
         self.outstanding -= len(found)
         if self.handshake_bytes:
@@ -294,6 +320,7 @@ class Endpoint:
         self._sending_closed = False
         self.gone = False  # the kernel has dropped the connection
         self.tap: Callable[[bytes], None] | None = None  # receives a copy of all sent data
+        self.observer: EndpointObserver | None = None  # only in the run that a failure report shows
         #: For ``sim.host_os``: the positions in the stream at which the latest calls of ``send`` have ended.
         self.send_ends: list[int] = []
         self._receiving = False
@@ -493,6 +520,8 @@ class Endpoint:
             reset: Send a reset instead of the remaining data and FIN.
             silent: Do not notify the peer until it sends something, as after a power cut.
         """
+        if self.observer is not None:
+            self.observer.on_end(self._ending_by_owner(silent))
         self._forget()
         if self._error:
             return
@@ -509,11 +538,18 @@ class Endpoint:
                 self._sending_closed = True
                 self._out.send(b"", fin=True)
 
+    def _ending_by_owner(self, silent: bool) -> Ending:
+        if silent:
+            return Ending.POWER_CUT
+        return Ending.CLOSED if self.process.alive else Ending.PROCESS_ENDED
+
     def fail(self, code: int) -> bool:
         """Fail the connection with errno ``code``. Return whether a task was woken."""
         if self._error or self._closed:
             return False
         self._error = code
+        if self.observer is not None:
+            self.observer.on_end(Ending.TIMED_OUT if code == errno.ETIMEDOUT else Ending.RESET)
         self.gone = True  # data already received stays readable, as on Linux
         self._out.kill()
         self.process.host.engine.note(_NOTE_FAILURE, self.process.host.index, code)

@@ -58,6 +58,8 @@ class SimNetwork:
         #: Called for each connection that a process opens to a port. Returns a tap for the sent data, or
         #: None.
         self.tap: Callable[[Process, int], Callable[[bytes], None] | None] = _no_tap
+        #: Called with the client's and the server's end of each new connection.
+        self.on_connect: Callable[[Endpoint, Endpoint], None] | None = None
         #: The TCP ports to which a program has connected with the ``socket`` module. Tercet's own code
         #: connects through its ``World`` instead.
         self.socket_api_ports: set[int] = set()
@@ -278,6 +280,8 @@ class ConnectionAttempt:
             engine, self.forward, self.back, self.process, listener.process, addresses
         )
         self.endpoint.tap = self.network.tap(self.process, self.port)
+        if self.network.on_connect is not None:
+            self.network.on_connect(self.endpoint, far)
         engine.note(_NOTE_CONNECT, host.index, self.target.index << 32 | self.port)
         engine.after(self.back.delay(), self.syn_ack_arrives)
         return listener.arrived(far)

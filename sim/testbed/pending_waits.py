@@ -1,0 +1,140 @@
+"""Recognize the well-known waits that outlast a test, and name the settings that end them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from ..world.connection import Ending
+from .protocols import Protocol
+from .request_fates import Request, Transaction
+from .traffic import RecordedConnection, RecordedEnd
+
+__all__ = ["describe_ending", "explain_waits"]
+
+_WAIT_SECONDS: Final = 1.0  # a younger request is merely in flight
+_UNACKED_SECONDS: Final = 30.0  # a live worker may need this long for a task
+_ENDINGS: Final = {
+    Ending.CLOSED: "{} closed the connection",
+    Ending.PROCESS_ENDED: "the process on {} ended",
+    Ending.POWER_CUT: "{} lost power",
+    Ending.RESET: "the connection was reset",
+    Ending.TIMED_OUT: "the connection timed out on {}",
+}
+_CLIENT_TIMEOUTS: Final = {
+    Protocol.HTTP: "Give the request a timeout: requests and urllib have none by default.",
+    Protocol.POSTGRESQL: (
+        "Give the client a timeout, such as asyncpg's `command_timeout` or pg8000's `timeout`; the server's"
+        " `statement_timeout` cannot end this wait. With psycopg, use TCP keepalive (`keepalives_idle`),"
+        " which the simulator does not model."
+    ),
+    Protocol.REDIS: "Give the client a `socket_timeout` that is longer than its blocking commands.",
+}
+
+
+def describe_ending(end: RecordedEnd) -> str:
+    """Return text such as "web lost power at 1.250" for an end that is closed."""
+    assert end.ending is not None
+    ending, moment = end.ending
+    return f"{_ENDINGS[ending].format(end.host)} at {moment.at:.3f}"
+
+
+def explain_waits(
+    requests: list[Request],
+    transactions: list[Transaction],
+    now: float,
+    is_cut: Callable[[RecordedConnection], bool],
+) -> dict[Request, str]:
+    """Return a cause and a remedy for each request that is part of a known wait at ``now``, in seconds."""
+    advice = _explain_unacked(requests, now)
+    open_transactions = [transaction for transaction in transactions if transaction.ended is None]
+    explained: set[RecordedConnection] = set()  # the rest of a pipeline waits for the same reason
+    for request in requests:
+        connection = request.connection
+        is_pending = request.received is None and request.exchange.request is not None
+        if not is_pending or now - request.sent.at < _WAIT_SECONDS or connection in explained:
+            continue
+        explained.add(connection)
+        if connection.server.ending is not None:
+            text = _explain_dead_connection(connection)
+        else:
+            text = _explain_lock_wait(request, open_transactions, is_cut)
+        if text:
+            advice[request] = text
+    return advice
+
+
+def _explain_dead_connection(connection: RecordedConnection) -> str:
+    assert connection.protocol is not None
+    assert connection.server.ending is not None
+    # After an orderly close, the client is notified, and has only not looked.
+    if connection.client.ending is not None or connection.server.ending[0] is Ending.CLOSED:
+        return ""
+    return (
+        f"The client waits on a dead connection: {describe_ending(connection.server)}, and TCP does not"
+        f" notify a client that only receives. {_CLIENT_TIMEOUTS[connection.protocol]}"
+    )
+
+
+def _explain_lock_wait(
+    request: Request, open_transactions: list[Transaction], is_cut: Callable[[RecordedConnection], bool]
+) -> str:
+    connection = request.connection
+    is_executing = request.arrived is not None and request.responded is None
+    if connection.protocol is not Protocol.POSTGRESQL or not is_executing:
+        return ""
+    holders = [
+        transaction
+        for transaction in open_transactions
+        if transaction.connection is not connection
+        and transaction.connection.server.host == connection.server.host
+        and _may_block(transaction, request)
+    ]
+    # A holder that waits itself is a victim too, so the idle ones come first.
+    holders.sort(key=lambda transaction: transaction.statements[-1].responded is None)
+    abandoned = [holder for holder in holders if holder.connection.client.ending or is_cut(holder.connection)]
+    if not holders:
+        return ""
+    holder = (abandoned or holders)[0]
+    client = holder.connection.client
+    cause = f"It probably waits for a lock of tx {holder.number}, which {client.host} has left open"
+    if not abandoned:
+        return f"{cause}. End that transaction sooner, or limit the wait with `lock_timeout`."
+    reason = f"{client.host} is cut off" if client.ending is None else describe_ending(client)
+    return (
+        f"{cause}: {reason}, and the server has not noticed. Set `idle_in_transaction_session_timeout` to"
+        " roll such a transaction back, and `lock_timeout` to limit the wait. In production, TCP keepalive"
+        " (`tcp_keepalives_idle`, 2 hours by default) also ends the session; the simulator does not model it."
+    )
+
+
+def _may_block(transaction: Transaction, request: Request) -> bool:
+    """Return whether a transaction has locks in a table that the request locks or mentions."""
+    locks = transaction.locks
+    return bool(locks & request.exchange.locks) or any(
+        name in request.exchange.call.lower() for name in locks
+    )
+
+
+def _explain_unacked(requests: list[Request], now: float) -> dict[Request, str]:
+    reserved: dict[bytes, Request] = {}  # by delivery tag
+    for request in requests:
+        if request.responded is None:
+            continue
+        for tag in request.exchange.acknowledges:
+            reserved.pop(tag, None)
+        if request.exchange.reserves is not None:
+            reserved[request.exchange.reserves[0]] = request
+    advice = {}
+    for request in reserved.values():
+        client = request.connection.client
+        has_died = client.ending is not None and client.ending[0] in (Ending.PROCESS_ENDED, Ending.POWER_CUT)
+        if has_died or now - request.sent.at >= _UNACKED_SECONDS:
+            assert request.exchange.reserves is not None
+            reason = describe_ending(client) if has_died else "the worker has not acknowledged it"
+            advice[request] = (
+                f"Celery's message {request.exchange.reserves[1]} is still in `unacked`: {reason}. Another"
+                " worker gets it only after `visibility_timeout` in `broker_transport_options`, which is 1"
+                " hour by default. Lower that setting, or let the test wait longer."
+            )
+    return advice

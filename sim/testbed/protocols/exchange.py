@@ -1,0 +1,78 @@
+"""A request with its response, as all decoders return it, and the short texts for its values."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Final
+
+import msgspec
+
+__all__ = ["Exchange", "Protocol", "abbreviate", "describe_bytes", "join_some"]
+
+
+class Protocol(StrEnum):
+    """The protocols that a report shows. Each value is the first word of a request's line."""
+
+    HTTP = "HTTP"
+    POSTGRESQL = "SQL"
+    REDIS = "Redis"
+
+
+class Exchange(msgspec.Struct, kw_only=True):
+    """A request and its response. Positions count the bytes of the client's or the server's stream.
+
+    Attributes:
+        call: The request, for people.
+        request: The positions of the request's first byte and after its last byte. None means that the
+            server has sent this message by itself, as it does with a notification.
+        response: The same for the response, or None if the server has sent none.
+        outcome: The response, for people.
+        is_write: The request can change the server's state.
+        is_empty: The request has found or changed nothing, like an idle poll.
+        is_routine: A driver or a framework sends this for itself, as in a handshake or a heartbeat.
+        can_wait: The server may delay the response on purpose: for a lock, or in a blocking command.
+        transaction: The number of the SQL transaction within its connection, from 1; 0 means none.
+        ends_transaction: The request commits or rolls back that transaction, if the server executes it.
+        locks: The tables in which a statement takes locks that last until the end of its transaction.
+        reserves: The delivery tag and the task of a message that a Celery worker moves to ``unacked``.
+        acknowledges: The delivery tags that a Celery worker removes from there.
+    """
+
+    call: str
+    request: tuple[int, int] | None
+    response: tuple[int, int] | None = None
+    outcome: str = ""
+    has_failed: bool = False
+    is_write: bool = False
+    is_empty: bool = False
+    is_routine: bool = False
+    can_wait: bool = False
+    transaction: int = 0
+    ends_transaction: bool = False
+    locks: frozenset[str] = frozenset()
+    reserves: tuple[bytes, str] | None = None
+    acknowledges: tuple[bytes, ...] = ()
+
+
+_ITEMS_MAX: Final = 8
+
+
+def abbreviate(text: str, limit: int) -> str:
+    """Omit the middle of a text that is longer than ``limit``. That of a statement usually lists columns."""
+    return text if len(text) <= limit else f"{text[: limit // 3]} ... {text[-(limit * 2 // 3) :]}"
+
+
+def describe_bytes(data: bytes, limit: int) -> str:
+    """Return text on one line of about ``limit`` characters, or only the size of binary data."""
+    try:
+        text = " ".join(data.decode().split())
+    except UnicodeDecodeError:
+        return f"<{len(data):,} bytes>"
+    return abbreviate(text, limit) if text.isprintable() else f"<{len(data):,} bytes>"
+
+
+def join_some(items: list[str], separator: str = ", ") -> str:
+    """Join the first items, and state how many are left out."""
+    if len(items) <= _ITEMS_MAX:
+        return separator.join(items)
+    return separator.join([*items[:_ITEMS_MAX], f"... {len(items) - _ITEMS_MAX:,} more"])

@@ -1,0 +1,115 @@
+"""Decode HTTP/1.0 and HTTP/1.1 with h11. Decoding ends when a connection switches to another protocol."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+import h11
+
+from .exchange import Exchange, describe_bytes
+
+__all__ = ["GREETING", "decode"]
+
+GREETING: Final = re.compile(rb"[A-Z]{3,}[ A-Z]")
+_PIECE_BYTES: Final = 4096  # h11 copies the bytes that follow a message, so it gets few of them
+_BODY_CHARS: Final = 80
+_TARGET_CHARS: Final = 100
+_SAFE_METHODS: Final = (b"GET", b"HEAD", b"OPTIONS", b"PROPFIND", b"REPORT")
+#: The headers that decide whether a retry or a concurrent request takes effect.
+_SHOWN_HEADERS: Final = (b"idempotency-key", b"x-idempotency-key", b"if-match", b"if-none-match")
+_TITLE: Final = re.compile(rb"<title>(.{1,200}?)</title>", re.DOTALL | re.IGNORECASE)
+
+
+class _Message(NamedTuple):
+    head: h11.Request | h11.Response | h11.InformationalResponse
+    body: bytes
+    end: int  # the position after its last byte
+    is_complete: bool
+
+
+def decode(requests: bytes, responses: bytes) -> Iterator[Exchange]:
+    """Yield the requests whose heads are complete. Raises ``h11.ProtocolError`` for other bytes."""
+    request_start = 0
+    response_start = 0
+    while True:
+        request = _read_message(h11.Connection(h11.SERVER), requests, request_start)
+        if request is None:
+            return
+        assert isinstance(request.head, h11.Request)
+        exchange = Exchange(
+            call=_describe_request(request.head, request.body),
+            request=(request_start, request.end),
+            is_write=request.head.method not in _SAFE_METHODS,
+        )
+        request_start = request.end
+        response = _read_message(_client_after(request.head), responses, response_start)
+        if response is None:
+            yield exchange
+            continue
+        assert not isinstance(response.head, h11.Request)
+        status = f"{response.head.status_code} {describe_bytes(response.head.reason, _BODY_CHARS)}"
+        exchange.outcome = f"{status.strip()} {_describe_body(response.body)}".strip()
+        if not response.is_complete:
+            exchange.outcome += " (incomplete)"
+        exchange.has_failed = response.head.status_code >= 400
+        exchange.response = (response_start, response.end)
+        response_start = response.end
+        yield exchange
+        if response.head.status_code == 101 or request.head.method == b"CONNECT":
+            return
+
+
+def _client_after(request: h11.Request) -> h11.Connection:
+    """Return a parser for the response to ``request``. The method decides whether it has a body."""
+    headers = [(b"host", b"server"), *(header for header in request.headers if header[0] == b"upgrade")]
+    client = h11.Connection(h11.CLIENT)
+    client.send(h11.Request(method=request.method, target=request.target, headers=headers))
+    client.send(h11.EndOfMessage())
+    return client
+
+
+def _read_message(parser: h11.Connection, stream: bytes, start: int) -> _Message | None:
+    """Return the message that begins at ``start``, or None if the stream ends within its head."""
+    head: h11.Request | h11.Response | h11.InformationalResponse | None = None
+    body = bytearray()
+    position = start
+    while True:
+        event = parser.next_event()
+        if event is h11.NEED_DATA:
+            if position == len(stream):
+                break
+            piece = stream[position : position + _PIECE_BYTES]
+            parser.receive_data(piece)
+            position += len(piece)
+        elif isinstance(event, h11.Request | h11.Response | h11.InformationalResponse):
+            if not isinstance(event, h11.InformationalResponse) or event.status_code == 101:
+                head = event
+        elif isinstance(event, h11.Data):
+            body += event.data
+        else:  # the message has ended, or another protocol follows
+            assert head is not None
+            return _Message(head, bytes(body), position - len(parser.trailing_data[0]), True)
+    if head is None:
+        return None
+    ends_with_connection = not {b"content-length", b"transfer-encoding"} & dict(head.headers).keys()
+    return _Message(head, bytes(body), position, ends_with_connection)
+
+
+def _describe_request(head: h11.Request, body: bytes) -> str:
+    headers = dict(head.headers)
+    target = head.target
+    if target.startswith(b"/"):
+        target = headers.get(b"host", b"") + target
+    parts = [head.method.decode(), describe_bytes(target, _TARGET_CHARS), _describe_body(body)]
+    for name in _SHOWN_HEADERS:
+        if name in headers:
+            parts.append(f"({name.decode().title()}: {describe_bytes(headers[name], _BODY_CHARS)})")
+    return " ".join(filter(None, parts))
+
+
+def _describe_body(body: bytes) -> str:
+    """Return a short text for a body. That of an HTML page is its title."""
+    title = _TITLE.search(body, 0, _PIECE_BYTES)
+    return describe_bytes(body if title is None else title[0], _BODY_CHARS)

@@ -1,0 +1,152 @@
+"""Classify and shorten PostgreSQL's statements, and write its values as SQL literals.
+
+Statements are classified by their words, not parsed. A mistake changes only which lines a report prefers.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from contextlib import suppress
+from datetime import datetime, timedelta
+from decimal import Decimal
+from typing import Final
+from uuid import UUID
+
+from .exchange import Exchange, abbreviate, describe_bytes, join_some
+
+__all__ = ["describe_statement", "describe_value"]
+
+_SQL_CHARS: Final = 200
+_EXAMINED_CHARS: Final = 20_000  # of a longer statement, the middle is ignored
+_VALUE_CHARS: Final = 40
+_COLUMN_LIST_CHARS: Final = 50  # a longer one is left out, because the rows name their columns
+
+_LITERAL: Final = r"'(?:[^']|'')*+'"
+_LITERAL_OR_COMMENT: Final = re.compile(rf"({_LITERAL})|--[^\n]*|/\*.*?\*/", re.DOTALL)
+_TOKEN: Final = re.compile(rf'{_LITERAL}|"(?P<name>\w+)"|\$(?P<parameter>\d+)(?:::[A-Z]+\b(?! WITH))?')
+_COLUMN_LIST: Final = re.compile(r"SELECT ([\w., ]+?) FROM ")
+_WRITE: Final = re.compile(
+    r"\b(INSERT|(?<!FOR )(?<!KEY )UPDATE|DELETE|MERGE|TRUNCATE|CREATE|ALTER|DROP|CALL|NOTIFY|PG_NOTIFY)\b"
+    r"|^(COMMIT|END|DO)\b|^COPY .* FROM STDIN"
+)
+_LOCKED_TABLE: Final = re.compile(
+    r"\b(?:INTO|(?<!FOR )(?<!KEY )(?<!DO )UPDATE|DELETE FROM|ALTER TABLE|(?:LOCK|TRUNCATE)(?: TABLE)?)"
+    r' (?:\w+\.)?"?(\w+)'
+)
+_ROW_LOCK: Final = re.compile(r"\bFOR (NO KEY |KEY )?(UPDATE|SHARE)\b")
+_READ_TABLE: Final = re.compile(r'\b(?:FROM|JOIN) (?:\w+\.)?"?(\w+)')
+_TRANSACTION_START: Final = re.compile(r"(BEGIN|START TRANSACTION)[\w ,]*")
+_TRANSACTION_END: Final = re.compile(r"(COMMIT|END|ROLLBACK|ABORT)( WORK| TRANSACTION)?")
+#: What drivers and pools send to set up, check or reset a connection.
+_ROUTINE: Final = re.compile(
+    r"^$|^(SHOW|RESET|DISCARD|DEALLOCATE|UNLISTEN)\b|^SET (?!LOCAL|.*(TRANSACTION|TIMEOUT))"
+    r"|^SELECT (1|(PG_CATALOG\.)?(VERSION|CURRENT_SCHEMA)\(\))$"
+    r"|^SELECT (SET_CONFIG|CURRENT_SETTING|PG_ADVISORY_UNLOCK_ALL)\("
+    r"|\b(FROM|JOIN) \(?(PG_CATALOG\.|INFORMATION_SCHEMA\.|PG_(TYPE|CLASS|NAMESPACE)\b)"
+)
+
+# The types, by their OIDs in ``pg_type``.
+_BOOL, _DATE, _NUMERIC, _UUID, _JSONB = 16, 1082, 1700, 2950, 3802
+_NUMBER_FORMATS: Final = {20: "!q", 21: "!h", 23: "!i", 26: "!I", 700: "!f", 701: "!d"}
+_TIMESTAMPS: Final = (1114, 1184)
+_ARRAYS: Final = (1000, 1005, 1007, 1009, 1015, 1016, 1021, 1022, 1028, 1231, 2951)
+_EPOCH: Final = datetime(2000, 1, 1)
+
+
+def describe_statement(sql: str, parameters: list[str]) -> Exchange:
+    """Return an exchange without positions. Its text has the ``parameters`` in place of $1, $2, ..."""
+    sql = _LITERAL_OR_COMMENT.sub(lambda match: match[1] or " ", abbreviate(sql, _EXAMINED_CHARS))
+    sql = " ".join(sql.split()).rstrip("; ")
+    words = re.sub(_LITERAL, "''", sql).upper()
+    locks = set(_LOCKED_TABLE.findall(words))
+    if _ROW_LOCK.search(words):
+        locks.update(_READ_TABLE.findall(words))
+    if "PG_ADVISORY_XACT_LOCK" in words:
+        locks.add("PG_LOCKS")
+    is_write = _WRITE.search(words) is not None
+    is_start = _TRANSACTION_START.fullmatch(words) is not None
+    ends_transaction = _TRANSACTION_END.fullmatch(words) is not None
+    return Exchange(
+        call=_shorten_statement(sql, parameters),
+        request=None,
+        is_write=is_write,
+        is_empty=is_start or ends_transaction,
+        is_routine=not is_write and _ROUTINE.search(words) is not None,
+        can_wait=not is_start,
+        ends_transaction=ends_transaction,
+        locks=frozenset(table.lower() for table in locks),
+    )
+
+
+def _shorten_statement(sql: str, parameters: list[str]) -> str:
+    """Insert the parameters, and remove what an ORM adds: quotes, a single table's name, and all columns."""
+    tables = set(re.findall(r'\b(?:FROM|JOIN|UPDATE|INTO) ("?\w+"?)', sql))
+    if len(tables) == 1:
+        sql = re.sub(rf"(?<=[ (]){tables.pop()}\.(?=[\w\"]+[ ,)]|[\w\"]+$)", "", sql)
+
+    def replace_token(match: re.Match[str]) -> str:
+        if match["parameter"] and 0 < int(match["parameter"]) <= len(parameters):
+            return parameters[int(match["parameter"]) - 1]
+        return match["name"] or match[0]
+
+    sql = _TOKEN.sub(replace_token, sql)
+    columns = _COLUMN_LIST.match(sql)
+    if columns is not None and len(columns[1]) > _COLUMN_LIST_CHARS:
+        sql = f"SELECT ... FROM {sql[columns.end() :]}"
+    return describe_bytes(sql.encode(), _SQL_CHARS)
+
+
+def describe_value(value: bytes | None, type_oid: int, is_binary: bool) -> str:
+    """Return a short literal for a parameter or a column. None is NULL, and ``type_oid`` is 0 if unknown."""
+    if value is None:
+        return "NULL"
+    if type_oid == _BOOL:
+        return "true" if value.lower() in (b"\x01", b"t", b"true", b"1") else "false"
+    if is_binary:
+        with suppress(struct.error, ValueError, ArithmeticError):  # such as the timestamp "infinity"
+            return _describe_binary(value, type_oid)
+    text = describe_bytes(value, _VALUE_CHARS)
+    is_number = type_oid in _NUMBER_FORMATS or type_oid == _NUMERIC
+    return text if is_number else f"'{text}'"
+
+
+def _describe_binary(value: bytes, type_oid: int) -> str:
+    if type_oid in _NUMBER_FORMATS:
+        return str(struct.unpack(_NUMBER_FORMATS[type_oid], value)[0])
+    if type_oid == _NUMERIC:
+        return _describe_numeric(value)
+    if type_oid in _TIMESTAMPS:
+        return f"'{_EPOCH + timedelta(microseconds=int.from_bytes(value, signed=True))}'"
+    if type_oid == _DATE:
+        return f"'{_EPOCH.date() + timedelta(days=int.from_bytes(value, signed=True))}'"
+    if type_oid == _UUID:
+        return f"'{UUID(bytes=value)}'"
+    if type_oid in _ARRAYS:
+        return _describe_array(value)
+    if type_oid == _JSONB:
+        value = value[1:]  # after the version
+    return f"'{describe_bytes(value, _VALUE_CHARS)}'"
+
+
+def _describe_numeric(value: bytes) -> str:
+    """Decode digits in base 10,000, the first of which has the exponent ``weight``."""
+    count, weight, sign, scale = struct.unpack_from("!HhHH", value)
+    if sign not in (0, 0x4000):
+        return {0xD000: "'Infinity'", 0xF000: "'-Infinity'"}.get(sign, "'NaN'")
+    digits = "".join(f"{digit:04}" for digit in struct.unpack_from(f"!{count}H", value, 8))
+    number = Decimal(f"{'-' if sign else ''}0{digits}E{4 * (weight + 1 - count)}")
+    return abbreviate(f"{number:.{scale}f}", _VALUE_CHARS)
+
+
+def _describe_array(value: bytes) -> str:
+    dimensions, _has_null, element_type = struct.unpack_from("!III", value)
+    position = 12 + 8 * dimensions
+    items = []
+    while position < len(value):
+        length = int.from_bytes(value[position : position + 4], signed=True)
+        position += 4
+        element = None if length < 0 else value[position : position + length]
+        items.append(describe_value(element, element_type, True))
+        position += max(length, 0)
+    return f"ARRAY[{join_some(items)}]"

@@ -1,0 +1,277 @@
+"""Turn the recorded connections of a run into events of its timeline.
+
+A statement or a command appears when the server executed it, because that order explains a race. An HTTP
+request appears when the server responded, and also when the client sent it if other events lie in between.
+"""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator
+from typing import Final, TypeAlias
+
+from msgspec.structs import replace
+
+from ..timeline import RequestEvent
+from ..world.connection import Ending
+from .pending_waits import describe_ending, explain_waits
+from .protocols import Protocol
+from .request_fates import Request, Transaction, trace_requests
+from .traffic import Moment, RecordedConnection, Traffic
+
+__all__ = ["request_events"]
+
+_Placed: TypeAlias = tuple[Moment, RequestEvent]
+
+_LATE_SECONDS: Final = 0.1  # a longer delay of a request or a response is mentioned
+_SAME_TIME_SECONDS: Final = 0.00001
+#: The current time, in which the requests of a polling loop differ: since the epoch, or as a time of day.
+_TIME: Final = re.compile(r"(\d{10,}|\d\d:\d\d:\d\d)(\.\d+)?")
+
+
+def request_events(
+    traffic: Traffic, now: float, is_cut: Callable[[RecordedConnection], bool]
+) -> list[_Placed]:
+    """Return the events in no particular order. Each start of a request directly precedes its end.
+
+    Args:
+        now: When the test ended, in seconds.
+        is_cut: Returns whether a connection's link was cut at that time.
+    """
+    requests, transactions = trace_requests(traffic)
+    advice = explain_waits(requests, transactions, now, is_cut)
+    shown = [request for request in requests if request in advice or _is_worth_showing(request)]
+    repetitions = _fold_polling(shown, advice)
+    ended = sorted((item for item in transactions if item.ended), key=lambda item: item.ended or ())
+    events: list[_Placed] = []
+    for request, repeats in repetitions.items():
+        event = _event_of(request, advice.get(request, ""))
+        if repeats:
+            event.count += len(repeats)
+            event.last_at = repeats[-1].sent.at
+        events += _place(request, event, ended)
+    events += [_rollback(item) for item in ended if item.is_abandoned and item.statements[0] in repetitions]
+    return events
+
+
+def _is_worth_showing(request: Request) -> bool:
+    exchange = request.exchange
+    if exchange.request is None and exchange.has_failed:  # the server has ended the session
+        return True
+    return exchange.has_failed or not exchange.is_routine
+
+
+def _has_waited(request: Request) -> bool:
+    """Return whether the server has delayed its response, or is still doing so."""
+    if not request.exchange.can_wait or request.arrived is None:
+        return False
+    return request.responded is None or request.responded.at - request.arrived.at > _SAME_TIME_SECONDS
+
+
+def _changes_state(request: Request) -> bool:
+    return request.exchange.is_write and not request.exchange.is_empty
+
+
+# -- polling --------------------------------------------------------------------------------------
+
+
+def _fold_polling(requests: list[Request], advice: dict[Request, str]) -> dict[Request, list[Request]]:
+    """Return the requests that remain, each with its later repetitions.
+
+    A unit is a transaction, or a request outside of any. A unit that changes nothing is folded into an equal
+    one of the same process, unless the process has changed something in between, or its thread does so next.
+    """
+    units: dict[object, list[Request]] = {}
+    for request in requests:
+        units.setdefault(request.transaction or request, []).append(request)
+    precedes_change: set[Request] = set()  # the first requests of such units
+    previous_by_thread: dict[tuple[str, str], Request] = {}
+    for unit in units.values():
+        thread = (unit[0].connection.client.host, unit[0].author.thread)
+        if thread in previous_by_thread and any(map(_changes_state, unit)):
+            precedes_change.add(previous_by_thread[thread])
+        previous_by_thread[thread] = unit[0]
+
+    remaining: dict[Request, list[Request]] = {}
+    originals_by_process: dict[object, dict[object, list[Request]]] = {}
+    for unit in units.values():
+        originals = originals_by_process.setdefault(unit[0].connection.client.process, {})
+        calls = tuple(map(_pattern, unit))
+        original = originals.get(calls)
+        is_plain = all(_is_uneventful(request) and request not in advice for request in unit)
+        is_needed = unit[0] in precedes_change and not unit[0].exchange.is_empty
+        if is_plain and not is_needed and original is not None and _outcomes(original) == _outcomes(unit):
+            for first, repetition in zip(original, unit, strict=True):
+                remaining[first].append(repetition)
+            continue
+        remaining.update({request: [] for request in unit})
+        if any(map(_changes_state, unit)):
+            originals.clear()
+        elif is_plain:
+            originals[calls] = unit
+    return remaining
+
+
+def _pattern(request: Request) -> object:
+    """Return what the repetitions of a request have in common."""
+    exchange = request.exchange
+    call = _TIME.sub("", exchange.call) if exchange.is_empty else exchange.call
+    return request.connection.server.host, call, request.author.line
+
+
+def _outcomes(unit: list[Request]) -> list[str]:
+    return [request.exchange.outcome for request in unit]
+
+
+def _is_uneventful(request: Request) -> bool:
+    has_waited_for_lock = request.connection.protocol is Protocol.POSTGRESQL and _has_waited(request)
+    return request.received is not None and not has_waited_for_lock and not _changes_state(request)
+
+
+# -- events ---------------------------------------------------------------------------------------
+
+
+def _event_of(request: Request, advice: str) -> RequestEvent:
+    """Return the event of a request, at the time when it was sent."""
+    exchange = request.exchange
+    connection = request.connection
+    transaction = 0 if request.transaction is None else request.transaction.number
+    outcome = exchange.outcome
+    is_statement = connection.protocol is Protocol.POSTGRESQL and exchange.request is not None
+    if is_statement and exchange.response and not exchange.transaction and not exchange.has_failed:
+        outcome = f"{outcome}, autocommit".removeprefix(", ")
+    label = f"{connection.protocol} (tx {transaction})" if transaction else connection.protocol
+    writes = exchange.is_write
+    if request.transaction is not None:  # the reads of a transaction explain its writes
+        writes = any(map(_changes_state, request.transaction.statements))
+    return RequestEvent(
+        at=request.sent.at,
+        host=connection.client.host,
+        thread=request.author.thread,
+        began=request.sent.at,
+        call=f"{label} {exchange.call}",
+        outcome=outcome,
+        has_failed=exchange.has_failed,
+        line=request.author.line,
+        server=connection.server.host,
+        is_write=writes and (request.transaction is not None or not exchange.is_empty),
+        advice=advice,
+    )
+
+
+def _place(request: Request, event: RequestEvent, ended: list[Transaction]) -> Iterator[_Placed]:
+    """Complete the event of a request, and yield it with its moment, after its start if it has one."""
+    if request.responded is None:
+        event.outcome = "no response"
+        _note_missing_response(request, event)
+        yield request.sent, event
+        return
+    assert request.arrived is not None
+    moment = request.arrived
+    remarks = []
+    if request.arrived.at - request.sent.at >= _LATE_SECONDS:
+        remarks.append(f"sent at {request.sent.at:.3f}")
+    if request.connection.protocol is Protocol.HTTP:
+        moment = request.responded
+        if event.count == 1:
+            yield request.sent, replace(event, is_start=True, has_failed=False, advice="")
+    elif _has_waited(request) and event.count == 1:
+        moment = request.responded
+        if request.connection.protocol is Protocol.POSTGRESQL:
+            yield request.arrived, replace(event, at=request.arrived.at, is_start=True, advice="")
+        blocker = _blocker(request, ended)
+        cause = "" if blocker is None else f" for tx {blocker.number}"
+        remarks.append(f"waited{cause} since {request.arrived.at:.3f}")
+    if request.received is None:
+        _note_lost_response(request, event)
+    elif request.received.at - request.responded.at >= _LATE_SECONDS:
+        remarks.append(f"received at {request.received.at:.3f}")
+    event.at = moment.at
+    event.delays = ", ".join(remarks)
+    yield moment, event
+
+
+def _blocker(request: Request, ended: list[Transaction]) -> Transaction | None:
+    """Return the transaction whose end let a statement continue, or None. ``ended`` is in that order."""
+    if request.connection.protocol is not Protocol.POSTGRESQL:
+        return None
+    assert request.responded is not None
+
+    def end_time(transaction: Transaction) -> float:
+        assert transaction.ended is not None
+        return transaction.ended.at
+
+    first = bisect_left(ended, request.responded.at - _SAME_TIME_SECONDS, key=end_time)
+    last = bisect_right(ended, request.responded.at, key=end_time)
+    for transaction in ended[first:last]:
+        is_other = transaction is not request.transaction
+        if is_other and transaction.connection.server.host == request.connection.server.host:
+            return transaction
+    return None
+
+
+def _note_missing_response(request: Request, event: RequestEvent) -> None:
+    """State how far a request has come to which the server has not responded."""
+    connection = request.connection
+    server = connection.server.host
+    ends = [end for end in (connection.client, connection.server) if end.ending is not None]
+    ends.sort(key=lambda end: end.ending[1] if end.ending else ())
+    if request.arrived is None:
+        event.outcome += f", {server} never read it" if ends else f", {server} has not read it yet"
+    elif not ends:
+        event.outcome = f"still waits in {server}"
+    elif _takes_effect(request) and not _is_blocking_command(request):
+        event.warning = f"{server} read this request and may have executed it: {describe_ending(ends[0])}"
+        return
+    if ends:
+        event.outcome += f": {describe_ending(ends[0])}"
+
+
+def _note_lost_response(request: Request, event: RequestEvent) -> None:
+    """State that the client has not read a response, unless it is merely in flight."""
+    client = request.connection.client
+    if request.exchange.request is None or (client.ending is None and not event.advice):
+        event.outcome += " (not received)"
+        return
+    if request.is_partly_received and client.ending is not None and client.ending[0] is Ending.CLOSED:
+        assert request.responded is not None
+        if client.ending[1].at - request.responded.at < _LATE_SECONDS:  # it wanted only the status
+            return
+    reason = describe_ending(request.connection.server if client.ending is None else client)
+    if _takes_effect(request):
+        part = "the whole response" if request.is_partly_received else "the response"
+        event.warning = f"{event.server} executed this, but {event.host} never received {part}: {reason}"
+    else:
+        event.outcome += f" (never received: {reason})"
+
+
+def _takes_effect(request: Request) -> bool:
+    """Return whether a request makes a lasting change. In a transaction, only its COMMIT does."""
+    if request.transaction is None:
+        return _changes_state(request)
+    is_commit = request.exchange.ends_transaction and request.exchange.is_write
+    return is_commit and any(map(_changes_state, request.transaction.statements))
+
+
+def _is_blocking_command(request: Request) -> bool:
+    return request.connection.protocol is Protocol.REDIS and request.exchange.can_wait
+
+
+def _rollback(transaction: Transaction) -> _Placed:
+    """Return the event for a transaction that has ended with its connection."""
+    assert transaction.ended is not None
+    connection = transaction.connection
+    ending = connection.client.ending
+    is_by_client = ending is not None and ending[1] < transaction.ended
+    reason = describe_ending(connection.client) if is_by_client else "its session has ended"
+    event = RequestEvent(
+        at=transaction.ended.at,
+        host=connection.server.host,
+        thread=connection.server.process.name,
+        began=transaction.ended.at,
+        call=f"{Protocol.POSTGRESQL} (tx {transaction.number}) is rolled back: {reason}",
+        server=connection.server.host,
+        is_write=any(map(_changes_state, transaction.statements)),
+    )
+    return transaction.ended._replace(order=transaction.ended.order + 0.5), event

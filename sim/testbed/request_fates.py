@@ -1,0 +1,131 @@
+"""Determine what became of each recorded request: when it was sent, executed and answered, if ever."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from .protocols import Exchange, decode
+from .traffic import Author, Moment, RecordedConnection, Traffic
+
+__all__ = ["Request", "Transaction", "trace_requests"]
+
+
+@dataclass(eq=False)
+class Transaction:
+    """An SQL transaction."""
+
+    connection: RecordedConnection
+    statements: list[Request]
+    #: When the server began to commit or roll it back; None if it is still open.
+    ended: Moment | None = None
+    #: It ended because its connection did.
+    is_abandoned: bool = False
+    #: Its number in the report, from 1; 0 if it has only routine statements.
+    number: int = 0
+
+    @property
+    def locks(self) -> frozenset[str]:
+        """The tables in which its completed statements have taken locks."""
+        done = (request.exchange for request in self.statements if request.responded is not None)
+        return frozenset().union(*(exchange.locks for exchange in done))
+
+
+@dataclass(eq=False)
+class Request:
+    """An exchange with its moments. A moment is None if the run never reached it.
+
+    For a message that the server has sent by itself, ``sent`` and ``arrived`` equal ``responded``.
+    """
+
+    connection: RecordedConnection
+    exchange: Exchange
+    author: Author
+    sent: Moment  # the client sent the first byte
+    arrived: Moment | None  # the server had read it, and had responded to the request before it
+    responded: Moment | None  # the server sent the last byte of the response
+    received: Moment | None  # the client read that byte
+    is_partly_received: bool  # the client read at least the first byte
+    transaction: Transaction | None = None
+
+
+def trace_requests(traffic: Traffic) -> tuple[list[Request], list[Transaction]]:
+    """Decode all connections. Return the requests and the transactions, each in the order of their start."""
+    requests: list[Request] = []
+    transactions: list[Transaction] = []
+    for connection in traffic.connections:
+        own = list(_requests_of(connection))
+        requests += own
+        transactions += _transactions_of(connection, own)
+    requests.sort(key=lambda request: request.sent)
+    transactions.sort(key=lambda transaction: transaction.statements[0].sent)
+    number = 0
+    for transaction in transactions:
+        if _is_routine(transaction):
+            for request in transaction.statements:
+                request.exchange.is_routine = True
+        else:
+            number += 1
+            transaction.number = number
+    return requests, transactions
+
+
+def _requests_of(connection: RecordedConnection) -> Iterator[Request]:
+    if connection.protocol is None:
+        return
+    client = connection.client
+    server = connection.server
+    previous: Request | None = None
+    for exchange in decode(connection.protocol, bytes(client.stream), bytes(server.stream)):
+        responded = None
+        received = None
+        is_partly_received = False
+        if exchange.response is not None:
+            responded = server.sent_at(exchange.response[1])
+            received = client.read_at(exchange.response[1])
+            is_partly_received = client.read_at(exchange.response[0] + 1) is not None
+        if exchange.request is None:
+            assert responded is not None
+            author = Author(client.process.name)
+            yield Request(connection, exchange, author, responded, responded, responded, received, False)
+            continue
+        sent = client.sent_at(exchange.request[0] + 1)
+        arrived = server.read_at(exchange.request[1])
+        if responded is not None and (arrived is None or arrived > responded):  # it ignored the body
+            arrived = server.read_at(exchange.request[0] + 1) or sent
+        if arrived is not None and previous is not None and previous.responded is not None:
+            arrived = max(arrived, previous.responded)  # in a pipeline
+        author = client.author_of(exchange.request[0])
+        previous = Request(
+            connection, exchange, author, sent, arrived, responded, received, is_partly_received
+        )
+        yield previous
+
+
+def _transactions_of(connection: RecordedConnection, requests: list[Request]) -> list[Transaction]:
+    by_number: dict[int, Transaction] = {}
+    for request in requests:
+        if request.exchange.transaction:
+            transaction = by_number.setdefault(request.exchange.transaction, Transaction(connection, []))
+            transaction.statements.append(request)
+            request.transaction = transaction
+    for transaction in by_number.values():
+        statements = transaction.statements
+        ends = [request for request in statements if request.exchange.ends_transaction and request.arrived]
+        if ends:
+            transaction.ended = ends[0].arrived
+        elif statements[-1].exchange.request is None:  # a fatal error
+            transaction.ended = statements[-1].responded
+            transaction.is_abandoned = True
+        elif connection.server.ending is not None:
+            transaction.ended = connection.server.ending[1]
+            transaction.is_abandoned = True
+    return list(by_number.values())
+
+
+def _is_routine(transaction: Transaction) -> bool:
+    """Return whether a transaction has only a driver's own statements between its start and its end."""
+    exchanges = [request.exchange for request in transaction.statements]
+    inner = [exchange for exchange in exchanges if exchange.can_wait and not exchange.ends_transaction]
+    has_failed = any(exchange.has_failed for exchange in exchanges)
+    return bool(inner) and not has_failed and all(exchange.is_routine for exchange in inner)

@@ -1,0 +1,176 @@
+"""Record the bytes of TCP connections, with when each side sent and read them, for the report of a failure.
+
+The run only copies the bytes. They are decoded afterward, so no parser runs on a program's thread, where it
+could be preempted, and the report knows for each response whether the client ever read it.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from ..timeline import SourceLine
+from ..world.connection import Ending, Endpoint
+from ..world.host import Process
+from .protocols import GREETING_BYTES, Protocol, recognize
+
+__all__ = ["Author", "Moment", "RecordedConnection", "RecordedEnd", "Traffic"]
+
+#: The memory for all connections. Beyond it, the recording of the oldest ones is discarded.
+_BYTES_MAX: Final = 64 << 20
+_BYTES_PER_CALL: Final = 400  # for the record of one send or read
+
+
+class Moment(NamedTuple):
+    """A point in a run. Moments sort in the order in which they happened."""
+
+    position: int  # the number of the timeline's events before it
+    order: float  # among all recorded moments
+    at: float  # in seconds on the timeline's clock
+
+
+class Author(NamedTuple):
+    """The code that sends a request; see ``ProgramCallEvent``."""
+
+    thread: str
+    line: SourceLine | None = None
+
+
+class _Transfer(NamedTuple):
+    end: int  # the position in the stream after its last byte
+    moment: Moment
+    author: Author | None  # only for what a client sends
+
+
+class RecordedEnd:
+    """What one end of a connection has done. It implements ``connection.EndpointObserver``."""
+
+    def __init__(self, connection: RecordedConnection, process: Process) -> None:
+        self._connection = connection  # to which this end belongs
+        #: The process that has opened or accepted the connection.
+        self.process = process
+        #: All that it has sent.
+        self.stream = bytearray()
+        #: How and when this end was closed; None while it is open.
+        self.ending: tuple[Ending, Moment] | None = None
+        self._sends: list[_Transfer] = []  # of ``stream``
+        self._reads: list[_Transfer] = []  # of the peer's stream
+
+    @property
+    def host(self) -> str:
+        """The name of its host."""
+        return self.process.host.name
+
+    def sent_at(self, position: int) -> Moment:
+        """Return when it had sent ``position`` bytes, which is at most the length of ``stream``."""
+        return self._sends[bisect_left(self._sends, (position,))].moment
+
+    def author_of(self, position: int) -> Author:
+        """Return the code that sent the byte at ``position``."""
+        return self._sends[bisect_left(self._sends, (position + 1,))].author or Author(self.process.name)
+
+    def read_at(self, position: int) -> Moment | None:
+        """Return when it had read ``position`` bytes of the peer's stream, or None if it never had."""
+        index = bisect_left(self._reads, (position,))
+        return self._reads[index].moment if index < len(self._reads) else None
+
+    def on_send(self, data: bytes) -> None:
+        connection = self._connection
+        if not connection.is_recorded:
+            return
+        self.stream += data
+        author = connection.traffic.author() if self is connection.client else None
+        self._sends.append(_Transfer(len(self.stream), connection.traffic.moment(), author))
+        connection.grow(len(data))
+
+    def on_read(self, count: int) -> None:
+        connection = self._connection
+        if connection.is_recorded:
+            end = count + (self._reads[-1].end if self._reads else 0)
+            self._reads.append(_Transfer(end, connection.traffic.moment(), None))
+            connection.grow(0)
+
+    def on_end(self, ending: Ending) -> None:
+        if self._connection.is_recorded and self.ending is None:
+            self.ending = (ending, self._connection.traffic.moment())
+
+    def clear(self) -> None:
+        """Release the memory of the recording."""
+        self.stream.clear()
+        self._sends.clear()
+        self._reads.clear()
+
+
+class RecordedConnection:
+    """Both ends of one connection."""
+
+    def __init__(self, traffic: Traffic, client: Process, server: Process) -> None:
+        #: The recording to which it belongs.
+        self.traffic = traffic
+        #: The end that has connected.
+        self.client = RecordedEnd(self, client)
+        #: The end that has accepted.
+        self.server = RecordedEnd(self, server)
+        #: None until the client has sent enough to tell.
+        self.protocol: Protocol | None = None
+        #: The memory that it uses, in bytes.
+        self.size = 0
+
+    @property
+    def is_recorded(self) -> bool:
+        """False once the recording has stopped, or has discarded this connection."""
+        return not self.traffic.is_stopped and self in self.traffic.connections
+
+    def grow(self, count: int) -> None:
+        """Account for a call that has stored ``count`` bytes. Discard a connection of another protocol."""
+        self.size += count + _BYTES_PER_CALL
+        self.traffic.size += count + _BYTES_PER_CALL
+        if self.protocol is None and (len(self.client.stream) >= GREETING_BYTES or self.server.stream):
+            self.protocol = recognize(bytes(self.client.stream[:GREETING_BYTES]))
+            if self.protocol is None:
+                self.traffic.discard(self)
+        while self.traffic.size > _BYTES_MAX:
+            self.traffic.discard_for_space()
+
+
+class Traffic:
+    """The connections of one run that speak a known protocol.
+
+    Args:
+        moment: Returns the present moment.
+        author: Returns the code that is making the current call, or None if no program is.
+    """
+
+    def __init__(self, moment: Callable[[], Moment], author: Callable[[], Author | None]) -> None:
+        self.moment = moment
+        self.author = author
+        #: The recorded connections, oldest first.
+        self.connections: dict[RecordedConnection, None] = {}
+        #: The memory that they use, in bytes.
+        self.size = 0
+        #: The test has ended. The simulator then closes all connections, which is no part of the report.
+        self.is_stopped = False
+        #: How many connections were discarded for lack of space.
+        self.dropped = 0
+
+    def watch(self, client: Endpoint, server: Endpoint) -> None:
+        """Record a new connection."""
+        connection = RecordedConnection(self, client.process, server.process)
+        self.connections[connection] = None
+        client.observer = connection.client
+        server.observer = connection.server
+
+    def discard(self, connection: RecordedConnection) -> None:
+        """Forget a connection, and record no more of it."""
+        del self.connections[connection]
+        self.size -= connection.size
+        connection.client.clear()
+        connection.server.clear()
+
+    def discard_for_space(self) -> None:
+        """Forget a connection that alone fills half of the space, or else the oldest one."""
+        oldest = next(iter(self.connections))
+        large = (connection for connection in self.connections if connection.size > _BYTES_MAX // 2)
+        self.discard(next(large, oldest))
+        self.dropped += 1

@@ -1,0 +1,182 @@
+"""A failure report shows HTTP requests with their responses, and what became of them under faults."""
+
+from __future__ import annotations
+
+import pickle
+import socket
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import closing, suppress
+from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+import trio
+
+import tercet
+from tercet.jepsen_like.testing.failure_report import format_failure
+from tercet.jepsen_like.testing.plan import read_plan
+from tercet.jepsen_like.testing.runs import Setup, SimulationResult, run_test
+from tercet.reports.run.simulated_test import render_test_page
+from tercet.sim.testbed import traffic
+from tercet.sim.timeline import FaultEvent, RequestEvent, TimelineEvent, relevant_events
+
+
+class Handler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+
+    def do_GET(self) -> None:
+        self.respond(200, b"idle")
+
+    def do_POST(self) -> None:
+        body = self.rfile.read(int(self.headers["Content-Length"]))
+        if self.path == "/slow":
+            time.sleep(2)
+            Path("charges").touch()
+        self.respond(201, body[:10])
+
+    def respond(self, status: int, body: bytes) -> None:
+        head = f"HTTP/1.1 {status} {self.responses[status][0]}\r\nContent-Length: {len(body)}\r\n\r\n"
+        self.wfile.write(head.encode() + body)
+
+
+def serve() -> None:
+    server = ThreadingHTTPServer(("", 80), Handler)
+    server.handle_error = lambda *_: None  # type: ignore[method-assign]
+    server.serve_forever()
+
+
+def post(path: str, body: bytes = b"5", timeout: float | None = None) -> None:
+    with closing(HTTPConnection("bank", timeout=timeout)) as connection, suppress(OSError):
+        connection.request("POST", path, body)
+        connection.getresponse().read()
+
+
+def run(scenario: Callable[[tercet.SimulatedWorld], Awaitable[object]]) -> SimulationResult:
+    """Run a scenario beside the server with its requests recorded, and check that this changes nothing."""
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        world.host("bank", serve)
+        await trio.sleep(1)
+        await scenario(world)
+
+    setup = Setup(members=0, clients=0, limit=60)
+    result = run_test(test, setup, read_plan("0"), records_calls=True)
+    assert result.repeats(run_test(test, setup, read_plan("0")))
+    assert pickle.loads(pickle.dumps(result.timeline_with_calls)) == result.timeline_with_calls
+    return result
+
+
+def requests(result: SimulationResult) -> list[RequestEvent]:
+    return [event for event in result.timeline_with_calls or () if isinstance(event, RequestEvent)]
+
+
+def test_requests_on_one_connection_show_their_lines_and_polling_is_folded() -> None:
+    def pay() -> None:
+        with closing(HTTPConnection("bank")) as connection:
+            for method, body in [("POST", b"5"), ("POST", b"5"), *[("GET", None)] * 50]:
+                connection.request(method, "/charges", body)
+                connection.getresponse().read()
+
+    result = run(lambda world: world.host("shop").start(pay).wait())
+    assert [event.action.partition(" until")[0] for event in requests(result)] == [
+        "HTTP POST bank/charges 5 -> 201 Created 5",
+        "HTTP POST bank/charges 5 -> 201 Created 5",
+        "HTTP GET bank/charges -> 200 OK idle, 50 times",
+    ]
+    assert {(event.host, event.thread, event.server) for event in requests(result)} == {
+        ("shop", "pay", "bank")
+    }
+    assert 'connection.request(method, "/charges", body)' in format_failure(result, [], result)
+
+
+def test_response_after_the_clients_timeout_is_marked_as_executed() -> None:
+    async def scenario(world: tercet.SimulatedWorld) -> None:
+        world.host("shop", post, "/slow", b"5", 1)
+        await trio.sleep(3)
+
+    result = run(scenario)
+    start, end = requests(result)
+    assert start.action == "begins HTTP POST bank/slow 5 ..."
+    assert end.outcome == "201 Created 5"
+    warning = "bank executed this, but shop never received the response: shop closed the connection at 2.0"
+    assert end.warning.startswith(warning)
+    assert f"^ {warning}" in format_failure(result, [], result)
+    assert f"<strong>{warning}" in render_test_page("test", result, AssertionError(), [])
+
+
+def test_request_whose_server_is_killed_may_have_been_executed() -> None:
+    async def scenario(world: tercet.SimulatedWorld) -> None:
+        world.host("shop", post, "/slow")
+        await trio.sleep(1)
+        world.inflict("kill", "bank")
+        await trio.sleep(3)
+
+    (event,) = requests(run(scenario))
+    assert (
+        event.warning == "bank read this request and may have executed it: the process on bank ended at 2.000"
+    )
+    assert not event.advice
+
+
+def test_client_without_timeout_on_a_dead_connection_gets_advice() -> None:
+    async def scenario(world: tercet.SimulatedWorld) -> None:
+        client = world.host("shop").start(post, "/slow")
+        await trio.sleep(1)
+        with world.crash("bank"):
+            await trio.sleep(1)
+        await client.wait()
+
+    result = run(scenario)
+    report = " ".join(format_failure(result, [], result).split())
+    assert "Still waiting when the test ended: since 1.0" in report
+    assert "dead connection: bank lost power at 2.000" in report
+    assert "Give the request a timeout" in render_test_page("test", result, AssertionError(), [])
+
+
+def test_request_that_is_in_flight_when_the_test_ends_has_no_warning() -> None:
+    async def scenario(world: tercet.SimulatedWorld) -> None:
+        world.host("shop", post, "/slow")
+        await trio.sleep(1.5)
+
+    (event,) = requests(run(scenario))
+    assert (event.outcome, event.warning, event.advice) == ("still waits in bank", "", "")
+
+
+@pytest.mark.parametrize("data", [b"\x00binary data\n", b"HELLO world\r\n\r\n", b"*1\r\n$x\r\n"])
+def test_other_protocols_are_not_shown(data: bytes) -> None:
+    def send() -> None:
+        with socket.create_connection(("bank", 80)) as connection:
+            connection.sendall(data)
+            connection.recv(100)
+
+    result = run(lambda world: world.host("shop").start(send).wait())
+    assert result.error is None
+    assert requests(result) == []
+
+
+def test_too_much_traffic_discards_the_oldest_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+    def upload() -> None:
+        for number in range(10):
+            post(f"/{number}", bytes(5000))
+
+    monkeypatch.setattr(traffic, "_BYTES_MAX", 25_000)
+    result = run(lambda world: world.host("shop").start(upload).wait())
+    assert [event.call for event in requests(result)] == [
+        f"HTTP POST bank/{number} <5,000 bytes>" for number in (7, 8, 9)
+    ]
+    assert "7 connections are not shown" in format_failure(result, [], result)
+
+
+def test_lost_responses_and_writes_near_a_fault_displace_reads() -> None:
+    def request(*, is_write: bool = False, warning: str = "") -> RequestEvent:
+        return RequestEvent(at=0, thread="", began=0, call="", server="", is_write=is_write, warning=warning)
+
+    events: list[TimelineEvent] = [request() for _ in range(300)]
+    events[20] = request(warning="lost")
+    events[100] = FaultEvent(at=0, fault="kill")
+    events[105] = request(is_write=True)
+    shown = relevant_events(events, 15)
+    assert {20, 100, 101, 105, 299} <= shown
+    assert 104 not in shown
