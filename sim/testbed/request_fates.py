@@ -1,4 +1,4 @@
-"""Determine what became of each recorded request: when it was sent, executed and answered, if ever."""
+"""Determine what became of each recorded request: when it was sent, executed and received, if ever."""
 
 from __future__ import annotations
 

@@ -112,7 +112,7 @@ class RecordedConnection:
         self.client = RecordedEnd(self, client)
         #: The end that has accepted.
         self.server = RecordedEnd(self, server)
-        #: None until the client has sent enough to tell.
+        #: None until the client has sent its first bytes.
         self.protocol: Protocol | None = None
         #: The memory that it uses, in bytes.
         self.size = 0

@@ -55,7 +55,7 @@ _EPOCH: Final = datetime(2000, 1, 1)
 
 
 def describe_statement(sql: str, parameters: list[str]) -> Exchange:
-    """Return an exchange without positions. Its text has the ``parameters`` in place of $1, $2, ..."""
+    """Return an exchange without positions. Its text has the ``parameters`` instead of $1, $2, ..."""
     sql = _LITERAL_OR_COMMENT.sub(lambda match: match[1] or " ", abbreviate(sql, _EXAMINED_CHARS))
     sql = " ".join(sql.split()).rstrip("; ")
     words = re.sub(_LITERAL, "''", sql).upper()

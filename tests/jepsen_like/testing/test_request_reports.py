@@ -54,7 +54,7 @@ def post(path: str, body: bytes = b"5", timeout: float | None = None) -> None:
 
 
 def run(scenario: Callable[[tercet.SimulatedWorld], Awaitable[object]]) -> SimulationResult:
-    """Run a scenario beside the server with its requests recorded, and check that this changes nothing."""
+    """Run a scenario against the server with its requests recorded, and check that this changes nothing."""
 
     async def test(world: tercet.SimulatedWorld) -> None:
         world.host("bank", serve)
