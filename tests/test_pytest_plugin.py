@@ -104,3 +104,39 @@ def test_installed_package_is_exempt_from_assertion_rewriting(pytestconfig: pyte
     manager.rewrite_hook = hook
     disable_assert_rewriting(manager)
     assert hook.find_spec("tercet.core", tercet.__path__) is None
+
+
+TIMEOUT = """
+import signal
+import threading
+
+import pytest
+import trio
+import tercet
+from tercet.sim.engine.escape_guard import harness
+
+runs = []
+main_thread = threading.get_ident()
+
+
+@pytest.mark.timeout(500, method="signal")
+@tercet.simulate(clients=1)
+async def test_slow(world):
+    runs.append(world)
+    if len(runs) == 3:
+        with harness():
+            signal.pthread_kill(main_thread, signal.SIGALRM)
+        while True:
+            await trio.sleep(0.0001)
+
+
+def test_count():
+    assert len(runs) == 3
+"""
+
+
+def test_timeout_of_pytest_ends_the_search_at_once(tmp_path: Path) -> None:
+    (tmp_path / "test_slow.py").write_text(TIMEOUT)
+    output = run_pytest(tmp_path, "-p", "pytest_timeout")
+    assert "1 failed, 1 passed" in output, output
+    assert re.search(r"TimedOut: Timeout .* --tercet-replay", output), output

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import warnings
 from collections.abc import Awaitable, Callable, Sequence
+from traceback import walk_tb
 from typing import TypeAlias
 
 import msgspec
@@ -22,7 +23,7 @@ from .plan import TestPlan
 
 __tracebackhide__ = True  # pytest shows only the test's frames
 
-__all__ = ["NotAwaited", "Setup", "SimulatedTest", "SimulationResult", "run_test"]
+__all__ = ["NotAwaited", "Setup", "SimulatedTest", "SimulationResult", "TimedOut", "run_test"]
 
 SimulatedTest: TypeAlias = Callable[[SimulatedWorld], Awaitable[object]]
 
@@ -78,6 +79,16 @@ def _without_authors(events: list[TimelineEvent]) -> list[TimelineEvent]:
 
 class NotAwaited(AssertionError):
     """The test called an async function without awaiting it, so the call had no effect."""
+
+
+class TimedOut(BaseException):
+    """pytest-timeout has ended the test. Hypothesis would take its own error for a failure of the run."""
+
+
+def _is_timeout(error: BaseException) -> bool:
+    """Return whether the signal handler of pytest-timeout has raised the error."""
+    modules = (frame.f_globals.get("__name__") for frame, _ in walk_tb(error.__traceback__))
+    return "pytest_timeout" in modules
 
 
 def _find_unawaited(caught: list[warnings.WarningMessage]) -> NotAwaited | None:
@@ -136,6 +147,8 @@ def run_test(
             hung.add_note(f"To reproduce: --tercet-replay '{plan}'")
             raise
         except BaseException as raised:  # pytest.fail raises a BaseException
+            if _is_timeout(raised):
+                raise TimedOut(f"{raised} The run in progress was --tercet-replay '{plan}'") from None
             error = raised
     is_rejected = error is not None and is_rejection(error)
     error = None if is_rejected else error or _find_unawaited(caught)
