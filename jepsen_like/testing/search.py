@@ -12,10 +12,11 @@ does not know which faults fired, or that another seed may need fewer of them.
 
 from __future__ import annotations
 
+import gc
 import random
 import time
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from itertools import chain, combinations, count, cycle, islice, zip_longest
 from math import ceil, inf
 from typing import Final, NamedTuple, TypeVar
@@ -55,7 +56,7 @@ from .distinct_failures import DistinctFailures, signature
 from .hypothesis_calls import draw_integer, target_coverage
 from .placement import DrawnRandom, FaultPlacer
 from .plan import FileSystem, TestPlan, choose_preemption, in_order
-from .runs import SimulationResult
+from .runs import SimulationResult, TimedOut
 from .stages import POWER_CUTS, Stage, stages_for
 from .summary import Summary
 
@@ -121,6 +122,19 @@ class _StageEnded(BaseException):
     """Stops Hypothesis, which has no time limit of its own, without counting as a failure."""
 
 
+@contextmanager
+def _frozen_heap() -> Iterator[None]:
+    """Exempt the existing objects from garbage collection in the body.
+
+    Every few runs cause a full collection, which would spend most of its time on the imported modules.
+    """
+    gc.freeze()
+    try:
+        yield
+    finally:
+        gc.unfreeze()
+
+
 class Search:
     """The search for a failure of one test. Its methods return the shrunk failure, or None.
 
@@ -156,6 +170,7 @@ class Search:
         #: The user has set no budget, so the search may exceed it to crash at every line.
         self._covers_all_lines = False
 
+    @_frozen_heap()
     def with_hypothesis(
         self, user_settings: settings, name: str, seed: object = None, seconds: float | None = None
     ) -> SimulationResult | None:
@@ -397,7 +412,7 @@ class Search:
             with suppress(_StageEnded):
                 searched()
         except BaseException as error:  # ``pytest.fail`` raises no ``Exception``
-            if not failed or isinstance(error, KeyboardInterrupt):
+            if not failed or isinstance(error, KeyboardInterrupt | TimedOut):
                 raise
         return failed[0] if failed else None
 

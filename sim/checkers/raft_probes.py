@@ -38,12 +38,17 @@ _NEW_MEMBERS: Final = (1, 2, 3)  # IDs that a probe may add
 
 
 class RuleChecker:
-    """A ``cluster.StepListener``. ``violation`` describes the first broken rule."""
+    """A ``cluster.StepListener``. ``violation`` describes the first broken rule.
 
-    def __init__(self, seed: int) -> None:
+    Args:
+        probes: Also check hypothetical steps. The real steps are always checked.
+    """
+
+    def __init__(self, seed: int, *, probes: bool) -> None:
         self.violation: Violation | None = None
         self._rng = stream(seed, "probes")
         self._states: dict[str, RaftState] = {}
+        self._probes_max = _PROBES_MAX if probes else 0
         self._probes = 0
         self._steps = 0  # since the last probe
 
@@ -55,7 +60,7 @@ class RuleChecker:
         self._steps += 1
         try:
             _check(before, event, effects, state, "it broke this rule on")
-            if self._probes < _PROBES_MAX and self._steps > self._probes:
+            if self._probes < self._probes_max and self._steps > self._probes:
                 self._probes, self._steps = self._probes + 1, 0
                 probe(state, self._rng)
         except RuleViolation as violation:

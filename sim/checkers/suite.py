@@ -42,10 +42,16 @@ class Checkers:
     Args:
         cluster: Returns the cluster. It is created after its listeners.
         may_be_restored: Whether the first member may start from a restored backup.
+        probes: See ``RuleChecker``.
     """
 
     def __init__(
-        self, sim: SimWorld, cluster: Callable[[], Cluster], *, may_be_restored: bool = False
+        self,
+        sim: SimWorld,
+        cluster: Callable[[], Cluster],
+        *,
+        may_be_restored: bool = False,
+        probes: bool = True,
     ) -> None:
         def node(name: str) -> Node | None:
             return cluster().nodes.get(name)
@@ -77,7 +83,7 @@ class Checkers:
             self._pending_work,
             FalseAlarmChecker(node, lambda: cluster().has_other_clients),
             ServingChecker(parts),
-            RuleChecker(sim.seed),
+            RuleChecker(sim.seed, probes=probes),
             DriverChecker(sim, node),
             LeaseTimingChecker(expirer),
             ResponseMemoryChecker(lambda: sim.now, lambda name: cluster().servers.get(name)),

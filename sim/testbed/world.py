@@ -125,6 +125,7 @@ class SimulatedWorld:
             scheduler_hook=scheduler_hook,
             file_system=file_system,
             make_nemesis=partial(TestbedNemesis, on_thread_error=self._on_thread_error),
+            probes=False,  # steps that the members do not take cannot affect the programs
         )
         assert isinstance(self._simulation.nemesis, TestbedNemesis)
         self._nemesis = self._simulation.nemesis

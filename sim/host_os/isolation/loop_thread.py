@@ -6,11 +6,12 @@ the barrier blocks.
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 from _thread import allocate_lock
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
 from math import inf
@@ -55,6 +56,17 @@ def context_for_thread() -> Callable[[], AbstractContextManager[object]]:
             yield
 
     return adopt
+
+
+def _use_batch_scheduling() -> None:
+    """Keep this thread, and those that it starts, from preempting the thread that wakes them; see sched(7).
+
+    A thread that passes the turn still holds the GIL, so its successor could only go back to sleep.
+    """
+    if sys.platform == "linux":
+        with suppress(OSError):  # a sandbox may forbid it
+            if os.sched_getscheduler(0) == os.SCHED_OTHER:
+                os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 class LoopThread:
@@ -108,6 +120,7 @@ class LoopThread:
 
     def _main(self, function: Callable[[], object], is_daemon: bool) -> None:
         def confined() -> object:
+            _use_batch_scheduling()
             self.barrier.confine_this_thread()
             with self._kernel.inherit():
                 return function()
