@@ -20,7 +20,7 @@ import threading
 import warnings
 from _thread import LockType, allocate_lock, get_ident
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import Context, copy_context
 from functools import partial
@@ -194,6 +194,8 @@ class Kernel:
     """
 
     current: Kernel | None = None
+    #: The real process exits after its only run, so collecting garbage would be a waste of time.
+    is_disposable = False
 
     def __init__(self, sim: SimWorld, on_thread_error: Callable[[str, BaseException], None]) -> None:
         self.sim = sim
@@ -236,8 +238,8 @@ class Kernel:
         self.shared_packages: tuple[str, ...] = ()
         #: Puts the modules of a process in place. Its tasks and their threads need not call this.
         self.switch_to: Callable[[Process | None], None] = lambda process: None
-        #: Whether any fault has begun, apart from a preemption.
-        self.has_had_fault = False
+        #: The kinds of fault that have taken effect so far, apart from preemptions.
+        self.fired_faults: Collection[str] = ()
         self._singletons: dict[object, Any] = {}
         self._last_descriptor = FIRST_DESCRIPTOR
         self._states: dict[Process, ProcessState] = {}
@@ -264,7 +266,7 @@ class Kernel:
             return False
         if isinstance(error, AssertionError) or not isinstance(error, Exception | SystemExit):
             return False
-        return self.has_had_fault or any(preemption.is_stall for preemption in self.preemptor.fired)
+        return bool(self.fired_faults) or any(preemption.is_stall for preemption in self.preemptor.fired)
 
     def singleton(self, kind: Callable[[], T]) -> T:
         """Return this run's only instance of ``kind``, creating it if necessary."""

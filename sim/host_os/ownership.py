@@ -1,6 +1,6 @@
 """The owners of simulated sockets, files, pipes and threads.
 
-All hosts and runs share Python's modules, so a module-level pool can hand one process the connection of
+All functions and runs share Python's modules, so a module-level pool can hand one process the connection of
 another. That is impossible on real hosts, and would let a host evade its faults.
 """
 
@@ -46,8 +46,8 @@ class Owner:
             owner = "another process"
         refuse(
             f"{resource} of {owner}, used on {caller.host.name},",
-            f"it was created on {self._host} at {self._where}. All hosts and runs share module state, so let"
-            " each program create its own",
+            f"it was created on {self._host} at {self._where}. All functions and runs share module state, so"
+            " let each program create its own, or run it as a command",
         )
 
 

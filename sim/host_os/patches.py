@@ -678,7 +678,8 @@ async def _running(kernel: Kernel, barrier: Barrier) -> AsyncIterator[None]:
                 except BaseException as error:  # raised again outside the nursery, which would wrap it
                     errors.append(error)
         kernel.descriptors.clear()
-        # A program that calls ``gc.collect`` moves its objects to the oldest generation.
-        gc.collect(1 if gc.get_stats()[1:] == older_generations else 2)
+        if not Kernel.is_disposable:
+            # A program that calls ``gc.collect`` moves its objects to the oldest generation.
+            gc.collect(1 if gc.get_stats()[1:] == older_generations else 2)
     if errors:
         raise errors.pop()

@@ -65,6 +65,7 @@ class TestbedNemesis(SimNemesis):
         #: When the test first waited for healing, in seconds since it started; None if it has not.
         self.waited_at: float | None = None
         self.kernel.on_file_io = self._on_file_io
+        self.kernel.fired_faults = self.fired
         self._is_recording = False
         self._waits = 0  # the calls of ``wait_until_healed``
         self._busy_until = -1  # when the last scheduled fault ends, in virtual ns
@@ -104,7 +105,6 @@ class TestbedNemesis(SimNemesis):
             host.paused = False
 
     def _begin(self, fault: Fault) -> bool:
-        self.kernel.has_had_fault = True
         if fault.kind in _DISK_FAULTS:
             self.kernel.hosts_with_disk_faults.update(fault.targets)
         return super()._begin(fault)

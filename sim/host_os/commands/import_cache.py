@@ -15,6 +15,7 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.metadata import PathDistribution
 from importlib.util import spec_from_file_location
 from types import CodeType
 from typing import Any, Final, NamedTuple
@@ -24,13 +25,17 @@ from ...engine.escape_guard import harness
 __all__ = ["ImportCache", "WarmUp"]
 
 _PATTERNS_MAX: Final = 20_000
+_TEMPORARY_DIRECTORY: Final = os.environ.get("TMPDIR") or "/tmp"
 
 _find_spec = PathFinder.find_spec
+_read_metadata = PathDistribution.read_text
 _get_code = SourceFileLoader.get_code
 _compile_pattern = vars(re)["_compiler"].compile
 
 #: The name of a module, and the directories in which to look for it.
 _Query = tuple[str, tuple[str, ...]]
+#: The directory with the metadata of an installed package, and the name of a file in it.
+_MetadataFile = tuple[str, str]
 
 
 class _Location(NamedTuple):
@@ -45,6 +50,7 @@ class WarmUp(NamedTuple):
 
     locations: dict[_Query, _Location | None]
     sources: dict[str, str]  # the name of the module in each file
+    metadata: dict[_MetadataFile, str | None]
     patterns: list[tuple[Any, int]]  # regular expressions with their flags
     shared_modules: list[str]
     extensions: Counter[str]  # how many copies of each file the run has used
@@ -58,12 +64,14 @@ class ImportCache:
         self._locations: dict[_Query, _Location | None] = {}
         #: The code of each source file.
         self._code: dict[str, CodeType | None] = {}
+        #: The text of each file, or None if it does not exist. A search for plugins reads hundreds.
+        self._metadata: dict[_MetadataFile, str | None] = {}
         #: Compiled regular expressions. The cache of ``re`` is too small for several applications.
         self._patterns: dict[tuple[Any, int], re.Pattern[Any]] = {}
         #: For each extension module's file, the names of loaded copies that no process has initialized.
         self._spare_copies: defaultdict[str, list[str]] = defaultdict(list)
         #: What has been added since the last ``preload``.
-        self.added = WarmUp({}, {}, [], [], Counter())
+        self.added = WarmUp({}, {}, {}, [], [], Counter())
 
     def find_spec(self, name: str, path: Sequence[str]) -> ModuleSpec | None:
         """Return what ``PathFinder`` finds for a module in these absolute directories."""
@@ -94,6 +102,15 @@ class ImportCache:
             self.added.sources[loader.path] = name
         return self._code[loader.path]
 
+    def read_metadata(self, distribution: Any, name: str) -> str | None:
+        """Return what ``PathDistribution.read_text`` does."""
+        file = str(distribution._path), str(name)
+        if file not in self._metadata:
+            with harness():
+                self._metadata[file] = _read_metadata(distribution, name)
+            self.added.metadata[file] = self._metadata[file]
+        return self._metadata[file]
+
     def compile_pattern(self, pattern: Any, flags: int = 0) -> re.Pattern[Any]:
         """Compile a regular expression that is not in the cache of ``re``."""
         if type(pattern) not in (str, bytes) or len(self._patterns) >= _PATTERNS_MAX:
@@ -119,6 +136,7 @@ class ImportCache:
     def preload(self, warm_up: WarmUp) -> None:
         """Add what a forked run has needed, so that the next fork finds it. No run may be in progress."""
         self._locations |= warm_up.locations
+        self._metadata |= warm_up.metadata
         for file, name in warm_up.sources.items():
             with suppress(OSError, SyntaxError):  # the file has changed since
                 self.get_code(SourceFileLoader(name, file), name)
@@ -130,7 +148,7 @@ class ImportCache:
         for file, count in warm_up.extensions.items():
             spare = self._spare_copies[file]
             spare += [_load_copy(file) for _ in range(count - len(spare))]
-        self.added = WarmUp({}, {}, [], [], Counter())
+        self.added = WarmUp({}, {}, {}, [], [], Counter())
 
 
 def _location_of(spec: ModuleSpec) -> _Location:
@@ -154,6 +172,3 @@ def _load_copy(file: str) -> str:
         finally:
             os.unlink(copy)
     return copy
-
-
-_TEMPORARY_DIRECTORY: Final = os.environ.get("TMPDIR") or "/tmp"

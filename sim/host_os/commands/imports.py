@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import copy
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.metadata import PathDistribution
 from types import CodeType, ModuleType
 from typing import Any, Final
 
@@ -38,6 +39,7 @@ _SHARING_ADVICE: Final = (
 _find_and_load = _BOOTSTRAP._find_and_load
 _lock_unlock_module = _BOOTSTRAP._lock_unlock_module
 _find_spec = PathFinder.find_spec
+_read_metadata = PathDistribution.read_text
 _get_code = SourceFileLoader.get_code
 _create_dynamic = _imp.create_dynamic
 _exec_dynamic = _imp.exec_dynamic
@@ -60,11 +62,17 @@ class Importer:
                 return self._cache.get_code(loader, name)
             return _get_code(loader, name)
 
+        def read_metadata(distribution: PathDistribution, name: str) -> str | None:
+            if self._switcher.is_in_command:
+                return self._cache.read_metadata(distribution, name)
+            return _read_metadata(distribution, name)
+
         return {
             Attribute(_BOOTSTRAP, "_find_and_load"): self._find_and_load,
             Attribute(_BOOTSTRAP, "_lock_unlock_module"): self._await_initialization,
             Attribute(PathFinder, "find_spec"): self._find_spec,
             Attribute(SourceFileLoader, "get_code"): get_code,
+            Attribute(PathDistribution, "read_text"): read_metadata,
             Attribute(_imp, "create_dynamic"): self._create_extension,
             Attribute(_imp, "exec_dynamic"): self._execute_extension,
             Attribute(vars(re)["_compiler"], "compile"): self._cache.compile_pattern,

@@ -325,6 +325,11 @@ class Owners(trio.abc.Instrument):
 
     def _sort(self) -> None:
         """Find the owners of the newest objects. The collection only moves them to the next generation."""
+        if Kernel.is_disposable:
+            self._read_youngest_generation()
+            gc.freeze()  # empties that generation without visiting its objects
+            self._mark(self._owner)
+            return
         self._is_sorting = True
         try:
             gc.collect(0)

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import importlib
 import os
-import sys
 import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
-from functools import partial
 from typing import Any
 
 import cachetools
@@ -77,23 +74,31 @@ async def test_file_lock_has_one_living_holder(world: SimulatedWorld, kind: str)
     await lock_has_one_living_holder(world, 3 * [PROCESS_LOCKS[kind]])
 
 
-def import_filelock_again() -> Any:
-    """Return ``FileLock`` from a new copy of filelock, which has its own module state."""
-    for name in [name for name in sys.modules if name.partition(".")[0] == "filelock"]:
-        module = sys.modules.pop(name)
-        sys.modules[f"copy{id(module)}.{name}"] = module  # a run replaces system calls only in these modules
-    return importlib.import_module("filelock").FileLock
+#: filelock keeps the PID in a global, so each process needs its own modules.
+FILELOCK_PROGRAM = """
+import os, time, filelock
 
-
-# filelock keeps the PID in a global. If processes shared it, each would take the other's PID for a sign of a
-# fork, and close the descriptors of the other's locks.
-FILELOCK_COPIES = [import_filelock_again() for _ in range(3)]
+for _ in range(2):
+    with filelock.FileLock("/data/lock"):
+        os.close(os.open(f"/data/holder-{os.getpid()}", os.O_CREAT))
+        time.sleep(0.05)
+        for name in os.listdir("/data"):
+            if name.startswith("holder-") and name != f"holder-{os.getpid()}":
+                try:
+                    os.kill(int(name.partition("-")[2]), 0)
+                except ProcessLookupError:
+                    continue
+                raise AssertionError("two holders")
+        os.remove(f"/data/holder-{os.getpid()}")
+"""
 
 
 @SHORT_SEARCH
 @tercet.simulate(faults="kill,kill-process,pause")
 async def test_filelock_has_one_living_holder(world: SimulatedWorld) -> None:
-    await lock_has_one_living_holder(world, [partial(copy, "lock") for copy in FILELOCK_COPIES])
+    host = world.host("app")
+    for started in [host.start(["python", "-c", FILELOCK_PROGRAM]) for _ in range(3)]:
+        await started.wait()
 
 
 # -- between threads --------------------------------------------------------------------------------

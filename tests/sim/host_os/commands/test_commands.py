@@ -1,0 +1,281 @@
+"""A command is a process with its own modules, arguments, environment and output."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+from textwrap import dedent
+from typing import Any
+
+import pytest
+import trio
+
+from tercet.sim.host_os.commands.command_line import parse_command
+from tercet.sim.host_os.preemption import Preempt
+from tercet.sim.testbed.host import ProgramExited
+from tercet.sim.testbed.world import SimulatedWorld
+from tercet.sim.timeline import NoteEvent
+
+
+def write(directory: Path, **modules: str) -> None:
+    for name, source in modules.items():
+        (directory / f"{name}.py").write_text(dedent(source))
+
+
+def run_side_by_side(directory: Path, *commands: str, seed: int = 1, **options: Any) -> list[str]:
+    """Run each command on a host of its own, and return their outputs."""
+
+    async def test(world: SimulatedWorld) -> list[str]:
+        hosts = [world.host(f"h{number}", directory=directory) for number in range(len(commands))]
+        programs = [host.start(command) for host, command in zip(hosts, commands, strict=True)]
+        return [(await program.wait()).strip() for program in programs]
+
+    return SimulatedWorld(seed, **options).run(test)
+
+
+# -- the command line -------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "app --bind 0.0.0.0:$PORT ${PORT}x",
+        """app 'a $PORT b' "c $PORT 'd'" \\$PORT "\\$PORT" """,
+        "app ${UNSET:-8000} ${PORT:-1} 'x && y' %h",
+    ],
+)
+def test_line_has_the_words_that_the_shell_finds(line: str) -> None:
+    environment = {"PORT": "80"}
+    printed = subprocess.check_output(["/bin/sh", "-c", f"printf '%s\\n' {line}"], env=environment, text=True)
+    assert list(parse_command(line, environment, "/").arguments) == printed.splitlines()
+
+
+@pytest.mark.parametrize(
+    ("line", "error", "message"),
+    [
+        ("python a.py && python b.py", ValueError, "needs a shell for '&'"),
+        ("python a.py > log", ValueError, "needs a shell"),
+        ("python a.py $PORT", ValueError, r"\$PORT, which is not set"),
+        ("A=1", ValueError, "names no program"),
+        ("python", ValueError, "needs a script"),
+        ("python -O a.py", ValueError, "-O is not simulated"),
+        ("env", ValueError, "env is not a Python program"),
+        ("no-such-program", FileNotFoundError, "install its package.*no-such-program"),
+    ],
+)
+def test_command_that_cannot_run_is_rejected(
+    tmp_path: Path, line: str, error: type[Exception], message: str
+) -> None:
+    with pytest.raises(error, match=message):
+        run_side_by_side(tmp_path, line)
+
+
+@pytest.mark.parametrize("start", ["show.py", "-m show", "-u -c 'import show'"])
+def test_command_starts_as_python_starts_it(tmp_path: Path, start: str) -> None:
+    source = """
+        import os, sys
+        main = sys.modules["__main__"]
+        print(sys.argv, sys.path[:2], os.getcwd(), os.environ["A"], getattr(main, "__file__", None), __name__)
+    """
+    write(tmp_path, show=source)
+    line = f"A='1 2' PYTHONPATH=lib {sys.executable} {start} x 'y z'"
+    real = subprocess.check_output(line, shell=True, cwd=tmp_path, text=True)
+    assert run_side_by_side(tmp_path, line) == [real.strip()]
+
+
+def test_installed_console_script_runs(tmp_path: Path) -> None:
+    write(tmp_path, hello="x = 1")
+    [output] = run_side_by_side(tmp_path, "pygmentize -f raw hello.py")
+    assert "Token.Operator\t'='" in output
+
+
+# -- what is private --------------------------------------------------------------------------------
+
+
+def test_each_process_has_its_own_state(tmp_path: Path) -> None:
+    source = """
+        import http.client, json, logging, os, socket, sys, threading, time, warnings
+        import click
+
+        name = sys.argv[1]
+        click.mark = os.environ["MARK"] = name
+        os.environ["TZ"] = f"{name}-{len(name)}"
+        time.tzset()
+        socket.setdefaulttimeout(len(name))
+        logging.basicConfig(format=name + " %(message)s", stream=sys.stdout)
+        warnings.filterwarnings("error", name)
+        http.client.HTTPConnection.mark = threading.mark = lambda: name
+        time.sleep(1)
+        import click
+
+        marks = {click.mark, os.environ["MARK"], sys.argv[1], time.tzname[0], warnings.filters[0][1].pattern}
+        marks |= {http.client.HTTPConnection.mark(), threading.mark()}
+        logging.warning("%s %s %s", marks, socket.getdefaulttimeout(), time.localtime().tm_gmtoff // 3600)
+    """
+    write(tmp_path, app=source)
+    before = (list(sys.path), dict(os.environ), time.tzname, list(logging.root.handlers), object.__hash__)
+    outputs = run_side_by_side(tmp_path, "python -m app ONE", "python -m app OTHER")
+    assert outputs == ["ONE {'ONE'} 3.0 3", "OTHER {'OTHER'} 5.0 5"]
+    assert (sys.path, os.environ, time.tzname, logging.root.handlers, object.__hash__) == before
+    assert not hasattr(threading, "mark")
+    assert not hasattr(sys.modules.get("click"), "mark")
+
+
+def test_environment_of_the_test_is_not_inherited(tmp_path: Path) -> None:
+    [names] = run_side_by_side(tmp_path, "python -c 'import os; print(*sorted(os.environ))'")
+    assert names == "HOME HOSTNAME LANG PATH"
+
+
+def test_extension_module_has_its_own_static_variables(tmp_path: Path) -> None:
+    """PyYAML's extension keeps the Python classes that it has imported in static variables."""
+    source = """
+        import time, yaml
+        time.sleep(1)
+        print(type(yaml.compose("a", yaml.CLoader)) is yaml.ScalarNode, yaml._yaml.__file__)
+    """
+    write(tmp_path, app=source)
+    installed = pytest.importorskip("yaml._yaml").__file__
+    assert run_side_by_side(tmp_path, "python app.py", "python app.py") == [f"True {installed}"] * 2
+
+
+def test_shared_package_is_the_one_of_the_test(tmp_path: Path) -> None:
+    line = "python -c 'import click; print(id(click.Command))'"
+    outputs = run_side_by_side(tmp_path, line, line, shared_packages=["click"])
+    assert outputs == [str(id(pytest.importorskip("click").Command))] * 2
+
+
+def test_forward_reference_resolves_to_the_class_of_its_process(tmp_path: Path) -> None:
+    source = """
+        import typing
+        def find() -> typing.Optional["Order"]: ...
+        class Order: ...
+        print(typing.get_type_hints(find)["return"] == typing.Optional[Order])
+    """
+    write(tmp_path, app=source)
+    assert run_side_by_side(tmp_path, "python -m app", "python -m app") == ["True", "True"]
+
+
+def test_restart_imports_the_modules_again(tmp_path: Path) -> None:
+    write(
+        tmp_path,
+        state="starts = []",
+        app="import state, time; state.starts += [1]; print(state.starts); time.sleep(2)",
+    )
+
+    async def test(world: SimulatedWorld) -> str:
+        program = world.host("web", directory=tmp_path).start("python -m app")
+        await trio.sleep(1)
+        program.kill()
+        return await program.wait()
+
+    assert SimulatedWorld(1).run(test) == "[1]\n[1]\n"
+
+
+# -- imports are program code -----------------------------------------------------------------------
+
+
+def test_top_level_of_a_module_is_seeded_and_keeps_its_exit_handler(tmp_path: Path) -> None:
+    source = """
+        import atexit, uuid
+        class Channel:
+            def __init__(self, number): self.number = number
+        order = [channel.number for channel in {Channel(number) for number in range(20)}]
+        atexit.register(print, uuid.uuid4(), order)
+    """
+    write(tmp_path, library=source)
+    outputs = [run_side_by_side(tmp_path, "python -c 'import library'", seed=seed)[0] for seed in (1, 1, 2)]
+    assert outputs[0] == outputs[1]
+    assert all(
+        one != other for one, other in zip(outputs[0].split(" ", 1), outputs[2].split(" ", 1), strict=True)
+    )
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_threads_wait_for_an_import_in_progress_unless_it_is_circular(tmp_path: Path, seed: int) -> None:
+    source = """
+        import threading
+        def use(name): print(__import__(name).value)
+        for name in ("a", "b", "slow", "slow"):
+            threading.Thread(target=use, args=[name]).start()
+    """
+    write(
+        tmp_path,
+        app=source,
+        slow="import time; time.sleep(1); value = 1",
+        a="import time; time.sleep(1); import b; value = 1",
+        b="import time; time.sleep(1); import a; value = 1",
+    )
+    [output] = run_side_by_side(tmp_path, "python app.py", seed=seed, preempt=Preempt.CALLS | Preempt.CODE)
+    assert output.count("1") == 4
+
+
+def test_files_of_a_command_stay_on_its_host(tmp_path: Path) -> None:
+    line = """python -c 'import os; open("new", "x").close(); print(os.listdir())'"""
+    assert run_side_by_side(tmp_path, line, line) == ["['new']"] * 2
+    assert not list(tmp_path.iterdir())
+
+
+# -- output and errors ------------------------------------------------------------------------------
+
+
+def test_timeline_has_each_line_and_log_record_once(tmp_path: Path) -> None:
+    write(tmp_path, app="import logging; print('ready'); logging.warning('slow')")
+
+    async def test(world: SimulatedWorld) -> str:
+        program = world.host("web", directory=tmp_path).start("python app.py")
+        await program.wait()
+        return program.stderr
+
+    world = SimulatedWorld(1)
+    assert world.run(test) == "WARNING:root:slow\n"
+    notes = [(event.host, event.text) for event in world.timeline if isinstance(event, NoteEvent)]
+    assert notes == [("web", "ready"), ("web", "warning: slow")]
+
+
+def test_exit_status_comes_with_the_end_of_standard_error(tmp_path: Path) -> None:
+    write(tmp_path, app="import argparse; argparse.ArgumentParser().parse_args()")
+    with pytest.raises(ProgramExited, match=r"(?s)app.py exited with 2.*unrecognized arguments: --port"):
+        run_side_by_side(tmp_path, "python app.py --port")
+
+
+def starts_of_failing_service(directory: Path, statement: str, *, has_fault: bool) -> list[int]:
+    write(directory, app=f"import time; print(round(time.monotonic())); {statement}")
+
+    async def test(world: SimulatedWorld) -> list[int]:
+        if has_fault:
+            world.pause(world.host("db"))
+        program = world.host("web", directory=directory).start("python app.py")
+        await trio.sleep(10)
+        times = list(map(json.loads, program.stdout.split()))
+        return [moment - times[0] for moment in times]
+
+    return SimulatedWorld(1).run(test)
+
+
+@pytest.mark.parametrize("statement", ["raise ConnectionError", "raise SystemExit(3)"])
+def test_failing_command_restarts_only_after_a_fault(tmp_path: Path, statement: str) -> None:
+    assert starts_of_failing_service(tmp_path, statement, has_fault=True) == [0, 1, 3, 7]
+    with pytest.raises((ConnectionError, ProgramExited)):
+        starts_of_failing_service(tmp_path, statement, has_fault=False)
+
+
+def test_failed_assertion_of_a_command_fails_the_test_after_a_fault(tmp_path: Path) -> None:
+    with pytest.raises(AssertionError, match="invariant"):
+        starts_of_failing_service(tmp_path, "assert False, 'invariant'", has_fault=True)
+
+
+def test_command_reaches_the_cluster(tmp_path: Path) -> None:
+    source = """
+        import tercet
+        with tercet.connect_sync() as db:
+            db.put("greeting", "hello")
+            print(db.get("greeting"))
+    """
+    write(tmp_path, app=source)
+    assert run_side_by_side(tmp_path, "python app.py", members=1) == ["hello"]
