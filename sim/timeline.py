@@ -6,6 +6,7 @@ Code that needs a fact reads a field of an event. ``text`` is for people, and no
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -52,6 +53,8 @@ _LONG_CALL_SECONDS: Final = 0.001  # the text of a longer call includes its star
 _TEXT_MAX: Final = 400  # characters of one line
 #: A request that changes nothing must be this many times closer to a fault than a write, to be shown.
 _READ_PENALTY: Final = 3
+_THREAD_COLUMN_MAX: Final = 24  # a longer name does not widen the other lines
+_COLOR: Final = re.compile(r"\x1b\[[\d;]*m")  # some programs log them even without a terminal
 _RUNNING: dict[Engine, Timeline] = {}
 
 
@@ -381,6 +384,7 @@ class Timeline:
 
     def note(self, host: str, text: str, event_type: type[NoteEvent] = NoteEvent, thread: str = "") -> None:
         """Append a note, and add it to the trace."""
+        text = _COLOR.sub("", text)
         self.add(event_type(at=self.now(), host=host, text=text, thread=thread))
         self._to_trace("note", f"{host} {text}".strip())
 
@@ -551,7 +555,7 @@ def format_timeline(events: Sequence[TimelineEvent], heading: str, limit: int) -
     if any(event.is_suspect for event in events):
         heading += " (> marks the calls that contradict each other)"
     calls = [event for position in shown if isinstance(event := events[position], ProgramCallEvent)]
-    thread_width = max((len(call.thread) for call in calls), default=0)
+    thread_width = min(max((len(call.thread) for call in calls), default=0), _THREAD_COLUMN_MAX)
     lines = [f"{heading}:"]
     for is_shown, positions in groupby(range(len(events)), shown.__contains__):
         group = [events[position] for position in positions]

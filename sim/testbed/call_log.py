@@ -54,7 +54,11 @@ _FILE_CALLS: Final = {
     "pwrite": 3,
     "lockf": 4,
 }
+_READING_CALLS: Final = frozenset(
+    ("close", "stat", "lstat", "fstat", "access", "listdir", "scandir", "readlink", "read", "pread")
+)
 _BRACKETS: Final[dict[type, tuple[str, str]]] = {list: ("[", "]"), dict: ("{", "}")}
+_READING_MODES: Final = ([], ["O_RDONLY"], ["'r'"], ["'rb'"], ["'rt'"])  # as they are shown
 _STATEMENTS: Final = ("execute", "executemany", "executescript")
 _FETCHES: Final = ("fetchone", "fetchmany", "fetchall", "__next__")
 _OPEN_FLAGS: Final = ("O_WRONLY", "O_RDWR", "O_CREAT", "O_EXCL", "O_TRUNC", "O_APPEND")
@@ -69,7 +73,8 @@ _Connection, _Cursor = sqlite3.Connection, sqlite3.Cursor  # the real classes
 class _Entry(NamedTuple):
     moment: Moment
     event: ProgramCallEvent
-    is_library_lock: bool = False  # an installed package uses a lock of its own
+    is_routine: bool = False  # a library uses a lock or reads a file, and nothing unusual happens
+    file_name: str = ""  # of the file that it reads, without its directory
 
 
 class CallLog:
@@ -80,6 +85,8 @@ class CallLog:
         self._timeline = timeline
         #: The starts and ends of calls.
         self._calls: deque[_Entry] = deque(maxlen=_CALLS_MAX)
+        #: The names, without directories, of the files that programs have changed or locked.
+        self._changed_names: set[str] = set()
         #: Numbers the moments.
         self._order = count()
         #: The bytes of the programs' connections.
@@ -106,14 +113,18 @@ class CallLog:
             return hosts in blocked_links or hosts[::-1] in blocked_links
 
         requests = [_Entry(*placed) for placed in request_events(self.traffic, now, is_cut)]
-        # Drivers and frameworks take dozens of locks for each request.
+        # Drivers and frameworks take dozens of locks for each request, and read their own files.
         speakers = {
             host for item in self.traffic.connections for host in (item.client.host, item.server.host)
         }
-        calls = [call for call in self._calls if not (call.is_library_lock and call.event.host in speakers)]
+        calls = [
+            call
+            for call in self._calls
+            if not call.is_routine or call.event.host not in speakers or call.file_name in self._changed_names
+        ]
         events: list[TimelineEvent] = []
         copied = 0
-        for moment, call, _ in sorted([*calls, *requests], key=lambda entry: entry.moment):
+        for moment, call, *_ in sorted([*calls, *requests], key=lambda entry: entry.moment):
             events += self._timeline.events[copied : moment.position]
             copied = moment.position
             if events and _is_start_of(events[-1], call):  # nothing has happened in between
@@ -184,7 +195,19 @@ class CallLog:
             return "" if result is None or name in ("fcntl", "scandir") else _describe_value(result)
 
         call = "read" if name in ("readall", "readinto") else name
-        return self._record(f"{call}({', '.join([subject, *shown])})", perform, describe)
+        text = f"{call}({', '.join([subject, *shown])})"
+        if call in _READING_CALLS or (name == "open" and shown in _READING_MODES):
+            return self._record(text, perform, describe, is_minor=True, file_name=self._name_of(args[0]))
+        is_about_two = name in ("rename", "replace", "link", "symlink")
+        self._changed_names.update(filter(None, map(self._name_of, args[: 2 if is_about_two else 1])))
+        return self._record(text, perform, describe)
+
+    def _name_of(self, file: Any) -> str:
+        """Return the last part of the path of a file, which may be open."""
+        if isinstance(file, str | bytes | PurePath | os.DirEntry):
+            return os.path.basename(os.fsdecode(file))
+        description = self._description_of(file)
+        return "" if description is None else description.node.name
 
     def _describe_file(self, file: Any) -> str | None:
         """Return the text for a path or descriptor, or None if it is no file of the program."""
@@ -195,15 +218,20 @@ class CallLog:
             return repr(file.path)
         return self._describe_descriptor(file)
 
-    def _describe_descriptor(self, file: Any) -> str | None:
-        """Return text such as "<lock #7>". The number distinguishes a file from its replacement."""
+    def _description_of(self, file: Any) -> NodeDescription | None:
+        """Return the open file behind a descriptor or a file object, or None if it is not on the disk."""
         if type(file).__module__ in ("_io", "tempfile"):
             try:
                 file = file.fileno()
             except (AttributeError, OSError, ValueError):  # the call itself reports that
                 return None
         description = self._kernel.descriptors.get(file) if type(file) is int else None
-        if not isinstance(description, NodeDescription):
+        return description if isinstance(description, NodeDescription) else None
+
+    def _describe_descriptor(self, file: Any) -> str | None:
+        """Return text such as "<lock #7>". The number distinguishes a file from its replacement."""
+        description = self._description_of(file)
+        if description is None:
             return None
         node = description.node
         return f"<{node.name or '/'} {self._describe_inode(node.number)}{'' if node.links else ', deleted'}>"
@@ -291,7 +319,7 @@ class CallLog:
             number = self._namesakes[lock_name]
             self._lock_names[lock] = lock_name if number == 1 else f"{lock_name} #{number}"
         call = f"{name} {self._lock_names[lock]}"
-        return self._record(call, perform, lambda result: "False" if result is False else "", is_lock=True)
+        return self._record(call, perform, lambda result: "False" if result is False else "", is_minor=True)
 
     # -- events -----------------------------------------------------------------------------------
 
@@ -299,21 +327,30 @@ class CallLog:
         return Moment(len(self._timeline.events), next(self._order), self._timeline.now())
 
     def _record(
-        self, call: str, perform: Callable[[], Any], describe: Callable[[Any], str], *, is_lock: bool = False
+        self,
+        call: str,
+        perform: Callable[[], Any],
+        describe: Callable[[Any], str],
+        *,
+        is_minor: bool = False,
+        file_name: str = "",
     ) -> Any:
+        """Return ``perform()``, and record it. A minor call takes a lock, or reads the file ``file_name``."""
         thread = self._kernel.thread
         process = CURRENT_PROCESS.get(None) if thread is None else thread.process
         if process is None or not process.alive or thread in self._busy or is_importing():
             return perform()
         event = self._describe_start(process, call)
-        start = _Entry(self._moment(), event, is_lock and event.library_line is not None)
+        is_by_library = event.line is None or event.library_line is not None
+        start = _Entry(self._moment(), event, is_minor and is_by_library, file_name)
         self._queries.pop(thread, None)
         self._calls.append(start)
         self._busy.add(thread)
         try:
             result = perform()
         except BaseException as error:
-            self._finish(start, _describe_error(error), has_failed=True)
+            is_usual = isinstance(error, FileNotFoundError | NotADirectoryError | ProcessDied)
+            self._finish(start, _describe_error(error), has_failed=True, is_usual=is_usual)
             raise
         finally:
             self._busy.discard(thread)
@@ -338,7 +375,7 @@ class CallLog:
             library_line=caller if has_caller and caller != line else None,
         )
 
-    def _finish(self, start: _Entry, outcome: str, *, has_failed: bool) -> None:
+    def _finish(self, start: _Entry, outcome: str, *, has_failed: bool, is_usual: bool = True) -> None:
         """Add the end of a call. Its start stays only if something else has happened in between.
 
         A thread that is preempted in ``open`` may have truncated the file long before the call returns.
@@ -348,7 +385,9 @@ class CallLog:
             self._calls.pop()
         end = replace(start.event, at=moment.at, is_start=False, outcome=outcome, has_failed=has_failed)
         has_waited = moment.at - start.moment.at >= _LOCK_WAIT_SECONDS
-        self._calls.append(_Entry(moment, end, start.is_library_lock and not has_waited))
+        self._calls.append(
+            _Entry(moment, end, start.is_routine and is_usual and not has_waited, start.file_name)
+        )
 
 
 def name_of_caller(kernel: Kernel) -> str:

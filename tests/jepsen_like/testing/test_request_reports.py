@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import pickle
 import socket
 import time
@@ -89,6 +90,19 @@ def test_requests_on_one_connection_show_their_lines_and_polling_is_folded() -> 
         ("shop", "pay", "bank")
     }
     assert 'connection.request(method, "/charges", body)' in format_failure(result, [], result)
+
+
+def test_library_reads_only_of_changed_files_appear_among_requests() -> None:
+    def pay() -> None:
+        Path("state").write_text("x")
+        library = {"__name__": "library", "__file__": "/site-packages/library.py", "os": os}
+        exec("os.path.exists('.netrc'), os.path.exists('state')", library)
+        os.path.exists("own")
+        post("/charges")
+
+    result = run(lambda world: world.host("shop").start(pay).wait())
+    report = format_failure(result, [], result)
+    assert [name for name in (".netrc", "state", "own") if f"stat('{name}')" in report] == ["state", "own"]
 
 
 def test_response_after_the_clients_timeout_is_marked_as_executed() -> None:
