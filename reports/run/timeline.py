@@ -19,11 +19,12 @@ from tercet.sim.timeline import CallEvent, CrashEvent, FaultEvent, RequestEvent,
 from tercet.sim.violation import Checker, Violation
 
 from ..trace.view import STATE_CHANGE, View
-from .chart import Bar, Row
+from .chart import Bar, Row, shortened
 
 __all__ = ["Steps", "event_bar", "event_row", "event_rows", "member_rows", "operation_rows", "watch_rows"]
 
 _SECOND = 1e9
+_REQUEST_CHARS = 80  # in the label of a row
 #: The CSS classes that differ from the kinds of their events.
 _CSS_CLASSES = {"crash": "down", "error": "delivery wrong", "member": "note"}
 
@@ -109,7 +110,7 @@ def event_row(event: TimelineEvent, step: int = -1) -> Row:
             elif event.end > event.at:
                 small += f", completed in {_format_duration(event.end - event.at)}"
         case RequestEvent():
-            label = event.call
+            label = shortened(event.call, _REQUEST_CHARS)
             css_class = "suspect" if event.warning else ""
             small = event.warning or f"still waiting since {event.began:.3f} s"
         case ViolationEvent():

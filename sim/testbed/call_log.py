@@ -58,7 +58,8 @@ _READING_CALLS: Final = frozenset(
     ("close", "stat", "lstat", "fstat", "access", "listdir", "scandir", "readlink", "read", "pread")
 )
 _BRACKETS: Final[dict[type, tuple[str, str]]] = {list: ("[", "]"), dict: ("{", "}")}
-_READING_MODES: Final = ([], ["O_RDONLY"], ["'r'"], ["'rb'"], ["'rt'"])  # as they are shown
+#: The modes of ``open``, as they are shown.
+_READING_MODES: Final[tuple[list[str], ...]] = ([], ["O_RDONLY"], ["'r'"], ["'rb'"], ["'rt'"])
 _STATEMENTS: Final = ("execute", "executemany", "executescript")
 _FETCHES: Final = ("fetchone", "fetchmany", "fetchall", "__next__")
 _OPEN_FLAGS: Final = ("O_WRONLY", "O_RDWR", "O_CREAT", "O_EXCL", "O_TRUNC", "O_APPEND")
