@@ -15,6 +15,7 @@ import errno
 import os
 import posixpath
 import sqlite3
+import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -352,11 +353,14 @@ class _Vfs:
 # -- the C interface ------------------------------------------------------------------------------
 
 _open_files: dict[int, _File] = {}  # by the address of the ``sqlite3_file``
-_c_functions: list[object] = []  # keeps the callbacks alive
+#: The callbacks and structures to which SQLite has pointers. They are never freed, because the interpreter's
+#: last garbage collection may close a connection that a program has left open.
+_c_objects: list[object] = []
+ctypes.pythonapi.Py_IncRef(ctypes.py_object(_c_objects))
 
 
 def _c_function(function: Callable[..., int], *arguments: Any) -> int | None:
-    _c_functions.append(pointer := CFUNCTYPE(c_int, c_void_p, *arguments)(function))
+    _c_objects.append(pointer := CFUNCTYPE(c_int, c_void_p, *arguments)(function))
     return ctypes.cast(pointer, c_void_p).value
 
 
@@ -368,8 +372,11 @@ def _callback(method: Callable[..., int | None], failure: int | None, *arguments
             the method runs for every caller, as it must if it releases something.
         arguments: The C types of the arguments after the first.
     """
+    is_finalizing = sys.is_finalizing  # by then, the module's names may have been cleared
 
     def call(address: int, *args: Any) -> int:
+        if is_finalizing():
+            return failure or 0
         try:
             if method is _Vfs.open:  # or SQLite would close the file after a failure
                 c_void_p.from_address(args[1]).value = None
@@ -447,6 +454,7 @@ _C_VFS: Final = _CVfs(
     sleep=_callback(_Vfs.sleep, _IOERR, c_int),
     current_time_int64=_callback(_Vfs.current_time_int64, _IOERR, POINTER(c_int64)),
 )
+_c_objects += [_IO_METHODS, _C_VFS]
 
 
 @cache
