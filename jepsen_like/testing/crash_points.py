@@ -109,8 +109,8 @@ def _around(operations: Iterable[tuple[HostIo, int]]) -> list[CrashPoint]:
 
 
 def crash_points(result: SimulationResult, hosts: Collection[str]) -> list[CrashPoint]:
-    """Return the crash points of these hosts in a run, in the order of time."""
-    return _around(_numbered(result, hosts))
+    """Return the crash points of these hosts in a run, in the order of time. A real server has none."""
+    return _around(_numbered(result, set(hosts) - set(result.servers)))
 
 
 def after_last_call(points: Iterable[CrashPoint]) -> list[CrashPoint]:

@@ -38,6 +38,7 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
     clients: int
     limit: float
     machines: tuple[type[StateMachine], ...] = ()
+    servers: dict[str, str] = {}  # the kind of each real server, by host
 
 
 class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,6 +54,7 @@ class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
     timeline_with_calls: list[TimelineEvent] | None = None
     names: tuple[str, ...] = ()  # all that a fault could name, including "leader" and "test"
     shared_hosts: tuple[str, ...] = ()  # those that ran several programs at once
+    servers: tuple[str, ...] = ()  # the hosts of real servers
     active_seconds: float = 0.0  # until the test first waited for healing, or ended
     activity: Sequence[HostIo] = ()  # the programs' network and disk operations
     coverage: frozenset[str] = frozenset()
@@ -121,6 +123,7 @@ def run_test(
         plan.seed,
         members=setup.members,
         clients=setup.clients,
+        servers=setup.servers,
         schedule=plan.schedule,
         pct=plan.pct,
         preempt=plan.preempt,
@@ -163,6 +166,7 @@ def run_test(
         timeline_with_calls=None if call_log is None else fold_repeated_calls(call_log.merged()),
         names=world._names(),
         shared_hosts=tuple(name for name, host in world.hosts.items() if host.is_shared),
+        servers=tuple(setup.servers),
         active_seconds=active_seconds,
         activity=activity,
         coverage=world.coverage,

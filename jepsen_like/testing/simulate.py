@@ -10,7 +10,7 @@ import inspect
 import os
 import re
 import sys
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial, wraps
 from pathlib import Path
 from types import SimpleNamespace, TracebackType
@@ -25,6 +25,7 @@ from tercet.core.suggest import unknown_name_message
 from tercet.net.statemachine.base import StateMachine
 from tercet.sim.faults.catalog import Environment, parse_kinds
 from tercet.sim.host_os.preemption import Preempt, Preemption
+from tercet.sim.host_os.servers.programs import require_valid_servers
 from tercet.sim.schedules import require_valid_schedule
 
 from .distinct_failures import DistinctFailures
@@ -53,6 +54,7 @@ def simulate(
     *,
     members: int = 0,
     clients: int = 0,
+    servers: Mapping[str, str] | None = None,
     faults: str = "all",
     file_system: FileSystem = "posix",
     seeds: int | Iterable[int] | None = None,
@@ -86,6 +88,8 @@ def simulate(
     Args:
         members: The number of cluster members, 0 to 9.
         clients: The number of hosts for the test's programs, >= 0. ``world.host`` creates more.
+        servers: Real servers, by host name: "postgresql" listens on port 5432, and "redis" on 6379. Each run
+            starts private ones, which follow virtual time.
         faults: The faults to inject: "all", "none", or a comma-separated list of kinds and families. ``tercet
             sim run --faults '?'`` lists them.
         file_system: What a power cut may lose. The search tries the rules of ext4 and XFS first. With
@@ -112,7 +116,10 @@ def simulate(
     if members:
         environment |= Environment.MEMBERS
     kinds = parse_kinds(faults, environment)
-    setup = Setup(members=members, clients=clients, limit=limit, machines=tuple(machines))
+    require_valid_servers(servers or {})
+    setup = Setup(
+        members=members, clients=clients, limit=limit, machines=tuple(machines), servers=dict(servers or {})
+    )
 
     def decorate(test: AsyncTest) -> Callable[..., None]:
         if not inspect.iscoroutinefunction(test):

@@ -7,6 +7,7 @@ table of what is replaced. Tercet's members do not use this package: they reach 
 Layers (``pyproject.toml`` enforces them). A row imports only from the rows below it::
 
     patches
+    servers
     commands  trio_api  databases  isolation
     network  process
     fs

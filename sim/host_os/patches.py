@@ -51,6 +51,7 @@ from .process import (
     thread_locks,
     threads,
 )
+from .servers import libpq
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -417,6 +418,18 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "sqlite3.Connection": _Class(sqlite.Connection),
     "sqlite3.Cursor": _Class(sqlite.Cursor),
     "sqlite3.connect": sqlite.connect,
+    # The drivers that use libpq
+    **{
+        name: libpq.redirecting(name)
+        for name in (
+            "psycopg.connection.conninfo_attempts",
+            "psycopg.connection_async.conninfo_attempts_async",
+            "psycopg2._connect",
+        )
+    },
+    "psycopg.waiting.wait": libpq.in_python("wait_poll"),
+    "psycopg.waiting.wait_connect": libpq.in_python("wait_connect_gen"),
+    "psycopg.waiting._ready": libpq.in_python("_ready_poll"),
     # Trio
     "trio.run": trio_api.run,
     "trio.to_thread.run_sync": trio_api.to_thread,

@@ -14,7 +14,7 @@ import re
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from typing import Any, Final, TypeVar, overload
 
 import trio
@@ -34,6 +34,8 @@ from ..host_os.isolation.watchdog import ProgramHung, blocked_threads
 from ..host_os.kernel import current_process
 from ..host_os.preemption import Preempt, Preemption
 from ..host_os.process import signals
+from ..host_os.servers.programs import require_valid_servers
+from ..host_os.servers.relay import Relay, running_servers
 from ..schedules import require_valid_schedule
 from ..simulation import Simulation
 from ..timeline import ErrorEvent, LostWriteEvent, PreemptionEvent, TimelineEvent
@@ -87,6 +89,7 @@ class SimulatedWorld:
         seed: Determines the run, together with the other arguments.
         members: Number of cluster members (n1, n2, ...). 0 means no cluster.
         clients: Number of hosts for programs (c1, c2, ...). ``host`` adds more.
+        servers: Real servers, by host name: "postgresql" listens on port 5432, and "redis" on 6379.
         schedule: Faults, timed from the start of the test.
         pct: Order tasks by fixed random priorities (PCT) instead of shuffling each batch.
         preempt: Where the seed preempts threads, in addition to the preemptions in ``schedule``.
@@ -104,6 +107,7 @@ class SimulatedWorld:
         *,
         members: int = 0,
         clients: int = 0,
+        servers: Mapping[str, str] | None = None,
         schedule: Schedule = (),
         pct: bool = False,
         preempt: Preempt = Preempt.NEVER,
@@ -115,6 +119,13 @@ class SimulatedWorld:
     ) -> None:
         if file_system not in MODELS:
             raise ValueError(unknown_name_message("file system", file_system, MODELS))
+        require_valid_servers(servers or {})
+        #: The kind of each real server, by host.
+        self._servers = dict(servers or {})
+        #: Holds the servers' initial data from run to run. None uses a temporary directory.
+        self._server_directory: Path | None = None
+        #: If the test passes, the servers' data becomes their initial data.
+        self._saves_servers = False
         scheduler_hook = HostScheduler(Priorities(stream(seed, "priorities")) if pct else None)
         scheduler_hook.on_stop = self._on_paused
         self._simulation = Simulation(
@@ -379,6 +390,7 @@ class SimulatedWorld:
             RunawayCall: A state machine call did not return.
             ProgramHung: A program blocked outside the simulator, or computed without end.
             Escape: Code made a call that cannot be simulated. Any other error becomes its cause.
+            ServerError: A real server is not installed, has exited, or does not become idle.
             Exception: Raised by the test, or by a program that had no waiter.
         """
         if not self._is_generated:
@@ -397,8 +409,14 @@ class SimulatedWorld:
     def _run_checked(self, test: Callable[[SimulatedWorld], Awaitable[T]]) -> T:
         """Run the test. A violation by a member takes precedence, because it may have made the test fail."""
         try:
-            with patches.installed(self._kernel), report_client_calls():
-                result: T = self._simulation.run(self._main, test)
+            with (
+                running_servers(
+                    self._kernel, self._servers, self._server_directory, self._saves_servers
+                ) as relays,
+                patches.installed(self._kernel),
+                report_client_calls(),
+            ):
+                result: T = self._simulation.run(self._main, test, relays)
         except (KeyboardInterrupt, SystemExit, ProgramHung):
             raise
         except BaseException as error:  # pytest.fail raises a BaseException
@@ -439,13 +457,15 @@ class SimulatedWorld:
             lines.append(f"The test also failed, possibly as a consequence: {type(leaf).__name__}: {leaf}")
         raise PropertyViolation(violations[0].property, "\n".join(lines)) from test_error
 
-    async def _main(self, test: Callable[[SimulatedWorld], Awaitable[T]]) -> T:
+    async def _main(self, test: Callable[[SimulatedWorld], Awaitable[T]], relays: Mapping[str, Relay]) -> T:
         self._sim.on_failure = self._on_member_failure
         if self._cluster.names:
             self._sim.environment["ETCDCTL_ENDPOINTS"] = ",".join(self._cluster.endpoints)
         self._sim.adopt(_TEST)
         for number in range(self._clients):
             self.host(f"c{number + 1}")
+        for name, relay in relays.items():
+            self.host(name, relay.serve)
         await self._simulation.boot()
         self._timeline.restart_clock()
         self._nemesis.play(self._schedule)

@@ -15,9 +15,9 @@ import trio
 from ..engine.engine import Engine, seconds_to_ns
 from .host import Host, Process, Waiter
 
-__all__ = ["HostClock", "SimClock"]
+__all__ = ["EPOCH_NS", "HostClock", "SimClock"]
 
-_EPOCH = 1_700_000_000_000_000_000  # the wall clock's reading at virtual time 0, in ns
+EPOCH_NS = 1_700_000_000_000_000_000  # the wall clock's reading at virtual time 0, in ns
 _MILLION = 1_000_000
 
 
@@ -43,7 +43,7 @@ class HostClock:
         self._true = 0
         self._local = 1_000_000_000 * (host.index + 1)  # monotonic readings are not comparable across hosts
         self._rate_ppm = _MILLION
-        self._offset = _EPOCH - self._local
+        self._offset = EPOCH_NS - self._local
         self._timers: dict[_Timer, None] = {}
 
     @property
@@ -90,7 +90,7 @@ class HostClock:
     def correct(self) -> None:
         """Restore the correct rate and wall time, as a time service eventually would."""
         self.set_rate(_MILLION)
-        self._offset = _EPOCH + self._now() - self.monotonic_ns()
+        self._offset = EPOCH_NS + self._now() - self.monotonic_ns()
 
     def start_timer(self, nanoseconds: int, target: _Fires) -> _Timer:
         now = self._now()

@@ -93,6 +93,7 @@ class Pipe:
         "eof",
         "handshake_bytes",
         "in_flight",
+        "is_opaque",
         "last",
         "link",
         "orphaned",
@@ -125,6 +126,7 @@ class Pipe:
         self.eof = False
         #: OpenSSL's entropy is real, so the run must not depend on the bytes, or on the size of a signature.
         self.carries_tls = False
+        self.is_opaque = False  # the digest leaves out its bytes, because a real server takes part
         self.handshake_bytes = 0  # the unread bytes up to the end of the latest TLS handshake message
         self.reader = Waiter(receiver.process)
         self.writer = Waiter(sender.process)
@@ -290,7 +292,7 @@ class Pipe:
             if data:
                 self.buffer.append(data)
                 self.buffered += len(data)
-                checksum = 0 if self.carries_tls else crc32(data)
+                checksum = 0 if self.carries_tls or self.is_opaque else crc32(data)
                 self.engine.note(_NOTE_DELIVERY, receiver.process.host.index, checksum)
             if segment.fin and not cut:
                 self.eof = True
@@ -348,6 +350,11 @@ class Endpoint:
         """Leave the connection's further bytes out of the digest, and deliver handshake messages whole."""
         self._in.carries_tls = True
         self._out.carries_tls = True
+
+    def make_opaque(self) -> None:
+        """Leave the connection's further bytes, in both directions, out of the digest."""
+        self._in.is_opaque = True
+        self._out.is_opaque = True
 
     # -- the port ---------------------------------------------------------------------------------
 

@@ -161,6 +161,7 @@ class SimListener:
         self.ip = ip
         self.key = (process.host.name, port)
         self.backlog = backlog
+        self.is_opaque = False  # the digest leaves out the bytes of its connections
         self._network = network
         self._queue: deque[Endpoint] = deque()
         self._waiter = Waiter(process)
@@ -209,6 +210,8 @@ class SimListener:
             self.cut(reset=True)
 
     def arrived(self, endpoint: Endpoint) -> bool:
+        if self.is_opaque:
+            endpoint.make_opaque()
         self._queue.append(endpoint)
         return self.waiter.fire()
 

@@ -1,0 +1,348 @@
+"""Run libpq, the C library behind psycopg and psycopg2, on the simulated network.
+
+When a program first connects, the run redirects libpq's own calls of the C library to this module: sockets,
+name resolution, clocks and environment variables. libpq then holds a simulated descriptor, so its blocking
+functions, the drivers' wait loops and ``select([connection], ...)`` all work. If it is not redirected, the
+barrier blocks its connections.
+
+No exception can pass through C code. A failed call returns an errno, and signal handlers run afterwards.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+import socket
+import struct
+import sys
+from collections.abc import Callable
+from ctypes import c_char_p, c_int, c_long, c_size_t, c_ssize_t, c_uint, c_void_p
+from functools import cache, partial
+from inspect import unwrap
+from itertools import count
+from types import FrameType
+from typing import Any, Final, NoReturn
+
+from ...engine.escape_guard import Escape, is_guarded_thread
+from ...world.host import ProcessDied
+from ..io.polling import new_poll
+from ..kernel import FIRST_DESCRIPTOR, Kernel, WaitQueue, block, current_kernel, current_process, os_error
+from ..network.sockets import Socket, gethostbyname
+from ..ownership import Owner
+from ..process.environment import wall_ns
+from .import_table import Library, imports_of, loaded_libraries, replace_pointer
+
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
+
+__all__ = ["in_python", "redirecting"]
+
+#: What libpq sends when a connection is closed or collected.
+_TERMINATE: Final = b"X\0\0\0\4"
+#: Kerberos would read the real machine's credentials.
+_DEFAULT_VARIABLES: Final = {"PGGSSENCMODE": "disable"}
+_F_GETFL: Final = 3
+_F_SETFL: Final = 4
+_POLL_REQUEST: Final = struct.Struct("ihh")
+
+#: Unlike other descriptors, these differ from run to run. Python may collect a connection of an earlier
+#: run at any time, and libpq then closes its number.
+_numbers = count(1 << 30)
+#: By descriptor, the creator of each socket that libpq has not closed, in any run.
+_owners: dict[int, Owner] = {}
+
+
+class _Redirection:
+    """The state of one run."""
+
+    def __init__(self) -> None:
+        self.sockets: dict[int, Socket] = {}  # by descriptor
+        self.strings: dict[str, ctypes.Array[ctypes.c_char]] = {}  # the results of ``getenv``, by value
+        self.unlocked = WaitQueue()  # fires when psycopg2 releases the mutex of a connection
+        self._libraries: set[Library] = set()  # those that are redirected
+
+    def add(self, library: Library, names: tuple[str, ...]) -> None:
+        """Redirect these functions of a library until the run ends."""
+        if library in self._libraries:
+            return
+        self._libraries.add(library)
+        pointers = imports_of(library)
+        for name in names:
+            if name in pointers:
+                previous = replace_pointer(pointers[name], ctypes.cast(_callback(name), c_void_p).value or 0)
+                current_kernel().cleanups.append(partial(replace_pointer, pointers[name], previous))
+
+
+def _state() -> _Redirection:
+    return current_kernel().singleton(_Redirection)
+
+
+# -- the stand-ins for the drivers ----------------------------------------------------------------
+
+
+def redirecting(name: str) -> Callable[..., Any]:
+    """Return a stand-in for a driver's function that precedes each connection. ``name`` is qualified."""
+    module, _, function = name.rpartition(".")
+
+    def stand_in(*args: Any, **options: Any) -> Any:
+        if sys.platform == "linux" and sys.maxsize > 2**32:
+            _redirect_libraries()
+        return unwrap(getattr(sys.modules[module], function))(*args, **options)
+
+    return stand_in
+
+
+def in_python(function: str) -> Callable[..., Any]:
+    """Return a stand-in that calls a function of ``psycopg.waiting`` instead of its version in C."""
+    return lambda *args, **options: unwrap(getattr(sys.modules["psycopg.waiting"], function))(
+        *args, **options
+    )
+
+
+def _redirect_libraries() -> None:
+    driver = os.fsencode(getattr(sys.modules.get("psycopg2._psycopg"), "__file__", None) or "?")
+    for library in loaded_libraries():
+        if os.path.basename(library.path).startswith((b"libpq.", b"libpq-")):
+            _state().add(library, tuple(_LIBPQ_CALLS))
+        elif library.path == driver:
+            _state().add(library, tuple(_PSYCOPG2_CALLS))
+
+
+# -- the stand-ins for the C library --------------------------------------------------------------
+
+
+def _find(descriptor: int) -> Socket:
+    if descriptor in _owners:
+        _owners[descriptor].check(current_process(), "a PostgreSQL connection")
+    if descriptor not in _state().sockets:
+        raise os_error(errno.EBADF)
+    return _state().sockets[descriptor]
+
+
+def _socket(family: int, kind: int, protocol: int) -> int:
+    kernel = current_kernel()
+    descriptor = next(_numbers)
+    first_number = Socket(family, kind, protocol).detach()
+    kernel.descriptors[descriptor] = kernel.descriptors.pop(first_number)
+    connection = Socket(family, kind, protocol, descriptor)
+    connection.setblocking(not kind & socket.SOCK_NONBLOCK)  # the default timeout is only Python's
+    _state().sockets[descriptor] = connection
+    _owners[descriptor] = Owner(current_process())
+    return descriptor
+
+
+def _close(descriptor: int) -> int:
+    _owners.pop(descriptor, None)
+    if (connection := _state().sockets.pop(descriptor, None)) is not None:
+        current_kernel().close(connection.detach())
+    return 0
+
+
+def _connect(descriptor: int, address: int, size: int) -> int:
+    connection = _find(descriptor)
+    raw = ctypes.string_at(address, size)
+    if connection.family == socket.AF_INET:
+        connection.connect((socket.inet_ntoa(raw[4:8]), int.from_bytes(raw[2:4])))
+    else:
+        connection.connect(raw[2:].rstrip(b"\0"))
+    return 0
+
+
+def _send(descriptor: int, buffer: int, size: int, flags: int) -> int:
+    data = ctypes.string_at(buffer, size)
+    if data == _TERMINATE and not _is_own(descriptor):  # the caller has only released the last reference
+        return size
+    return _find(descriptor).send(data, flags)
+
+
+def _is_own(descriptor: int) -> bool:
+    description = current_kernel().descriptors.get(descriptor)
+    return description is not None and description.process is current_process()
+
+
+def _recv(descriptor: int, buffer: int, size: int, flags: int) -> int:
+    data = _find(descriptor).recv(size, flags)
+    ctypes.memmove(buffer, data, len(data))
+    return len(data)
+
+
+def _poll(request: int, length: int, milliseconds: int) -> int:
+    """libpq polls one descriptor at a time."""
+    descriptor, wanted, _ = _POLL_REQUEST.unpack(ctypes.string_at(request, _POLL_REQUEST.size))
+    poll = new_poll()
+    poll.register(descriptor, wanted)
+    events = dict(poll.poll(milliseconds)).get(descriptor, 0)
+    ctypes.memmove(request, _POLL_REQUEST.pack(descriptor, wanted, events), _POLL_REQUEST.size)
+    return 1 if events else 0
+
+
+def _fcntl(descriptor: int, command: int, argument: int) -> int:
+    connection = _find(descriptor)
+    if command == _F_SETFL:
+        connection.setblocking(not argument & os.O_NONBLOCK)
+    return os.O_NONBLOCK if command == _F_GETFL and not connection.getblocking() else 0
+
+
+def _setsockopt(descriptor: int, level: int, option: int, value: int, size: int) -> int:
+    _find(descriptor).setsockopt(level, option, c_int.from_address(value).value)
+    return 0
+
+
+def _getsockopt(descriptor: int, level: int, option: int, value: int, size: int) -> int:
+    c_int.from_address(value).value = _find(descriptor).getsockopt(level, option)
+    return 0
+
+
+def _getsockname(descriptor: int, address: int, size: int) -> int:
+    connection = _find(descriptor)
+    raw = struct.pack("H", connection.family)
+    if connection.family == socket.AF_INET:
+        host, port = connection.getsockname()
+        raw += port.to_bytes(2) + socket.inet_aton(host) + bytes(8)
+    ctypes.memmove(address, raw, len(raw))
+    c_uint.from_address(size).value = len(raw)
+    return 0
+
+
+def _getaddrinfo(name: bytes | None, service: bytes | None, hints: int, result: int) -> int:
+    """The C library gets a numeric address, and allocates the result that libpq will free."""
+    try:
+        address = gethostbyname(os.fsdecode(name or b"localhost"))
+        socket.inet_aton(address)
+    except OSError:
+        return socket.EAI_NONAME
+    status: int = _real("getaddrinfo")(address.encode(), service, hints, result)
+    return status
+
+
+def _getenv(name: bytes) -> int:
+    key = os.fsdecode(name)
+    value = os.environ.get(key, _DEFAULT_VARIABLES.get(key))
+    if value is None:
+        return 0
+    return ctypes.addressof(
+        _state().strings.setdefault(value, ctypes.create_string_buffer(os.fsencode(value)))
+    )
+
+
+def _gettimeofday(result: int, zone: int | None) -> int:
+    (c_long * 2).from_address(result)[:] = divmod(wall_ns() // 1000, 1_000_000)
+    return 0
+
+
+def _time(result: int | None) -> int:
+    seconds = wall_ns() // 1_000_000_000
+    if result:
+        c_long.from_address(result).value = seconds
+    return seconds
+
+
+def _lock_mutex(mutex: int) -> int:
+    """psycopg2 holds a mutex during each statement, so threads that share a connection wait here."""
+    is_locked = False
+
+    def try_lock() -> bool:
+        nonlocal is_locked
+        is_locked = is_locked or _libc().pthread_mutex_trylock(c_void_p(mutex)) == 0
+        return is_locked
+
+    block("psycopg2", try_lock, None, _state().unlocked)
+    return 0
+
+
+def _unlock_mutex(mutex: int) -> int:
+    status: int = _real("pthread_mutex_unlock")(mutex)
+    _state().unlocked.fire()
+    return status
+
+
+#: By name, the stand-in, the type of the result, and the types of the arguments.
+_LIBPQ_CALLS: Final[dict[str, tuple[Any, ...]]] = {
+    "socket": (_socket, c_int, c_int, c_int, c_int),
+    "close": (_close, c_int, c_int),
+    "connect": (_connect, c_int, c_int, c_void_p, c_uint),
+    "send": (_send, c_ssize_t, c_int, c_void_p, c_size_t, c_int),
+    "recv": (_recv, c_ssize_t, c_int, c_void_p, c_size_t, c_int),
+    "poll": (_poll, c_int, c_void_p, c_size_t, c_int),
+    "fcntl": (_fcntl, c_int, c_int, c_int, c_long),
+    "fcntl64": (_fcntl, c_int, c_int, c_int, c_long),
+    "setsockopt": (_setsockopt, c_int, c_int, c_int, c_int, c_void_p, c_uint),
+    "getsockopt": (_getsockopt, c_int, c_int, c_int, c_int, c_void_p, c_void_p),
+    "getsockname": (_getsockname, c_int, c_int, c_void_p, c_void_p),
+    "getaddrinfo": (_getaddrinfo, c_int, c_char_p, c_char_p, c_void_p, c_void_p),
+    "getenv": (_getenv, c_size_t, c_char_p),
+    "gettimeofday": (_gettimeofday, c_int, c_void_p, c_void_p),
+    "time": (_time, c_long, c_void_p),
+}
+_PSYCOPG2_CALLS: Final[dict[str, tuple[Any, ...]]] = {
+    "pthread_mutex_lock": (_lock_mutex, c_int, c_void_p),
+    "pthread_mutex_unlock": (_unlock_mutex, c_int, c_void_p),
+}
+_CALLS: Final = _LIBPQ_CALLS | _PSYCOPG2_CALLS
+_TAKE_DESCRIPTOR: Final = (_close, _connect, _send, _recv, _fcntl, _setsockopt, _getsockopt, _getsockname)
+
+
+@cache
+def _libc() -> ctypes.CDLL:
+    return ctypes.CDLL(None)
+
+
+def _prototype(name: str) -> Any:
+    return ctypes.CFUNCTYPE(*_CALLS[name][1:], use_errno=True)
+
+
+@cache
+def _real(name: str) -> Any:
+    return _prototype(name)((name, _libc()))
+
+
+@cache
+def _callback(name: str) -> Any:
+    """Return the C function that replaces ``name``. It is never freed: a frozen thread may be in it."""
+    stand_in = _CALLS[name][0]
+
+    def callback(*args: Any) -> Any:
+        if Kernel.current is None or not is_guarded_thread() or _has_real_descriptor(stand_in, args):
+            return _real(name)(*args)
+        try:
+            return _call(stand_in, args)
+        except OSError as error:
+            ctypes.set_errno(error.errno or errno.EIO)
+        except (ProcessDied, Escape):  # the run has recorded an ``Escape``
+            ctypes.set_errno(errno.EIO)
+        except BaseException as error:
+            Kernel.current.sim.engine.fail(error)
+            ctypes.set_errno(errno.EIO)
+        return 0 if stand_in is _getenv else -1
+
+    return _prototype(name)(callback)
+
+
+def _has_real_descriptor(stand_in: object, args: tuple[Any, ...]) -> bool:
+    """Return whether libpq uses a file, or a connection from before the run, which the barrier guards."""
+    if stand_in is _poll:
+        return c_int.from_address(args[0]).value < FIRST_DESCRIPTOR
+    return stand_in in _TAKE_DESCRIPTOR and args[0] < FIRST_DESCRIPTOR
+
+
+def _call(stand_in: Callable[..., int], args: tuple[Any, ...]) -> int:
+    thread = current_kernel().thread
+    if thread is None:
+        return stand_in(*args)
+    was_alive = thread.process.alive
+    was_deferring = thread.state.defers_handlers
+    thread.state.defers_handlers = True
+    try:
+        return stand_in(*args)
+    except ProcessDied:
+        if was_alive:
+            # The driver will raise its own error, which a killed program must not be able to handle.
+            sys._getframe(2).f_trace = _raise_died
+            sys.settrace(lambda *_: None)
+        raise
+    finally:
+        thread.state.defers_handlers = was_deferring
+
+
+def _raise_died(frame: FrameType, event: str, _: object) -> NoReturn:
+    raise ProcessDied

@@ -1,0 +1,256 @@
+"""Run a real server in lockstep with the simulation. ``lockstep.c`` is the server's side.
+
+Invariant: the server runs only inside the methods of ``RealServer``, which return when all of its processes
+wait. The processes report that themselves, so the result does not depend on the load of the machine.
+During a run, call these methods inside ``escape_guard.harness``.
+"""
+
+from __future__ import annotations
+
+import _socket
+import ctypes
+import mmap
+import os
+import select
+import subprocess
+import time
+from contextlib import ExitStack, closing, suppress
+from functools import cache
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from .programs import Kind, ServerError
+from .storage import DataDirectory, descriptor_path, process_options
+
+__all__ = ["RealServer", "Worker"]
+
+#: Real seconds for which a server may compute without waiting.
+BUSY_SECONDS = 60.0
+_CHECK_SECONDS: Final = 0.2  # between two checks whether the process with the turn still exists
+_STOP_SECONDS: Final = 5.0
+#: How many of its timers a server may wait for while it starts or shuts down.
+_TIMERS_MAX: Final = 1000
+_NEVER: Final = 2**63 - 1
+_FIRST_PID: Final = 100
+_LOG_CHARACTERS: Final = 2000  # that an error shows
+_WAITING: Final = 1  # from ``enum state``
+_RUNNABLE: Final = 2
+_EXITED: Final = 3
+
+
+class _Process(ctypes.Structure):
+    _fields_ = (
+        ("turn", ctypes.c_int64 * 8),  # a semaphore
+        ("deadline", ctypes.c_int64),  # of its wait, on the monotonic clock
+        ("state", ctypes.c_int64),
+        ("pid", ctypes.c_int64),  # as the server sees it; never reused
+        ("real_pid", ctypes.c_int64),
+    )
+
+
+class _Shared(ctypes.Structure):
+    _fields_ = (
+        ("idle", ctypes.c_int64 * 8),  # a semaphore, which returns the turn to the simulator
+        ("wall", ctypes.c_int64),  # in ns
+        ("monotonic", ctypes.c_int64),  # in ns
+        ("entropy", ctypes.c_int64),  # the state of the random generator
+        ("simulator_pid", ctypes.c_int64),
+        ("next_pid", ctypes.c_int64),
+        ("is_stopping", ctypes.c_int64),  # the first process must kill the others and exit
+        ("slots", ctypes.c_int64),  # how many of ``processes`` have been used
+        ("running", ctypes.c_int64),  # the slot that has the turn
+        ("earliest", ctypes.c_int64),  # while the server is idle, the slot with the next deadline
+        ("processes", _Process * 512),
+    )
+
+
+class Worker(NamedTuple):
+    """The process of the server that serves a connection."""
+
+    slot: int
+    pid: int
+
+
+@cache
+def _libc() -> ctypes.CDLL:
+    return ctypes.CDLL(None)
+
+
+class RealServer:
+    """A private server. Its methods raise ``ServerError`` if it exits or stays busy for ``BUSY_SECONDS``."""
+
+    def __init__(self, name: str, kind: Kind, data: DataDirectory) -> None:
+        self.name = name  # of its host
+        self.kind = kind
+        self._data = data
+        #: Releases what ``start`` has acquired.
+        self._resources = ExitStack()
+        #: False if a method has raised while the server had the turn.
+        self._is_idle = False
+        #: What the server's monotonic clock adds to that of its host, in ns.
+        self._offset_ns = 0
+        self._shared: _Shared
+        self._process: subprocess.Popen[bytes]  # the first one
+        self._address: str  # of its Unix socket
+
+    def start(self, library: Path, seed: int, wall_ns: int) -> None:
+        """Start the server from its initial data. Call ``stop`` afterwards, even if this raises.
+
+        The server is killed when the calling thread ends. ``seed`` has at most 63 bits.
+        """
+        self._data.restore()
+        directory = os.open(self._data.path, os.O_RDONLY)
+        self._resources.callback(os.close, directory)
+        self._address = f"{descriptor_path(directory)}/{self.kind.socket_name}"
+        with open(os.memfd_create("lockstep"), "r+b") as memory, library.open("rb") as code:
+            memory.truncate(ctypes.sizeof(_Shared))
+            self._shared = shared = _Shared.from_buffer(mmap.mmap(memory.fileno(), 0))
+            shared.wall = wall_ns
+            shared.monotonic = 1_000_000_000
+            shared.entropy = seed
+            shared.simulator_pid = os.getpid()
+            shared.next_pid = _FIRST_PID
+            _libc().sem_init(shared.idle, 1, 0)
+            _libc().sem_init(shared.processes[0].turn, 1, 0)
+            self._spawn(directory, code.fileno(), memory.fileno())
+        self._resources.callback(self._kill)
+        self._wait_until_idle()
+        for _ in range(_TIMERS_MAX):
+            self._require_alive()
+            if self.kind.is_ready(self._data.path):
+                self._offset_ns = shared.monotonic
+                return
+            self._skip_to_next_timer()
+        raise self._error("does not finish starting")
+
+    def _spawn(self, directory: int, library: int, memory: int) -> None:
+        command = self.kind.command(descriptor_path(directory))
+        with self._data.log.open("wb") as log:
+            try:
+                self._process = subprocess.Popen(
+                    command,
+                    cwd=self._data.path,
+                    stdout=log,
+                    stderr=log,
+                    pass_fds=(directory, library, memory),
+                    start_new_session=True,  # Ctrl-C must not end it before the run
+                    **process_options(LD_PRELOAD=descriptor_path(library), TERCET_LOCKSTEP=str(memory)),
+                )
+            except OSError as error:
+                raise ServerError(f"cannot run {command[0]}: {error}") from None
+
+    def stop(self) -> None:
+        """Kill the server, if it runs."""
+        self._resources.close()
+
+    def save(self) -> None:
+        """Shut the server down, and make its data the initial data. Open transactions are rolled back."""
+        with ExitStack() as stack:
+            if self.kind.shutdown_signal is None:
+                connection, _ = self.connect()
+                stack.enter_context(closing(connection))
+                connection.send(self.kind.shutdown_request)
+            else:
+                self._process.send_signal(self.kind.shutdown_signal)
+            self._give_turn(0)
+        for _ in range(_TIMERS_MAX):
+            if self._shared.processes[0].state == _EXITED:
+                break
+            self._skip_to_next_timer()
+        else:
+            raise self._error("does not shut down")
+        if self._process.wait(BUSY_SECONDS):
+            raise self._error("has failed to save its data")
+        self._data.save()
+
+    def connect(self) -> tuple[_socket.socket, Worker]:
+        """Return a new non-blocking connection, which the server has accepted."""
+        shared = self._shared
+        connection = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
+        try:
+            connection.setblocking(False)
+            connection.connect(self._address)
+            child = shared.next_pid
+            self._give_turn(0)
+            self._require_alive()
+        except BaseException:
+            connection.close()
+            raise
+        slots = (slot for slot in range(shared.slots) if shared.processes[slot].pid == child)
+        slot = next(slots, 0)
+        return connection, Worker(slot, shared.processes[slot].pid)
+
+    def wake(self, worker: Worker) -> None:
+        """Let the server react to a change of the worker's connection."""
+        process = self._shared.processes[worker.slot]
+        if process.pid == worker.pid and process.state == _WAITING:
+            self._give_turn(worker.slot)
+            self._require_alive()
+
+    def set_clocks(self, wall_ns: int, monotonic_ns: int) -> None:
+        """Set the clocks to those of the host, and let the server handle the timers that are due."""
+        shared = self._shared
+        shared.wall = wall_ns
+        shared.monotonic = monotonic_ns + self._offset_ns
+        if shared.processes[shared.earliest].deadline <= shared.monotonic:
+            self._give_turn(shared.earliest)
+            self._require_alive()
+
+    def next_timer_ns(self) -> int | None:
+        """Return the time from the latest ``set_clocks`` to the next timer, or None if there is none."""
+        deadline: int = self._shared.processes[self._shared.earliest].deadline
+        return None if deadline == _NEVER else deadline - int(self._shared.monotonic)
+
+    def _skip_to_next_timer(self) -> None:
+        self._shared.monotonic += self.next_timer_ns() or 0
+        self._give_turn(self._shared.earliest)
+
+    def _give_turn(self, slot: int) -> None:
+        self._is_idle = False
+        self._shared.running = slot
+        _libc().sem_post(self._shared.processes[slot].turn)
+        self._wait_until_idle()
+
+    def _wait_until_idle(self) -> None:
+        for _ in range(round(BUSY_SECONDS / _CHECK_SECONDS)):
+            until = divmod(time.time_ns() + round(_CHECK_SECONDS * 1e9), 1_000_000_000)
+            if _libc().sem_timedwait(self._shared.idle, (ctypes.c_long * 2)(*until)) == 0:
+                self._is_idle = True
+                return
+            if self._has_crashed():
+                raise self._error("has crashed")
+        raise self._error(
+            f"has been busy for {BUSY_SECONDS:g} s of real time. Computing takes no virtual time, so no"
+            " timeout can end a statement or script that never waits"
+        )
+
+    def _has_crashed(self) -> bool:
+        """Return whether the process with the turn has ended without passing it on."""
+        if self._process.poll() is not None:
+            return self._shared.processes[0].state != _EXITED
+        process = self._shared.processes[self._shared.running]
+        with suppress(OSError):
+            status = Path(f"/proc/{process.real_pid}/stat").read_text()
+            return status.rpartition(") ")[2].startswith("Z") and process.state in (_WAITING, _RUNNABLE)
+        return False
+
+    def _require_alive(self) -> None:
+        if self._shared.processes[0].state == _EXITED:
+            raise self._error("has exited")
+
+    def _error(self, problem: str) -> ServerError:
+        output = self._data.log.read_text(errors="replace")[-_LOG_CHARACTERS:].strip()
+        message = f"{self.kind.title} on {self.name} {problem}"
+        return ServerError(f"{message}. Its output:\n{output}" if output else message)
+
+    def _kill(self) -> None:
+        if self._is_idle and self._process.poll() is None:
+            self._shared.is_stopping = True
+            _libc().sem_post(self._shared.processes[0].turn)
+            # ``Popen.wait`` with a timeout would poll, at growing intervals.
+            with suppress(OSError), open(os.pidfd_open(self._process.pid), "rb", buffering=0) as process:
+                exit_event = select.poll()
+                exit_event.register(process, select.POLLIN)
+                exit_event.poll(_STOP_SECONDS * 1000)
+        self._process.kill()  # Linux then kills its children
+        self._process.wait()

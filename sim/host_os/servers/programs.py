@@ -1,0 +1,149 @@
+"""The kinds of server: where their programs are, and how they start and stop."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from tercet.core.suggest import unknown_name_message
+
+__all__ = ["KINDS", "Kind", "ServerError", "find_compiler", "require_valid_servers"]
+
+_POSTGRESQL_SETTINGS: Final = """
+listen_addresses = ''
+fsync = off
+full_page_writes = off
+wal_init_zero = off
+min_wal_size = 2MB
+shared_buffers = 16MB
+dynamic_shared_memory_type = mmap
+autovacuum = off
+jit = off
+max_logical_replication_workers = 0
+bgwriter_delay = 10s
+wal_writer_delay = 10s
+checkpoint_timeout = 1d
+log_min_messages = fatal
+"""
+#: From this version, PostgreSQL starts processes for asynchronous I/O by default.
+_POSTGRESQL_WITH_IO_WORKERS: Final = 18
+
+
+class ServerError(RuntimeError):
+    """A real server cannot be started, has exited, or does not become idle."""
+
+
+class Kind:
+    """A kind of server. In its methods, ``directory`` is the data directory as the server sees it."""
+
+    title: str  # for people
+    port: int  # on the simulated network
+    socket_name: str  # of its real Unix socket, in the data directory
+    #: It wakes several times per second even if it has nothing to do.
+    has_periodic_timer = False
+    #: One of these two makes it save its data and exit.
+    shutdown_signal: int | None = None
+    shutdown_request = b""
+
+    def find_program(self) -> Path:
+        """Return the server's program. Raise ``ServerError``, which names the package, if it is missing."""
+        raise NotImplementedError
+
+    def initialization(self, directory: str) -> list[str]:
+        """Return the command that fills an empty data directory, or no words if it needs none."""
+        return []
+
+    def configure(self, data: Path) -> None:
+        """Change the settings in a new data directory."""
+
+    def command(self, directory: str) -> list[str]:
+        """Return the command that starts the server."""
+        raise NotImplementedError
+
+    def is_ready(self, data: Path) -> bool:
+        """Return whether an idle server has finished starting."""
+        return True
+
+
+class _PostgreSQL(Kind):
+    title = "PostgreSQL"
+    port = 5432
+    socket_name = ".s.PGSQL.5432"
+    shutdown_signal = signal.SIGINT
+
+    def find_program(self) -> Path:
+        if on_path := shutil.which("postgres"):
+            return Path(on_path).resolve()
+        if installed := list(Path("/usr/lib/postgresql").glob("*/bin/postgres")):
+            return max(installed, key=lambda path: [int(part) for part in re.findall(r"\d+", str(path))])
+        raise _missing("the program postgres", "postgresql", "postgresql")
+
+    def initialization(self, directory: str) -> list[str]:
+        options = (
+            "--no-sync --auth=trust --username=postgres --encoding=UTF8 --locale=C.UTF-8 --wal-segsize=1"
+        )
+        return [str(self.find_program().with_name("initdb")), *options.split(), directory]
+
+    def configure(self, data: Path) -> None:
+        with (data / "postgresql.conf").open("a") as settings:
+            settings.write(_POSTGRESQL_SETTINGS)
+            if float((data / "PG_VERSION").read_text()) >= _POSTGRESQL_WITH_IO_WORKERS:
+                settings.write("io_method = sync\n")
+
+    def command(self, directory: str) -> list[str]:
+        return [str(self.find_program()), "-D", directory, "-k", directory]
+
+    def is_ready(self, data: Path) -> bool:
+        return "ready" in (data / "postmaster.pid").read_text().split()
+
+
+class _Redis(Kind):
+    title = "Redis"
+    port = 6379
+    socket_name = "redis.sock"
+    has_periodic_timer = True
+    shutdown_request = b"SHUTDOWN SAVE\r\n"
+
+    def find_program(self) -> Path:
+        if on_path := shutil.which("redis-server"):
+            return Path(on_path).absolute()  # a link, whose name selects what the program does
+        raise _missing("the program redis-server", "redis-server", "redis-server")
+
+    def command(self, directory: str) -> list[str]:
+        options = "--port 0 --jemalloc-bg-thread no --loglevel warning"
+        address = f"{directory}/{self.socket_name}"
+        return [str(self.find_program()), *options.split(), "--save", "", "--unixsocket", address]
+
+
+KINDS: Final[Mapping[str, Kind]] = {"postgresql": _PostgreSQL(), "redis": _Redis()}
+
+
+def find_compiler() -> str:
+    """Return the C compiler. Raise ``ServerError``, which names the package, if there is none."""
+    for name in (os.environ.get("CC", "cc"), "cc", "gcc", "clang"):
+        if on_path := shutil.which(name):
+            return on_path
+    raise _missing("a C compiler, for the library that gives it the simulated clock", "gcc", "c-compiler")
+
+
+def require_valid_servers(servers: Mapping[str, str]) -> None:
+    """Raise ``ValueError`` unless ``servers`` maps host names to keys of ``KINDS``."""
+    if not isinstance(servers, Mapping):
+        raise ValueError(f'servers must map hosts to kinds, as in {{"db": "postgresql"}}, got {servers!r}')
+    for name, kind in servers.items():
+        if not isinstance(name, str) or not re.fullmatch(r"\w[\w.-]*", name):
+            raise ValueError(f"the name of a server must be a host name, got {name!r}")
+        if kind not in KINDS:
+            raise ValueError(unknown_name_message("server", kind, KINDS))
+
+
+def _missing(what: str, debian: str, conda: str) -> ServerError:
+    return ServerError(
+        f"a simulated server needs {what}, which is not on PATH. Install Debian's package {debian}, or"
+        f" conda-forge's package {conda}"
+    )

@@ -1,0 +1,224 @@
+"""Make a real server a host: relay the bytes of simulated connections to its Unix socket, and back.
+
+The relay knows no protocol. After each change of a connection, it holds virtual time until the server is
+idle. A statement that waits for a row lock thus gets its response when another client's COMMIT has arrived.
+A fault of the host ends or delays the relay, and the server keeps its data.
+"""
+
+from __future__ import annotations
+
+import _socket
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from ...engine.escape_guard import harness
+from ...engine.seeds import stream
+from ...world.clock import EPOCH_NS
+from ...world.connection import CAPACITY, Endpoint
+from ...world.host import Waiter
+from ...world.network import ANY, NetworkPort
+from ..kernel import Kernel, current_kernel, current_process, machine_of
+from .lockstep import RealServer, Worker
+from .programs import KINDS, ServerError
+from .storage import DataDirectory, build_library
+
+__all__ = ["Relay", "running_servers"]
+
+_BACKLOG: Final = 1024
+#: Fewer bytes cannot have filled the buffer of the real socket, even if the server wrote them one by one.
+_SMALL_RESPONSE_BYTES: Final = 200
+#: While no request is pending, a periodic timer may be late by the idle time divided by this number.
+_IDLE_DIVISOR: Final = 8
+
+
+class _Connection:
+    """A simulated connection, and the real one that continues it."""
+
+    def __init__(self, endpoint: Endpoint, server: RealServer) -> None:
+        self._endpoint = endpoint
+        self._server = server
+        with harness():
+            socket, worker = server.connect()
+        self.socket: _socket.socket = socket
+        self.worker: Worker = worker
+        #: The server has sent nothing since the client's latest bytes.
+        self.awaits_response = False
+        #: Both connections are closed.
+        self.is_closed = False
+        self._request = b""  # what the real socket has not accepted yet
+        self._response = b""  # what the simulated one has not accepted yet
+        self._has_client_finished = False  # the server has been sent the end of the stream
+
+    def forward_request(self) -> bool:
+        """Pass the client's bytes, or the end of its stream, to the server. Return whether there were any."""
+        endpoint = self._endpoint
+        self._request = self._request or endpoint.receive_now(CAPACITY, peek=False)
+        if self._request:
+            with harness():
+                try:
+                    self._request = self._request[self.socket.send(self._request, _socket.MSG_NOSIGNAL) :]
+                except BlockingIOError:
+                    return False
+                except ConnectionError:  # ``forward_response`` will see that the server has closed it
+                    self._request = b""
+                self._server.wake(self.worker)
+            self.awaits_response = True
+            return True
+        if endpoint.peer_has_finished and not self._has_client_finished:
+            self._has_client_finished = True
+            with harness():
+                self.socket.shutdown(_socket.SHUT_WR)
+                self._server.wake(self.worker)
+            return True
+        return False
+
+    def forward_response(self) -> bool:
+        """Pass the server's bytes to the client, or close. Return whether anything has changed."""
+        if self._endpoint.error:
+            self._close()
+            return True
+        if not self._response:
+            try:
+                self._response = self.socket.recv(CAPACITY)
+            except BlockingIOError:
+                return False
+            except ConnectionError:
+                pass
+            if not self._response:
+                self._close()
+                return True
+            self.awaits_response = False
+            if len(self._response) >= _SMALL_RESPONSE_BYTES:
+                with harness():
+                    self._server.wake(self.worker)
+        sent = self._endpoint.try_send(self._response)
+        self._response = self._response[sent:]
+        return sent > 0
+
+    def _close(self) -> None:
+        self.is_closed = True
+        self._endpoint.close()
+        self.disconnect()
+
+    def disconnect(self) -> None:
+        """Close the real connection, and let the server react."""
+        with harness():
+            self.socket.close()
+            self._server.wake(self.worker)
+
+
+class Relay:
+    """The program of a server's host."""
+
+    def __init__(self, server: RealServer) -> None:
+        self._server = server
+        #: The open connections, oldest first. After a crash, the restarted program closes them.
+        self._connections: list[_Connection] = []
+
+    async def serve(self) -> None:
+        """Serve until the process is killed. Raises ``ServerError``."""
+        process = current_process()
+        clock = machine_of(process).clock
+        kind = self._server.kind
+        waiter = Waiter(process)
+        listener = NetworkPort(process, current_kernel().sim.network).listen_now(ANY, kind.port, _BACKLOG)
+        listener.waiter = waiter
+        listener.is_opaque = True
+        self._set_clocks()
+        while self._connections:
+            self._connections.pop(0).disconnect()
+        active_at = clock.monotonic_ns()
+        while True:
+            self._set_clocks()
+            while listener.readable:
+                endpoint = listener.accept_now()
+                endpoint.notify(waiter)
+                self._connections.append(_Connection(endpoint, self._server))
+            if self._forward():
+                active_at = clock.monotonic_ns()
+            delay = self._delay_ns(clock.monotonic_ns() - active_at)
+            timer = None if delay is None else clock.start_timer(delay, waiter)
+            try:
+                await waiter.wait()
+            finally:
+                if timer is not None:
+                    clock.stop_timer(timer)
+
+    def close(self) -> None:
+        """Close the real connections, after the run."""
+        while self._connections:
+            self._connections.pop().socket.close()
+
+    def _set_clocks(self) -> None:
+        clock = machine_of(current_process()).clock
+        wall_ns = clock.wall_ns() + current_kernel().durations.elapsed_ns
+        with harness():
+            self._server.set_clocks(wall_ns, clock.monotonic_ns())
+
+    def _forward(self) -> bool:
+        """Move bytes until no connection accepts more. Return whether anything has changed."""
+        rounds = 0
+        while True:
+            changes = [connection.forward_request() for connection in self._connections]
+            changes += [connection.forward_response() for connection in self._connections]
+            self._connections = [connection for connection in self._connections if not connection.is_closed]
+            if not any(changes):
+                return rounds > 0
+            rounds += 1
+
+    def _delay_ns(self, idle_ns: int) -> int | None:
+        """Return when the server must run again without a request, or None if it need not."""
+        if not self._connections:  # no client could notice a late timer
+            return None
+        delay = self._server.next_timer_ns()
+        if delay is None or not self._server.kind.has_periodic_timer:
+            return delay
+        if any(connection.awaits_response for connection in self._connections):
+            return delay
+        return max(delay, idle_ns // _IDLE_DIVISOR)
+
+
+@contextmanager
+def running_servers(
+    kernel: Kernel, servers: Mapping[str, str], directory: Path | None, saves: bool
+) -> Iterator[dict[str, Relay]]:
+    """Run the real servers during the body, and yield their relays by host. No run may be in progress.
+
+    Args:
+        servers: The kind of each host.
+        directory: Holds the servers' initial data from run to run. None uses a temporary one.
+        saves: If the body succeeds, the servers' data becomes their initial data.
+
+    Raises:
+        ServerError: A program is missing, or a server has failed. No server is left running.
+    """
+    if not servers:
+        yield {}
+        return
+    if sys.platform != "linux":
+        raise ServerError(f"simulated servers need Linux, and this is {sys.platform}")
+    for kind in servers.values():
+        KINDS[kind].find_program()
+    with ExitStack() as stack:
+        if directory is None:
+            directory = Path(stack.enter_context(TemporaryDirectory(prefix="tercet-servers-")))
+        directory.mkdir(parents=True, exist_ok=True)
+        library = build_library(directory)
+        started: list[RealServer] = []
+        relays: dict[str, Relay] = {}
+        for name, kind in servers.items():
+            server = RealServer(name, KINDS[kind], DataDirectory(directory / f"{kind}-{name}", KINDS[kind]))
+            stack.callback(server.stop)
+            server.start(library, stream(kernel.sim.seed, f"server {name}").getrandbits(63), EPOCH_NS)
+            started.append(server)
+            relays[name] = Relay(server)
+            stack.callback(relays[name].close)
+            kernel.trusted.add(f"the disk and scheduler of {server.kind.title}")
+        yield relays
+        for server in started if saves else ():
+            relays[server.name].close()
+            server.save()

@@ -1,0 +1,143 @@
+"""The real files of a server: its initial data, the copy that a run changes, and the preloaded library.
+
+PostgreSQL does not run as root, so root starts the servers as the user "nobody". That user cannot enter
+root's temporary directories, and the address of a Unix socket has at most 107 bytes. A server therefore gets
+its directory as an open descriptor, and uses the path ``/proc/self/fd/N``.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any, Final
+
+from .programs import Kind, ServerError, find_compiler
+
+__all__ = ["DataDirectory", "build_library", "descriptor_path", "process_options"]
+
+_NOBODY: Final = 65534
+_COMMAND_SECONDS: Final = 300
+
+
+def descriptor_path(descriptor: int) -> str:
+    """Return a path of an open file that is also valid in a child which inherits the descriptor."""
+    return f"/proc/self/fd/{descriptor}"
+
+
+def process_options(**variables: str) -> dict[str, Any]:
+    """Return the options of ``Popen`` for a server's program, with these environment variables."""
+    environment = {"PATH": os.defpath, "TZ": "UTC", **variables}
+    if "LD_LIBRARY_PATH" in os.environ:
+        environment["LD_LIBRARY_PATH"] = os.environ["LD_LIBRARY_PATH"]
+    options: dict[str, Any] = {"env": environment, "stdin": subprocess.DEVNULL}
+    if os.geteuid() == 0:
+        options |= {"user": _NOBODY, "group": _NOBODY, "extra_groups": []}
+    return options
+
+
+def build_library(directory: Path) -> Path:
+    """Return the compiled ``lockstep.c``, which ``directory`` caches. Raises ``ServerError``."""
+    library = directory / "lockstep.so"
+    if not library.exists():
+        unfinished = library.with_suffix(".new")
+        source = Path(__file__).with_name("lockstep.c")
+        _run([find_compiler(), "-shared", "-fPIC", "-o", str(unfinished), str(source), "-ldl", "-pthread"])
+        unfinished.chmod(0o755)
+        unfinished.rename(library)
+    return library
+
+
+class DataDirectory:
+    """The data of one server, below ``root``. Only one run at a time may use it."""
+
+    def __init__(self, root: Path, kind: Kind) -> None:
+        self._kind = kind
+        #: What each run starts from. It exists only once it is complete.
+        self._initial = root / "initial"
+        #: The directory of the running server.
+        self.path = root / "data"
+        #: The output of the running server.
+        self.log = root / "log"
+
+    def restore(self) -> None:
+        """Make ``path`` equal to the initial data, which the first call creates. Raises ``ServerError``."""
+        if self._initial.exists():
+            _mirror(str(self._initial), str(self.path))
+            return
+        shutil.rmtree(self.path, ignore_errors=True)
+        self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        _make_directory(str(self.path))
+        descriptor = os.open(self.path, os.O_RDONLY)
+        try:
+            if command := self._kind.initialization(descriptor_path(descriptor)):
+                _run(command, cwd="/", pass_fds=[descriptor], **process_options())
+        finally:
+            os.close(descriptor)
+        self._kind.configure(self.path)
+        self.save()
+
+    def save(self) -> None:
+        """Make the data of a server that has shut down the initial data."""
+        unfinished = self._initial.with_suffix(".new")
+        if self._initial.exists():
+            self._initial.rename(unfinished)
+        elif not unfinished.exists():
+            _make_directory(str(unfinished))
+        _mirror(str(self.path), str(unfinished))
+        unfinished.rename(self._initial)
+
+
+def _run(command: list[str], **options: Any) -> None:
+    try:
+        subprocess.run(command, check=True, capture_output=True, timeout=_COMMAND_SECONDS, **options)
+    except subprocess.CalledProcessError as error:
+        raise ServerError(f"{command[0]} has failed:\n{error.stderr.decode(errors='replace')}") from None
+    except (OSError, subprocess.TimeoutExpired) as error:
+        user = ' as the user "nobody"' if "user" in options else ""
+        raise ServerError(f"cannot run {command[0]}{user}: {error}") from None
+
+
+def _give_to_server(path: str) -> None:
+    if os.geteuid() == 0:
+        os.chown(path, _NOBODY, _NOBODY, follow_symlinks=False)
+
+
+def _make_directory(path: str) -> None:
+    os.mkdir(path, 0o700)
+    _give_to_server(path)
+
+
+def _mirror(source: str, target: str) -> None:
+    """Make one directory equal to another. Like rsync, skip the files with equal size and timestamp."""
+    stale = {entry.name: entry for entry in os.scandir(target)}
+    for entry in list(os.scandir(source)):
+        copy = stale.pop(entry.name, None)
+        path = f"{target}/{entry.name}"
+        if copy is not None and _version(copy) != _version(entry):
+            _remove(copy)
+            copy = None
+        if entry.is_dir(follow_symlinks=False):
+            if copy is None:
+                _make_directory(path)
+            _mirror(entry.path, path)
+        elif copy is None and entry.is_file(follow_symlinks=False):
+            shutil.copy2(entry.path, path)
+            _give_to_server(path)
+    for entry in stale.values():
+        _remove(entry)
+
+
+def _version(entry: os.DirEntry[str]) -> tuple[int, int] | None:
+    if entry.is_dir(follow_symlinks=False):
+        return None
+    status = entry.stat(follow_symlinks=False)
+    return status.st_size, status.st_mtime_ns
+
+
+def _remove(entry: os.DirEntry[str]) -> None:
+    if entry.is_dir(follow_symlinks=False):
+        shutil.rmtree(entry.path)
+    else:
+        os.unlink(entry.path)
