@@ -19,8 +19,11 @@ async def serve(host: str, port: int) -> None:
 
     async with tercet.connect() as db, trio.open_nursery() as nursery:
         await nursery.start(partial(trio.serve_tcp, greet, port, host=host))
-        async with db.registry("greeters").register(f"{host}:{port}"):
-            await trio.sleep_forever()
+        while True:
+            with suppress(tercet.OutcomeUnknown, tercet.Unreachable):  # the first registration needs a quorum
+                async with db.registry("greeters").register(f"{host}:{port}"):
+                    await trio.sleep_forever()
+            await trio.sleep(1)
 
 
 async def greet_all(report: Callable[[str], object]) -> None:
