@@ -19,7 +19,7 @@ from hypothesis.reporting import with_reporter
 
 from ..checkers.verdict import NothingToCheck
 
-__all__ = ["Calls", "draw_integer", "is_rejection", "observe_calls", "target_coverage"]
+__all__ = ["Calls", "draw_integer", "is_rejection", "leave_example", "observe_calls", "target_coverage"]
 
 
 @dataclass
@@ -51,6 +51,11 @@ def observe_calls() -> Iterator[Calls]:
         finally:
             calls.has_drawn = len(data.choices) > choices
             scores.update({label: max(score, scores.get(label, score)) for label, score in earlier.items()})
+
+
+def leave_example() -> None:
+    """Forget the example in progress. A fork server's own example has nothing to do with its runs."""
+    _current_build_context.value = None
 
 
 def draw_integer(low: int, high: int) -> int:

@@ -6,7 +6,7 @@ import re
 import warnings
 from collections.abc import Awaitable, Callable, Sequence
 from traceback import walk_tb
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
@@ -23,7 +23,10 @@ from .plan import TestPlan
 
 __tracebackhide__ = True  # pytest shows only the test's frames
 
-__all__ = ["NotAwaited", "Setup", "SimulatedTest", "SimulationResult", "TimedOut", "run_test"]
+__all__ = [
+    "NotAwaited", "Output", "Setup", "SimulatedTest", "SimulationResult", "TimedOut", "avoiding_hangs",
+    "raise_if_timeout", "run_once", "run_test",
+]  # fmt: skip
 
 SimulatedTest: TypeAlias = Callable[[SimulatedWorld], Awaitable[object]]
 
@@ -39,6 +42,14 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
     limit: float
     machines: tuple[type[StateMachine], ...] = ()
     servers: dict[str, str] = {}  # the kind of each real server, by host
+
+
+class Output(NamedTuple):
+    """What a forked run has printed and logged."""
+
+    stdout: str = ""
+    stderr: str = ""
+    log: str = ""
 
 
 class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,6 +77,7 @@ class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
     notes: tuple[str, ...] = ()  # from ``hypothesis.note`` and ``data.draw``
     is_rejected: bool = False  # ``hypothesis.assume`` discarded the run, which is not an error
     has_drawn: bool = False  # the test drew data, so another run of the same plan would differ
+    output: Output = Output()  # pytest itself captures that of a run in its own process
 
     def repeats(self, other: SimulationResult) -> bool:
         """Return whether this run did the same as ``other``."""
@@ -87,10 +99,11 @@ class TimedOut(BaseException):
     """pytest-timeout has ended the test. Hypothesis would take its own error for a failure of the run."""
 
 
-def _is_timeout(error: BaseException) -> bool:
-    """Return whether the signal handler of pytest-timeout has raised the error."""
+def raise_if_timeout(error: BaseException, plan: TestPlan) -> None:
+    """Raise ``TimedOut`` if the signal handler of pytest-timeout has raised the error during this plan."""
     modules = (frame.f_globals.get("__name__") for frame, _ in walk_tb(error.__traceback__))
-    return "pytest_timeout" in modules
+    if "pytest_timeout" in modules:
+        raise TimedOut(f"{error} The run in progress was --tercet-replay '{plan}'") from None
 
 
 def _find_unawaited(caught: list[warnings.WarningMessage]) -> NotAwaited | None:
@@ -119,6 +132,31 @@ def run_test(
     ``trace`` receives the trace of all members and does not affect the run. ``records_calls`` fills in
     ``timeline_with_calls``, which is slow.
     """
+    return avoiding_hangs(plan, lambda: run_once(test, setup, plan, trace, records_calls))
+
+
+def avoiding_hangs(plan: TestPlan, run: Callable[[], SimulationResult]) -> SimulationResult:
+    """Return ``run()``. If it hangs during a preemption, repeat it without preemptions in that line."""
+    while True:
+        try:
+            return run()
+        except ProgramHung as hung:
+            if not plan.preempt or hung.preempted_at <= Preemptor.unsafe_sites:
+                hung.add_note(f"To reproduce: --tercet-replay '{plan}'")
+                raise
+            # A preempted thread may hold a lock in C code, or be the one for which a busy loop waits.
+            Preemptor.unsafe_sites.update(hung.preempted_at)
+
+
+def run_once(
+    test: SimulatedTest,
+    setup: Setup,
+    plan: TestPlan,
+    trace: Callable[[bytes], None] | None,
+    records_calls: bool,
+    prepare: Callable[[SimulatedWorld], None] = lambda world: None,
+) -> SimulationResult:
+    """Make one attempt of ``run_test``. ``prepare`` receives the world before it runs."""
     world = SimulatedWorld(
         plan.seed,
         members=setup.members,
@@ -133,6 +171,7 @@ def run_test(
         trace=trace,
     )
     world._is_generated = True
+    prepare(world)
     call_log = world._record_calls() if records_calls else None
     error: BaseException | None = None
     with observe_calls() as calls, warnings.catch_warnings(record=True) as caught:
@@ -140,18 +179,14 @@ def run_test(
         warnings.filterwarnings("ignore", message=_OLD_DATE)
         try:
             world.run(test)
-        except (KeyboardInterrupt, SystemExit):
-            raise
-        except ProgramHung as hung:  # each attempt to shrink it would take as long
-            if plan.preempt and hung.preempted_at - Preemptor.unsafe_sites:
-                # A preempted thread may hold a lock in C code, or be the one for which a busy loop waits.
-                Preemptor.unsafe_sites.update(hung.preempted_at)
-                return run_test(test, setup, plan, trace, records_calls=records_calls)
-            hung.add_note(f"To reproduce: --tercet-replay '{plan}'")
+        except (
+            KeyboardInterrupt,
+            SystemExit,
+            ProgramHung,
+        ):  # shrinking a hang would be too slow
             raise
         except BaseException as raised:  # pytest.fail raises a BaseException
-            if _is_timeout(raised):
-                raise TimedOut(f"{raised} The run in progress was --tercet-replay '{plan}'") from None
+            raise_if_timeout(raised, plan)
             error = raised
     is_rejected = error is not None and is_rejection(error)
     error = None if is_rejected else error or _find_unawaited(caught)

@@ -53,6 +53,7 @@ from .crash_points import (
     recovery_points,
 )
 from .distinct_failures import DistinctFailures, signature
+from .fork_server import cpu_seconds
 from .hypothesis_calls import draw_integer, target_coverage
 from .placement import DrawnRandom, FaultPlacer
 from .plan import FileSystem, TestPlan, choose_preemption, in_order
@@ -188,7 +189,7 @@ class Search:
         if seconds is not None:
             budget = _Budget(inf, seconds)
         elif has_many_runs and not self._members and user_settings.max_examples == _HYPOTHESIS_EXAMPLES:
-            budget = _Budget(_EXAMPLES_MAX, _SEARCH_CPU_SECONDS, time.process_time, _HYPOTHESIS_EXAMPLES)
+            budget = _Budget(_EXAMPLES_MAX, _SEARCH_CPU_SECONDS, cpu_seconds, _HYPOTHESIS_EXAMPLES)
         else:
             budget = _Budget(user_settings.max_examples)
         for stage, end in self._stage_ends():
@@ -463,11 +464,11 @@ def shrink(
     assert result.error is not None
     smallest = result
     kind = kind_of(result.error)
-    deadline = time.process_time() + _SHRINK_CPU_SECONDS
+    deadline = cpu_seconds() + _SHRINK_CPU_SECONDS
 
     def fails(plan: TestPlan) -> bool:
         nonlocal smallest
-        if time.process_time() > deadline:
+        if cpu_seconds() > deadline:
             return False
         other = run(plan)
         if other.error is None or kind_of(other.error) != kind:

@@ -10,11 +10,11 @@ import inspect
 import os
 import re
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from functools import partial, wraps
+from collections.abc import Callable, Iterable, Mapping
+from functools import wraps
 from pathlib import Path
 from types import SimpleNamespace, TracebackType
-from typing import Any, TypeAlias
+from typing import Any
 
 import hypothesis
 import trio
@@ -31,9 +31,9 @@ from tercet.sim.schedules import require_valid_schedule
 from .distinct_failures import DistinctFailures
 from .earlier_runs import find_leak
 from .failure_report import format_failure, format_failure_list
-from .fixtures import Fixtures
 from .plan import FileSystem, TestPlan, read_plan
-from .runs import Setup, SimulationResult, run_test
+from .runner import AsyncTest, PytestSession, Runner
+from .runs import Setup, SimulationResult
 from .search import Search, Shard, for_simulations
 from .summary import Summary
 
@@ -46,8 +46,6 @@ _BASELINE_TRIES = 20
 _FILE_NAME_MAX = 200
 _EXPECTED_ERRORS = (TercetError, trio.TooSlowError, trio.BrokenResourceError, trio.ClosedResourceError)
 _INTERNAL_MODULES = ("tercet.", "trio.", "outcome.", "contextlib")
-
-AsyncTest: TypeAlias = Callable[..., Awaitable[object]]
 
 
 def simulate(
@@ -156,13 +154,17 @@ class DecoratedTest:
         self.hypothesis_seed: object = None  # from ``@hypothesis.seed``
         self.forced_seed: object = None  # from ``--hypothesis-seed``
         self.generated: tuple[str, ...] = ()  # the parameters that ``@given`` supplies
-        self.fixtures: Fixtures | None = None  # None outside pytest
+        self.session: PytestSession | None = None  # None outside pytest
         self.pytest_command: list[str] | None = None  # runs this test in a new interpreter
         self.is_registered = False  # with Hypothesis
 
     def run(self, test: AsyncTest, arguments: dict[str, Any], settings: hypothesis.settings) -> None:
         """Search for a failure and raise its error, with the failure report in its notes."""
-        play = partial(self._play, test, arguments)
+        runner = Runner(test, self.setup, arguments, self.generated, self.session)
+        if self.session is not None and self.session.connection is not None:
+            runner.serve(self.session.connection)
+            raise KeyboardInterrupt  # ends the session, whereas Hypothesis would catch ``pytest.exit``
+        play = runner.play
         summary = self.summary or Summary()
         failures = DistinctFailures()
         try:
@@ -184,13 +186,14 @@ class DecoratedTest:
                 _require_faults_can_fire(shown)
             except ValueError as mistake:  # the test may have failed before it reached the fault
                 error.add_note(f"Also, {mistake}")
+        runner.show_output(shown if shown.error else found)
         for note in shown.notes:
             error.add_note(note)
         error.add_note(format_failure(shown, self._commands(shown, error, trace), found))
         self._list_failures(failures, error)
         error = error.with_traceback(_trim_traceback(error))
-        # A new interpreter would generate other data.
-        if self.replay is None and not hypothesis.currently_in_test_context():
+        # A new interpreter would generate other data. A forked run has no earlier run.
+        if self.replay is None and not hypothesis.currently_in_test_context() and runner.fork_server is None:
             if leak := find_leak(found, summary.runs > 0, play, self.pytest_command):
                 raise leak from error
         raise error
@@ -205,27 +208,11 @@ class DecoratedTest:
         return self.name if self.summary else os.environ.get("PYTEST_CURRENT_TEST", "TEST").rpartition(" ")[0]
 
     def _replay_command(self, plan: TestPlan) -> str:
-        return f"pytest '{self._test_id()}' --tercet-replay '{plan}' --tercet-hash-seed {_hash_seeds()}"
-
-    def _play(
-        self,
-        test: AsyncTest,
-        arguments: dict[str, Any],
-        plan: TestPlan,
-        trace: Callable[[bytes], None] | None = None,
-        *,
-        records_calls: bool = False,
-    ) -> SimulationResult:
-        """Run the test once, with its own fixtures and generated data."""
-        fixtures = {} if self.fixtures is None else self.fixtures.for_next_run()
-        own = {name: fixtures.get(name, value) for name, value in arguments.items()}
-        for name in self.generated:  # one example runs in several worlds, and each may consume its input
-            own[name] = _copy_containers(arguments[name])
-
-        async def once(world: object) -> None:
-            await test(**own, world=world)
-
-        return run_test(once, self.setup, plan, trace, records_calls=records_calls)
+        if self.session is not None and self.session.fork_server.is_needed:
+            hash_seeds = str(self.session.fork_server.hash_seed)
+        else:
+            hash_seeds = _hash_seeds()
+        return f"pytest '{self._test_id()}' --tercet-replay '{plan}' --tercet-hash-seed {hash_seeds}"
 
     def _commands(self, result: SimulationResult, error: BaseException, trace: list[bytes]) -> list[str]:
         """Save the page and the trace of a failure, and return the commands that replay and open it."""
@@ -332,16 +319,6 @@ def _trim_traceback(error: BaseException) -> TracebackType | None:
 
 def _is_internal_frame(trace: TracebackType) -> bool:
     return str(trace.tb_frame.f_globals.get("__name__")).startswith(_INTERNAL_MODULES)
-
-
-def _copy_containers(value: Any) -> Any:
-    """Copy nested built-in containers. Other objects may have an identity, or draw from Hypothesis."""
-    kind = type(value)
-    if kind is dict:
-        return {key: _copy_containers(item) for key, item in value.items()}
-    if kind in (list, tuple):
-        return kind(map(_copy_containers, value))
-    return value.copy() if kind in (set, bytearray) else value
 
 
 def _wrapped(test: AsyncTest, simulation: DecoratedTest) -> Callable[..., None]:

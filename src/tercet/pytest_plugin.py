@@ -5,23 +5,29 @@ The rest of Tercet is imported only when a test needs it.
 
 from __future__ import annotations
 
+import argparse
 import os
 import re
+import shutil
 import subprocess
 import sys
 import time
 from collections.abc import Generator, Iterator
+from contextlib import closing
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 if TYPE_CHECKING:
     from tercet.jepsen_like.testing.local_cluster import LocalCluster, SpareCluster
+    from tercet.jepsen_like.testing.runner import PytestSession
 
 __all__ = [
     "disable_assert_rewriting",
     "pytest_addoption",
     "pytest_cmdline_main",
+    "pytest_configure",
     "pytest_fixture_setup",
     "pytest_generate_tests",
     "pytest_itemcollected",
@@ -29,13 +35,14 @@ __all__ = [
     "pytest_runtest_setup",
     "pytest_runtest_teardown",
     "pytest_terminal_summary",
+    "pytest_timeout_set_timer",
     "tercet_cluster",
     "tercet_spare_cluster",
 ]
 
 _SHARD = "tercet_shard"  # the parameter of a test that selects its shard
 _SUMMARY = "tercet summary"  # the name of the user property, which pytest-xdist and JUnit files carry
-#: The arguments that turn options off when a failure is repeated in a new interpreter.
+#: The arguments that turn options off when a test runs in a second pytest process.
 _OVERRIDES = {
     "xmlpath": "--junitxml=",
     "log_file": f"--log-file={os.devnull}",
@@ -70,6 +77,8 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
         default=1,
         help="split each simulated test into N tests, which -n distributes and -k shard2of4 selects",
     )
+    # The descriptor of the connection and the directory, with a colon between them; see ``ForkServer``.
+    group.addoption("--tercet-fork-server", help=argparse.SUPPRESS)
 
 
 def positive_seconds(text: str) -> float:
@@ -104,6 +113,20 @@ def pytest_cmdline_main(config: pytest.Config) -> int | None:
         if status := subprocess.call([sys.executable, "-m", "pytest", *arguments], env=environment):
             return status
     return 0
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if address := config.getoption("--tercet-fork-server"):
+        descriptor, _, directory = address.partition(":")
+        os.set_inheritable(int(descriptor), False)  # the user's process must notice if the server dies
+        config.add_cleanup(partial(shutil.rmtree, directory, ignore_errors=True))
+        config.option.usepdb = config.option.trace = False
+
+
+@pytest.hookimpl(optionalhook=True, tryfirst=True)
+def pytest_timeout_set_timer(item: pytest.Item) -> bool | None:
+    """Keep pytest-timeout out of a fork server. The timer of the user's process covers it."""
+    return True if item.config.getoption("--tercet-fork-server") else None
 
 
 def disable_assert_rewriting(manager: pytest.PytestPluginManager) -> None:
@@ -141,13 +164,11 @@ def _simulation_of(item: pytest.Item) -> Any:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if (simulation := _simulation_of(item)) is None:
         return
-    from tercet.jepsen_like.testing.fixtures import Fixtures
     from tercet.jepsen_like.testing.search import Shard
     from tercet.jepsen_like.testing.summary import Summary
     from tercet.sim.host_os import patches
 
     patches.prepare()
-    simulation.fixtures = Fixtures(item)
     option = item.config.getoption
     simulation.name, simulation.shard = item.nodeid, Shard()  # the name includes the parameters
     parameters = getattr(getattr(item, "callspec", None), "params", {})
@@ -163,6 +184,29 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     simulation.folder = None if cache is None else cache.mkdir("tercet")
     simulation.render_page = _render_page
     simulation.pytest_command = _command_for(item, simulation.name)
+    simulation.session = _session_for(item, simulation.pytest_command)
+
+
+def _session_for(item: pytest.Item, command: list[str]) -> PytestSession:
+    """Call this before the test's fixtures change the environment."""
+    from multiprocessing.connection import Connection
+
+    from tercet.jepsen_like.testing.fixtures import Fixtures
+    from tercet.jepsen_like.testing.fork_server import ForkServer
+    from tercet.jepsen_like.testing.runner import PytestSession
+
+    option = item.config.getoption
+    session = PytestSession(
+        fixtures=Fixtures(item),
+        fork_server=ForkServer(command, item.config.invocation_params.dir, os.environ),
+        shows_all_output=option("capture", "no") == "no" or option("--tercet-replay") is not None,
+        shows_locals=option("showlocals", False),
+        add_log=partial(item.add_report_section, "call", "log"),
+    )
+    if address := option("--tercet-fork-server"):
+        descriptor, _, _ = address.partition(":")
+        return session._replace(connection=Connection(int(descriptor)))
+    return session
 
 
 def _command_for(item: pytest.Item, name: str) -> list[str]:
@@ -184,8 +228,8 @@ def _command_for(item: pytest.Item, name: str) -> list[str]:
 def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: pytest.FixtureRequest) -> None:
     # Only the node of a function-scoped fixture is the test.
     simulation = _simulation_of(request.node) if request.scope == "function" else None
-    if simulation is not None and simulation.fixtures is not None:
-        simulation.fixtures.add(fixturedef, request)
+    if simulation is not None and simulation.session is not None:
+        simulation.session.fixtures.add(fixturedef, request)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -194,23 +238,25 @@ def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
     try:
         yield
     finally:
-        if simulation is not None and simulation.fixtures is not None:
+        if simulation is not None and simulation.session is not None:
             from tercet.sim.host_os import patches
 
-            simulation.fixtures = None
+            simulation.session = None
             patches.remove_leftovers()
 
 
 @pytest.hookimpl(wrapper=True, trylast=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
     simulation, begun = _simulation_of(item), time.monotonic()
-    yield
     if simulation is None:
+        yield
         return
-    # With ``@given``, Hypothesis decides when the test ends, so the test is repeated.
-    while simulation.generated and simulation.seconds and time.monotonic() - begun < simulation.seconds:
-        simulation.repetition += 1
-        item.runtest()
+    with closing(simulation.session.fork_server):  # after Ctrl-C, pytest calls no hook for the teardown
+        yield
+        # With ``@given``, Hypothesis decides when the test ends, so the test is repeated.
+        while simulation.generated and simulation.seconds and time.monotonic() - begun < simulation.seconds:
+            simulation.repetition += 1
+            item.runtest()
     details = simulation.summary.details() if item.config.getoption("verbose") > 0 else []
     item.user_properties.append((_SUMMARY, "\n  ".join([str(simulation.summary), *details])))
 

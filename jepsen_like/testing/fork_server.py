@@ -1,0 +1,322 @@
+"""A fork server, as in AFL: each run of a test happens in a forked child of a second pytest process.
+
+The private modules of a command cannot be unloaded, so only the end of a process frees them. Tercet does not
+fork the user's process (safety rule 11). The search stays there, and ``ForkServer`` sends each plan to the
+second process, which has set up the test's fixtures and calls ``serve``.
+
+The server has a session of its own, so Ctrl-C does not reach it. It exits when its connection closes, however
+the user's process has ended. It then kills the run in progress and removes its directory.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import faulthandler
+import gc
+import os
+import pickle
+import select
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import traceback
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from multiprocessing.connection import Connection, Pipe
+from pathlib import Path
+from typing import IO, Any, Final, NamedTuple, NoReturn
+
+__tracebackhide__ = True  # pytest shows only the test's frames
+
+__all__ = ["ForkServer", "ForkServerFailed", "Response", "cpu_seconds", "serve"]
+
+#: Real seconds in which the server must tear down its fixtures and exit. After that, it is killed.
+_EXIT_SECONDS: Final = 30.0
+_POLL_SECONDS: Final = 0.2
+_OUTPUT_BYTES_MAX: Final = 1 << 20  # of each stream of a run; the end is kept
+_LOG_BYTES_MAX: Final = 8000  # of the server's own output
+_PR_SET_CHILD_SUBREAPER: Final = 36
+#: With these variables, coverage.py would measure the server and write its data file.
+_COVERAGE_VARIABLES: Final = ("COV_CORE_", "COVERAGE_PROCESS_")
+
+
+class ForkServerFailed(BaseException):
+    """The fork server or one of its children has died. Hypothesis would retry after an ``Exception``."""
+
+
+class Response(NamedTuple):
+    """What a child has left."""
+
+    value: bytes  # the pickled response, or b"" if the child has died
+    exit_code: int  # negative for a signal
+    stdout: str
+    stderr: str
+    cpu_seconds: float  # including that of the processes that it has started, and of the server
+
+
+def cpu_seconds() -> float:
+    """Return the CPU time of this process, plus that of all runs in its fork servers."""
+    return time.process_time() + ForkServer.total_cpu_seconds
+
+
+class ForkServer:
+    """The user's end of a fork server. The first request starts it.
+
+    Args:
+        command: Runs pytest with only this test.
+        directory: The working directory of that command.
+        environment: Its variables.
+    """
+
+    #: The CPU time of all responses that this process has received.
+    total_cpu_seconds = 0.0
+
+    def __init__(self, command: Sequence[str], directory: Path, environment: Mapping[str, str]) -> None:
+        self._command = command
+        self._working_directory = directory
+        self._environment = {
+            name: value for name, value in environment.items() if not name.startswith(_COVERAGE_VARIABLES)
+        }
+        own_seed = environment.get("PYTHONHASHSEED", "")
+        #: The server's PYTHONHASHSEED.
+        self.hash_seed = int(own_seed) if own_seed.isdigit() else 0
+        self._environment["PYTHONHASHSEED"] = str(self.hash_seed)
+        #: The test has commands, servers or a set-up, so its runs must happen in the server.
+        self.is_needed = False
+        #: None unless the server runs.
+        self._connection: Connection | None = None
+        #: Stops the server and removes its files.
+        self._resources = ExitStack()
+        #: The output of the server itself, while it runs.
+        self._log: IO[bytes]
+
+    def request(self, request: object) -> Response:
+        """Let a new child handle a picklable request. Any exception stops the server.
+
+        Raises:
+            ForkServerFailed: The server has exited, for example because a fixture has failed there.
+        """
+        try:
+            connection = self._connection or self._start()
+            try:
+                connection.send(request)
+                response: Response = connection.recv()
+            except (EOFError, ConnectionError):
+                raise self._failure() from None
+        except BaseException:  # after Ctrl-C, the next response would belong to this request
+            self.close()
+            raise
+        ForkServer.total_cpu_seconds += response.cpu_seconds
+        return response
+
+    def close(self) -> None:
+        """Stop the server if it runs, and wait until its processes and files are gone."""
+        self._connection = None
+        self._resources.close()
+
+    def _start(self) -> Connection:
+        resources = self._resources
+        self._log = resources.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
+        directory = tempfile.mkdtemp(prefix="tercet-")
+        resources.callback(shutil.rmtree, directory, ignore_errors=True)
+        os.chmod(directory, 0o711)  # under root, PostgreSQL runs as another user
+        connection, other_end = Pipe()
+        resources.callback(connection.close)
+        with other_end:
+            options = [
+                f"--tercet-fork-server={other_end.fileno()}:{directory}",
+                "--tercet-shards=1",
+                "--capture=no",
+                # pytest would clear the directories of the user's session.
+                f"--basetemp={directory}/tmp",
+                f"--override-ini=cache_dir={directory}/cache",
+            ]
+            process = subprocess.Popen(
+                [*self._command, *options],
+                stdin=subprocess.DEVNULL,
+                stdout=self._log,
+                stderr=subprocess.STDOUT,
+                cwd=self._working_directory,
+                env=self._environment,
+                pass_fds=[other_end.fileno()],
+                start_new_session=True,
+            )
+        resources.callback(_stop, process, connection)
+        self._connection = connection
+        return connection
+
+    def _failure(self) -> ForkServerFailed:
+        output = _tail(self._log, _LOG_BYTES_MAX)
+        return ForkServerFailed(
+            "the second pytest process, which makes the runs of this test, has exited. It must be able to"
+            f" collect the test under the same ID, and to set up its fixtures. Its last output:\n{output}"
+        )
+
+
+def _stop(process: subprocess.Popen[bytes], connection: Connection) -> None:
+    connection.close()
+    try:
+        process.wait(_EXIT_SECONDS)
+    except subprocess.TimeoutExpired:
+        os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+
+
+def _tail(file: IO[bytes], size: int) -> str:
+    length = os.fstat(file.fileno()).st_size
+    return os.pread(file.fileno(), size, max(length - size, 0)).decode(errors="replace")
+
+
+# -- in the server --------------------------------------------------------------------------------
+
+#: Called in the child with a request. Returns the response, and a value for the server or None.
+Handler = Callable[[Any], tuple[object, object]]
+
+
+def serve(connection: Connection, handle: Handler, inherit: Callable[[Any], None]) -> None:
+    """Fork a child for each request, until the connection closes.
+
+    Args:
+        inherit: Called in the server with the second value of ``handle``, unless that is None. All later
+            children see what it changes.
+    """
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    if sys.platform == "linux":  # the processes that a run leaves behind become children of the server
+        ctypes.CDLL(None).prctl(*map(ctypes.c_long, (_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)))
+    _freeze_objects()
+    counted = _cpu_seconds_with_children()
+    with suppress(EOFError, ConnectionError):
+        while True:
+            request = connection.recv_bytes()
+            with ExitStack() as stack:
+                files = _Files(*(stack.enter_context(tempfile.TemporaryFile()) for _ in _Files._fields))
+                exit_code = _run_child(connection, handle, request, files)
+                value = _contents(files.response) if exit_code == 0 else b""
+                inherited = _contents(files.inherited) if value else b""
+                stdout = _tail(files.stdout, _OUTPUT_BYTES_MAX)
+                stderr = _tail(files.stderr, _OUTPUT_BYTES_MAX)
+            used = _cpu_seconds_with_children() - counted
+            counted += used
+            connection.send(Response(value, exit_code, stdout, stderr, used))
+            if inherited:
+                inherit(pickle.loads(inherited))
+                _freeze_objects()
+
+
+class _Files(NamedTuple):
+    """The files without a name to which a child writes. A pipe would block it when it is full."""
+
+    response: IO[bytes]
+    inherited: IO[bytes]
+    stdout: IO[bytes]
+    stderr: IO[bytes]
+
+
+def _contents(file: IO[bytes]) -> bytes:
+    file.seek(0)
+    return file.read()
+
+
+def _freeze_objects() -> None:
+    """Hide the server's objects from the garbage collector, which would copy their pages in each child."""
+    gc.collect(1)
+    gc.freeze()
+
+
+def _cpu_seconds_with_children() -> float:
+    times = os.times()
+    return time.process_time() + times.children_user + times.children_system
+
+
+def _run_child(connection: Connection, handle: Handler, request: bytes, files: _Files) -> int:
+    """Return the child's exit code, after all of its processes have ended.
+
+    Raises:
+        EOFError: The connection has closed meanwhile.
+    """
+    sys.stdout.flush()
+    sys.stderr.flush()
+    older_children = _children()  # those of fixtures
+    with _pipe() as (exit_signal, held_by_child):
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", DeprecationWarning)  # a fixture has started a thread
+            pid = os.fork()
+        if pid == 0:
+            connection.close()
+            _child_main(handle, request, files)
+        try:
+            held_by_child.close()
+            with suppress(OSError):  # the child does this too, in case it is faster
+                os.setpgid(pid, pid)
+            return _wait_for_child(pid, connection, exit_signal)
+        finally:
+            _kill_descendants(pid, older_children)
+
+
+@contextmanager
+def _pipe() -> Iterator[tuple[IO[bytes], IO[bytes]]]:
+    read_end, write_end = os.pipe()
+    with open(read_end, "rb") as reader, open(write_end, "wb") as writer:
+        yield reader, writer
+
+
+def _wait_for_child(pid: int, connection: Connection, exit_signal: IO[bytes]) -> int:
+    poller = select.poll()
+    poller.register(connection, select.POLLIN)
+    poller.register(exit_signal, select.POLLIN)
+    while True:
+        ready = dict(poller.poll(_POLL_SECONDS * 1000))
+        if connection.fileno() in ready:  # no request arrives before the response
+            raise EOFError
+        # A process that the child has forked may keep the pipe open.
+        exited, status = os.waitpid(pid, 0 if ready else os.WNOHANG)
+        if exited:
+            return os.waitstatus_to_exitcode(status)
+
+
+def _children() -> set[int]:
+    """Return the children of the main thread, which adopts orphans. Only Linux lists them."""
+    try:
+        return set(map(int, Path(f"/proc/self/task/{os.getpid()}/children").read_bytes().split()))
+    except OSError:
+        return set()
+
+
+def _kill_descendants(pid: int, older_children: set[int]) -> None:
+    """Kill a child's process group, and then the processes that have left it, as those of PostgreSQL do."""
+    with suppress(ProcessLookupError, PermissionError):
+        os.killpg(pid, signal.SIGKILL)
+    with suppress(ChildProcessError):
+        os.waitpid(pid, 0)
+    while orphans := _children() - older_children:
+        for orphan in orphans:
+            os.kill(orphan, signal.SIGKILL)
+            os.waitpid(orphan, 0)
+
+
+def _child_main(handle: Handler, request: bytes, files: _Files) -> NoReturn:
+    exit_code = 1
+    try:
+        os.setpgid(0, 0)
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        os.dup2(files.stdout.fileno(), 1)
+        os.dup2(files.stderr.fileno(), 2)
+        faulthandler.enable(2)
+        response, inherited = handle(pickle.loads(request))
+        pickle.dump(response, files.response, pickle.HIGHEST_PROTOCOL)
+        if inherited is not None:
+            pickle.dump(inherited, files.inherited, pickle.HIGHEST_PROTOCOL)
+        files.response.flush()
+        files.inherited.flush()
+        exit_code = 0
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        with suppress(BaseException):
+            sys.stdout.flush()
+            sys.stderr.flush()
+        os._exit(exit_code)  # no fixture is torn down, and no object is finalized
