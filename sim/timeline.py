@@ -55,6 +55,8 @@ _TEXT_MAX: Final = 400  # characters of one line
 _READ_PENALTY: Final = 3
 _THREAD_COLUMN_MAX: Final = 24  # a longer name does not widen the other lines
 _COLOR: Final = re.compile(r"\x1b\[[\d;]*m")  # some programs log them even without a terminal
+#: The address of an object, as in Celery's banner. It would make equal runs differ.
+_ADDRESS: Final = re.compile(r"\b0x[0-9a-f]{7,12}\b")
 _RUNNING: dict[Engine, Timeline] = {}
 
 
@@ -384,7 +386,7 @@ class Timeline:
 
     def note(self, host: str, text: str, event_type: type[NoteEvent] = NoteEvent, thread: str = "") -> None:
         """Append a note, and add it to the trace."""
-        text = _COLOR.sub("", text)
+        text = _ADDRESS.sub("0x...", _COLOR.sub("", text))
         self.add(event_type(at=self.now(), host=host, text=text, thread=thread))
         self._to_trace("note", f"{host} {text}".strip())
 

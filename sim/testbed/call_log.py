@@ -398,9 +398,10 @@ def name_of_caller(kernel: Kernel) -> str:
         return "" if process is None else process.name
     loop = asyncio._get_running_loop()
     task = None if loop is None else asyncio.current_task(loop)
+    thread = kernel.thread.name.removesuffix(" (process_request_thread)")  # every thread of ``socketserver``
     if task is None:
-        return kernel.thread.name
-    return f"{kernel.thread.name}/{abbreviate(task.get_name(), _TASK_NAME_CHARS)}"
+        return thread
+    return f"{thread}/{abbreviate(task.get_name(), _TASK_NAME_CHARS)}"
 
 
 def _is_start_of(start: TimelineEvent, end: ProgramCallEvent) -> bool:

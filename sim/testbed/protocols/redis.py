@@ -34,6 +34,7 @@ _ROUTINE: Final = re.compile(rb"HELLO|AUTH|CLIENT|SELECT|PING|ECHO|INFO|COMMAND|
 _ROUTINE_KEY: Final = re.compile(
     rb"_kombu\.binding|celeryev|\.pidbox|^unacked_(mutex|index)$|__heartbeats__|^rq:(worker|pubsub|clean)"
 )
+_UUID: Final = re.compile(rb"([0-9a-f]{8})(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _SUBSCRIPTION: Final = re.compile(rb"[ps]?(un)?subscribe")
 _PUBLICATIONS: Final = (b"message", b"pmessage", b"smessage")
 _UNACKED: Final = b"unacked"  # the hash in which Celery keeps the messages that workers have taken
@@ -248,7 +249,7 @@ def _describe(value: Any) -> str:
     celery_text = _describe_celery_message(value)
     if celery_text is not None:
         return describe_bytes(celery_text.encode(errors="replace"), _OUTCOME_CHARS)
-    text = describe_bytes(value.replace(b"\x06\x16", b":"), _VALUE_CHARS)
+    text = describe_bytes(_UUID.sub(rb"\1...", value).replace(b"\x06\x16", b":"), _VALUE_CHARS)
     is_plain = text and (" " not in text or text.startswith(("{", "[", "<")))
     return text if is_plain else f"'{text}'"
 

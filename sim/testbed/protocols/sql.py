@@ -37,6 +37,7 @@ _LOCKED_TABLE: Final = re.compile(
 _ROW_LOCK: Final = re.compile(r"\bFOR (NO KEY |KEY )?(UPDATE|SHARE)\b")
 _READ_TABLE: Final = re.compile(r'\b(?:FROM|JOIN) (?:\w+\.)?"?(\w+)')
 _TRANSACTION_START: Final = re.compile(r"(BEGIN|START TRANSACTION)[\w ,]*")
+_SAVEPOINT: Final = re.compile(r"(SAVEPOINT|RELEASE|ROLLBACK TO) [^;]*")
 _TRANSACTION_END: Final = re.compile(r"(COMMIT|END|ROLLBACK|ABORT)( WORK| TRANSACTION)?")
 #: What drivers and pools send to set up, check or reset a connection.
 _ROUTINE: Final = re.compile(
@@ -65,15 +66,15 @@ def describe_statement(sql: str, parameters: list[str]) -> Exchange:
     if "PG_ADVISORY_XACT_LOCK" in words:
         locks.add("PG_LOCKS")
     is_write = _WRITE.search(words) is not None
-    is_start = _TRANSACTION_START.fullmatch(words) is not None
+    is_control = bool(_TRANSACTION_START.fullmatch(words) or _SAVEPOINT.fullmatch(words))
     ends_transaction = _TRANSACTION_END.fullmatch(words) is not None
     return Exchange(
         call=_shorten_statement(sql, parameters),
         request=None,
         is_write=is_write,
-        is_empty=is_start or ends_transaction,
+        is_empty=is_control or ends_transaction,
         is_routine=not is_write and _ROUTINE.search(words) is not None,
-        can_wait=not is_start,
+        can_wait=not is_control,
         ends_transaction=ends_transaction,
         locks=frozenset(table.lower() for table in locks),
     )

@@ -105,6 +105,13 @@ def test_library_reads_only_of_changed_files_appear_among_requests() -> None:
     assert [name for name in (".netrc", "state", "own") if f"stat('{name}')" in report] == ["state", "own"]
 
 
+def test_notes_leave_out_colors_and_the_addresses_of_objects() -> None:
+    async def scenario(world: tercet.SimulatedWorld) -> None:
+        world.note(f"\x1b[1mapp:\x1b[0m tasks:{id(world):#x}")
+
+    assert run(scenario).timeline[-1].text == "app: tasks:0x..."
+
+
 def test_response_after_the_clients_timeout_is_marked_as_executed() -> None:
     async def scenario(world: tercet.SimulatedWorld) -> None:
         world.host("shop", post, "/slow", b"5", 1)
