@@ -390,7 +390,7 @@ class SimulatedWorld:
             RunawayCall: A state machine call did not return.
             ProgramHung: A program blocked outside the simulator, or computed without end.
             Escape: Code made a call that cannot be simulated. Any other error becomes its cause.
-            ServerError: A real server is not installed, has exited, or does not become idle.
+            ServerError: A real server is not installed, cannot be started, or has exited.
             Exception: Raised by the test, or by a program that had no waiter.
         """
         if not self._is_generated:

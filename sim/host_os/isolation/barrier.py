@@ -317,6 +317,8 @@ def _reason(call: str, subject: str) -> str:
         return "C code tried to start a real process; subprocesses are not simulated"
     if call == "connect" and subject.endswith(":53"):
         return "C code tried to look up a name in the real DNS; use a library that is written in Python"
+    if call == "connect" and subject.endswith((":5432", ".s.PGSQL.5432")):
+        return 'it would reach a real database; declare a private one with servers={"db": "postgresql"}'
     if call in _SOCKET_CALLS or subject.startswith("socket:"):
         return (
             "it would use the real network. Only Python's sockets that are created during the run are"

@@ -1,9 +1,9 @@
 """Run libpq, the C library behind psycopg and psycopg2, on the simulated network.
 
-When a program first connects, the run redirects libpq's own calls of the C library to this module: sockets,
-name resolution, clocks and environment variables. libpq then holds a simulated descriptor, so its blocking
-functions, the drivers' wait loops and ``select([connection], ...)`` all work. If it is not redirected, the
-barrier blocks its connections.
+A run with a PostgreSQL server redirects libpq's own calls of the C library to this module: sockets, name
+resolution, clocks and environment variables. libpq then holds a simulated descriptor, so its blocking
+functions, the drivers' wait loops and ``select([connection], ...)`` all work. In other runs, the barrier
+blocks its connections.
 
 No exception can pass through C code. A failed call returns an errno, and signal handlers run afterwards.
 """
@@ -21,6 +21,7 @@ from ctypes import c_char_p, c_int, c_long, c_size_t, c_ssize_t, c_uint, c_void_
 from functools import cache, partial
 from inspect import unwrap
 from itertools import count
+from pathlib import Path
 from types import FrameType
 from typing import Any, Final, NoReturn
 
@@ -35,7 +36,7 @@ from .import_table import Library, imports_of, loaded_libraries, replace_pointer
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["in_python", "redirecting"]
+__all__ = ["enable", "in_python", "redirecting"]
 
 #: What libpq sends when a connection is closed or collected.
 _TERMINATE: Final = b"X\0\0\0\4"
@@ -50,18 +51,21 @@ _POLL_REQUEST: Final = struct.Struct("ihh")
 _numbers = count(1 << 30)
 #: By descriptor, the creator of each socket that libpq has not closed, in any run.
 _owners: dict[int, Owner] = {}
+#: By name, the address of the function that replaces it. The first call of ``enable`` fills this in.
+_trampolines: dict[str, int] = {}
 
 
 class _Redirection:
     """The state of one run."""
 
     def __init__(self) -> None:
+        self.is_enabled = False  # the run has a PostgreSQL server
         self.sockets: dict[int, Socket] = {}  # by descriptor
         self.strings: dict[str, ctypes.Array[ctypes.c_char]] = {}  # the results of ``getenv``, by value
         self.unlocked = WaitQueue()  # fires when psycopg2 releases the mutex of a connection
         self._libraries: set[Library] = set()  # those that are redirected
 
-    def add(self, library: Library, names: tuple[str, ...]) -> None:
+    def add(self, kernel: Kernel, library: Library, names: tuple[str, ...]) -> None:
         """Redirect these functions of a library until the run ends."""
         if library in self._libraries:
             return
@@ -69,12 +73,24 @@ class _Redirection:
         pointers = imports_of(library)
         for name in names:
             if name in pointers:
-                previous = replace_pointer(pointers[name], ctypes.cast(_callback(name), c_void_p).value or 0)
-                current_kernel().cleanups.append(partial(replace_pointer, pointers[name], previous))
+                previous = replace_pointer(pointers[name], _trampolines[name])
+                kernel.cleanups.append(partial(replace_pointer, pointers[name], previous))
 
 
 def _state() -> _Redirection:
     return current_kernel().singleton(_Redirection)
+
+
+def enable(kernel: Kernel, trampolines: Path) -> None:
+    """Redirect libpq in the kernel's run, which has not begun. ``trampolines`` is that compiled file."""
+    if not _trampolines:
+        library = ctypes.CDLL(str(trampolines.absolute()))
+        table = c_size_t * c_long.in_dll(library, "trampoline_count").value
+        for index, name in enumerate(_CALLS):
+            table.in_dll(library, "callbacks")[index] = ctypes.cast(_callback(name), c_void_p).value
+            _trampolines[name] = table.in_dll(library, "trampolines")[index]
+    kernel.singleton(_Redirection).is_enabled = True
+    _redirect_libraries(kernel)  # a program may use a connection of an earlier run without making one
 
 
 # -- the stand-ins for the drivers ----------------------------------------------------------------
@@ -85,8 +101,8 @@ def redirecting(name: str) -> Callable[..., Any]:
     module, _, function = name.rpartition(".")
 
     def stand_in(*args: Any, **options: Any) -> Any:
-        if sys.platform == "linux" and sys.maxsize > 2**32:
-            _redirect_libraries()
+        if _state().is_enabled:  # the program may have loaded libpq, or its own copy of the driver
+            _redirect_libraries(current_kernel())
         return unwrap(getattr(sys.modules[module], function))(*args, **options)
 
     return stand_in
@@ -99,13 +115,14 @@ def in_python(function: str) -> Callable[..., Any]:
     )
 
 
-def _redirect_libraries() -> None:
+def _redirect_libraries(kernel: Kernel) -> None:
+    state = kernel.singleton(_Redirection)
     driver = os.fsencode(getattr(sys.modules.get("psycopg2._psycopg"), "__file__", None) or "?")
     for library in loaded_libraries():
         if os.path.basename(library.path).startswith((b"libpq.", b"libpq-")):
-            _state().add(library, tuple(_LIBPQ_CALLS))
+            state.add(kernel, library, tuple(_LIBPQ_CALLS))
         elif library.path == driver:
-            _state().add(library, tuple(_PSYCOPG2_CALLS))
+            state.add(kernel, library, tuple(_PSYCOPG2_CALLS))
 
 
 # -- the stand-ins for the C library --------------------------------------------------------------

@@ -19,6 +19,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from ..isolation.watchdog import ProgramHung
 from .programs import Kind, ServerError
 from .storage import DataDirectory, descriptor_path, process_options
 
@@ -77,7 +78,11 @@ def _libc() -> ctypes.CDLL:
 
 
 class RealServer:
-    """A private server. Its methods raise ``ServerError`` if it exits or stays busy for ``BUSY_SECONDS``."""
+    """A private server.
+
+    Its methods raise ``ServerError`` if it exits, and ``ProgramHung`` if it stays busy for ``BUSY_SECONDS``.
+    Only ``stop`` may follow either.
+    """
 
     def __init__(self, name: str, kind: Kind, data: DataDirectory) -> None:
         self.name = name  # of its host
@@ -105,6 +110,7 @@ class RealServer:
         with open(os.memfd_create("lockstep"), "r+b") as memory, library.open("rb") as code:
             memory.truncate(ctypes.sizeof(_Shared))
             self._shared = shared = _Shared.from_buffer(mmap.mmap(memory.fileno(), 0))
+            self._resources.callback(delattr, self, "_shared")  # its map holds a descriptor
             shared.wall = wall_ns
             shared.monotonic = 1_000_000_000
             shared.entropy = seed
@@ -219,9 +225,9 @@ class RealServer:
                 return
             if self._has_crashed():
                 raise self._error("has crashed")
-        raise self._error(
-            f"has been busy for {BUSY_SECONDS:g} s of real time. Computing takes no virtual time, so no"
-            " timeout can end a statement or script that never waits"
+        raise ProgramHung(
+            f"{self.kind.title} on {self.name} has been busy for {BUSY_SECONDS:g} s of real time. Computing"
+            " takes no virtual time, so no timeout can end a statement or script that never waits"
         )
 
     def _has_crashed(self) -> bool:

@@ -35,7 +35,7 @@ _POSTGRESQL_WITH_IO_WORKERS: Final = 18
 
 
 class ServerError(RuntimeError):
-    """A real server cannot be started, has exited, or does not become idle."""
+    """A real server is not installed, cannot be started, or has exited."""
 
 
 class Kind:

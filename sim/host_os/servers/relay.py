@@ -22,6 +22,7 @@ from ...world.connection import CAPACITY, Endpoint
 from ...world.host import Waiter
 from ...world.network import ANY, NetworkPort
 from ..kernel import Kernel, current_kernel, current_process, machine_of
+from . import libpq
 from .lockstep import RealServer, Worker
 from .programs import KINDS, ServerError
 from .storage import DataDirectory, build_library
@@ -29,8 +30,8 @@ from .storage import DataDirectory, build_library
 __all__ = ["Relay", "running_servers"]
 
 _BACKLOG: Final = 1024
-#: Fewer bytes cannot have filled the buffer of the real socket, even if the server wrote them one by one.
-_SMALL_RESPONSE_BYTES: Final = 200
+#: Fewer bytes cannot have filled the buffer of the real socket, which holds over 200 messages.
+_SMALL_RESPONSE_BYTES: Final = 1000
 #: While no request is pending, a periodic timer may be late by the idle time divided by this number.
 _IDLE_DIVISOR: Final = 8
 
@@ -207,7 +208,7 @@ def running_servers(
         if directory is None:
             directory = Path(stack.enter_context(TemporaryDirectory(prefix="tercet-servers-")))
         directory.mkdir(parents=True, exist_ok=True)
-        library = build_library(directory)
+        library = build_library("lockstep", directory)
         started: list[RealServer] = []
         relays: dict[str, Relay] = {}
         for name, kind in servers.items():
@@ -218,6 +219,8 @@ def running_servers(
             relays[name] = Relay(server)
             stack.callback(relays[name].close)
             kernel.trusted.add(f"the disk and scheduler of {server.kind.title}")
+        if "postgresql" in servers.values():
+            libpq.enable(kernel, build_library("trampolines", directory))
         yield relays
         for server in started if saves else ():
             relays[server.name].close()

@@ -1,4 +1,4 @@
-"""The real files of a server: its initial data, the copy that a run changes, and the preloaded library.
+"""The real files of a server: its initial data, the copy that a run changes, and the compiled libraries.
 
 PostgreSQL does not run as root, so root starts the servers as the user "nobody". That user cannot enter
 root's temporary directories, and the address of a Unix socket has at most 107 bytes. A server therefore gets
@@ -37,12 +37,12 @@ def process_options(**variables: str) -> dict[str, Any]:
     return options
 
 
-def build_library(directory: Path) -> Path:
-    """Return the compiled ``lockstep.c``, which ``directory`` caches. Raises ``ServerError``."""
-    library = directory / "lockstep.so"
+def build_library(name: str, directory: Path) -> Path:
+    """Compile this package's file ``name``.c into ``directory``, once. Raises ``ServerError``."""
+    library = directory / f"{name}.so"
     if not library.exists():
         unfinished = library.with_suffix(".new")
-        source = Path(__file__).with_name("lockstep.c")
+        source = Path(__file__).with_name(f"{name}.c")
         _run([find_compiler(), "-shared", "-fPIC", "-o", str(unfinished), str(source), "-ldl", "-pthread"])
         unfinished.chmod(0o755)
         unfinished.rename(library)
