@@ -241,7 +241,7 @@ def rebuild_error(description: ErrorDescription) -> BaseException:
 
 
 @cache  # so that the errors of two runs have the same type
-def rebuild_class(described: ClassDescription) -> type[Any]:
+def rebuild_class(described: ClassDescription) -> Any:
     """Return this process's class, or a substitute."""
     if described.is_shared:
         # Not by attribute, because a class need not be in the module that it names, as pytest's ``Failed``.
@@ -253,7 +253,7 @@ def rebuild_class(described: ClassDescription) -> type[Any]:
         ]
         exported = getattr(sys.modules.get(described.module), "__dict__", {}).get(described.name)
         if exported in matches:
-            return exported  # type: ignore[no-any-return]
+            return exported
         if len(matches) == 1:
             return matches[0]
     with suppress(Exception):  # a base may forbid subclasses
@@ -262,7 +262,7 @@ def rebuild_class(described: ClassDescription) -> type[Any]:
 
 
 @cache
-def _substitute(described: ClassDescription, bases: tuple[type, ...]) -> type[Any]:
+def _substitute(described: ClassDescription, bases: tuple[Any, ...]) -> Any:
     def message(error: BaseException) -> str:
         return getattr(error, _MESSAGE) or BaseException.__str__(error)
 
@@ -270,10 +270,10 @@ def _substitute(described: ClassDescription, bases: tuple[type, ...]) -> type[An
     return type(described.name.rpartition(".")[2], bases, namespace | {_MESSAGE: ""})
 
 
-def _builtin_base(described: ClassDescription) -> type[Any]:
+def _builtin_base(described: ClassDescription) -> Any:
     while not described.is_shared or described.name not in vars(sys.modules["builtins"]):
         described = described.bases[0]
-    return vars(sys.modules["builtins"])[described.name]  # type: ignore[no-any-return]
+    return vars(sys.modules["builtins"])[described.name]
 
 
 def _instantiate(described: _Error, members: list[BaseException]) -> BaseException:
@@ -284,11 +284,11 @@ def _instantiate(described: _Error, members: list[BaseException]) -> BaseExcepti
             return error
     with suppress(Exception):
         return _fill(_substitute(described.kind, (kind,)), described, members)
-    base = BaseExceptionGroup if members else _builtin_base(described.kind)
+    base: Any = BaseExceptionGroup if members else _builtin_base(described.kind)
     return _fill(_substitute(described.kind, (base,)), described, members)
 
 
-def _fill(kind: type[Any], described: _Error, members: list[BaseException]) -> BaseException:
+def _fill(kind: Any, described: _Error, members: list[BaseException]) -> BaseException:
     """Create an exception without calling ``__init__``, whose arguments are unknown."""
     error: BaseException
     if members:

@@ -87,6 +87,8 @@ class ForkServer:
         self._environment["PYTHONHASHSEED"] = str(self.hash_seed)
         #: The test has commands, servers or a set-up, so its runs must happen in the server.
         self.is_needed = False
+        #: The running server holds the result of the test's set-up.
+        self.is_set_up = False
         #: None unless the server runs.
         self._connection: Connection | None = None
         #: Stops the server and removes its files.
@@ -94,8 +96,11 @@ class ForkServer:
         #: The output of the server itself, while it runs.
         self._log: IO[bytes]
 
-    def request(self, request: object) -> Response:
+    def request(self, request: object, on_wait: Callable[[], None]) -> Response:
         """Let a new child handle a picklable request. Any exception stops the server.
+
+        Args:
+            on_wait: Called several times a second until the response arrives.
 
         Raises:
             ForkServerFailed: The server has exited, for example because a fixture has failed there.
@@ -104,6 +109,8 @@ class ForkServer:
             connection = self._connection or self._start()
             try:
                 connection.send(request)
+                while not connection.poll(_POLL_SECONDS):
+                    on_wait()
                 response: Response = connection.recv()
             except (EOFError, ConnectionError):
                 raise self._failure() from None
@@ -116,6 +123,7 @@ class ForkServer:
     def close(self) -> None:
         """Stop the server if it runs, and wait until its processes and files are gone."""
         self._connection = None
+        self.is_set_up = False
         self._resources.close()
 
     def _start(self) -> Connection:
@@ -123,7 +131,6 @@ class ForkServer:
         self._log = resources.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
         directory = tempfile.mkdtemp(prefix="tercet-")
         resources.callback(shutil.rmtree, directory, ignore_errors=True)
-        os.chmod(directory, 0o711)  # under root, PostgreSQL runs as another user
         connection, other_end = Pipe()
         resources.callback(connection.close)
         with other_end:
@@ -173,7 +180,7 @@ def _tail(file: IO[bytes], size: int) -> str:
 
 # -- in the server --------------------------------------------------------------------------------
 
-#: Called in the child with a request. Returns the response, and a value for the server or None.
+#: Called in the child with a request. Returns the response, and a value for the server.
 Handler = Callable[[Any], tuple[object, object]]
 
 
@@ -181,8 +188,7 @@ def serve(connection: Connection, handle: Handler, inherit: Callable[[Any], None
     """Fork a child for each request, until the connection closes.
 
     Args:
-        inherit: Called in the server with the second value of ``handle``, unless that is None. All later
-            children see what it changes.
+        inherit: Called in the server with the second value of ``handle``. Later children see its changes.
     """
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     if sys.platform == "linux":  # the processes that a run leaves behind become children of the server
@@ -308,8 +314,7 @@ def _child_main(handle: Handler, request: bytes, files: _Files) -> NoReturn:
         faulthandler.enable(2)
         response, inherited = handle(pickle.loads(request))
         pickle.dump(response, files.response, pickle.HIGHEST_PROTOCOL)
-        if inherited is not None:
-            pickle.dump(inherited, files.inherited, pickle.HIGHEST_PROTOCOL)
+        pickle.dump(inherited, files.inherited, pickle.HIGHEST_PROTOCOL)
         files.response.flush()
         files.inherited.flush()
         exit_code = 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import io
 import logging
 import pickle
@@ -10,13 +11,15 @@ import sys
 import warnings
 from collections.abc import Awaitable, Callable
 from multiprocessing.connection import Connection
-from typing import Any, NamedTuple, TypeAlias
+from pathlib import Path
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from hypothesis.strategies import DataObject
 from msgspec.structs import replace
 
+from tercet.sim.host_os.kernel import Kernel
 from tercet.sim.host_os.preemption import Preemptor
-from tercet.sim.testbed.world import SimulatedWorld
+from tercet.sim.testbed.world import SavedWorld, SimulatedWorld
 
 from .error_transfer import (
     ClassDescription,
@@ -31,6 +34,7 @@ from .fixtures import Fixtures
 from .fork_server import ForkServer, ForkServerFailed, Response, serve
 from .hypothesis_calls import leave_example
 from .plan import TestPlan
+from .progress_line import ProgressLine
 from .runs import Output, Setup, SimulationResult, avoiding_hangs, raise_if_timeout, run_once
 
 __tracebackhide__ = True  # pytest shows only the test's frames
@@ -39,18 +43,24 @@ __all__ = ["AsyncTest", "PytestSession", "Runner"]
 
 AsyncTest: TypeAlias = Callable[..., Awaitable[object]]
 
+#: No run of a search has this seed. With an equal seed, a run would generate the set-up's UUIDs again.
+_SET_UP_PLAN: Final = TestPlan(2**32)
+
 
 class PytestSession(NamedTuple):
     """What pytest provides for the runs of one test."""
 
     fixtures: Fixtures
     fork_server: ForkServer
+    progress: ProgressLine
     shows_all_output: bool  # pytest captures nothing, or replays one plan
     shows_locals: bool  # ``--showlocals``
     #: Adds text to the section "Captured log call" of the test's report.
     add_log: Callable[[str], None]
     #: In the fork server, its connection. None in the user's process.
     connection: Connection | None = None
+    #: In the fork server, a real directory that lasts as long as the server.
+    directory: Path | None = None
 
 
 class _StartsCommand(BaseException):
@@ -60,7 +70,7 @@ class _StartsCommand(BaseException):
 class _Request(NamedTuple):
     """One run, for a child of the fork server."""
 
-    plan: TestPlan
+    plan: TestPlan  # ``_SET_UP_PLAN`` runs the set-up instead of the test
     has_trace: bool
     records_calls: bool
     generated: bytes  # the pickled arguments from ``@given``
@@ -77,28 +87,45 @@ class _Outcome(NamedTuple):
     warnings: list[tuple[str, ClassDescription, str, int]]  # the message, category, file and line
 
 
+class _Inherited(NamedTuple):
+    """What a child leaves to the fork server, and so to all later children."""
+
+    saved_world: SavedWorld | None  # the result of the set-up
+
+
 class Runner:
     """Runs one test with one set of arguments.
 
     Args:
+        set_up: The function whose result each run starts from, or None.
         arguments: The test's arguments by name, except for ``world``.
         generated: The names of those that ``@given`` supplies.
         session: None outside pytest. All runs then happen in this process.
+        directory: A real directory for the data of servers, if this process makes runs with them.
     """
 
     def __init__(
         self,
         test: AsyncTest,
+        set_up: AsyncTest | None,
         setup: Setup,
         arguments: dict[str, Any],
         generated: tuple[str, ...],
         session: PytestSession | None,
+        directory: Path | None,
     ) -> None:
+        self._set_up = set_up
+        self._directory = directory
         self._test = test
         self._setup = setup
         self._arguments = arguments
         self._generated = generated
         self._session = session
+        self.progress = ProgressLine(None) if session is None else session.progress
+        if session is not None and (set_up is not None or setup.servers):
+            session.fork_server.is_needed = True
+        #: The result of the set-up, in the process that makes or forks the runs.
+        self._saved_world: SavedWorld | None = None
         #: The warnings of forked runs that this process has repeated. pytest would keep each repetition.
         self._warned: set[object] = set()
         #: In the fork server, the exception classes from before the first run.
@@ -115,6 +142,31 @@ class Runner:
         self, plan: TestPlan, trace: Callable[[bytes], None] | None = None, *, records_calls: bool = False
     ) -> SimulationResult:
         """Run the test once, with its own fixtures and generated data. See ``run_test``."""
+        result = self._play(plan, trace, records_calls)
+        self.progress.add_run()
+        return result
+
+    def set_up(self) -> SimulationResult | None:
+        """Run the set-up, unless the fork server has its result. Return its run if that fails."""
+        server = self.fork_server
+        if self._set_up is None or (server is not None and server.is_set_up):
+            return None
+        if generated := set(self._generated) & set(inspect.signature(self._set_up).parameters):
+            raise TypeError(f"the set-up runs only once, so it cannot receive {min(generated)} from @given")
+        self.progress.phase = "set-up"
+        result = self._play(_SET_UP_PLAN, None, records_calls=False)
+        if result.is_rejected:
+            raise ValueError("assume() has discarded the set-up, which runs only once")
+        if result.error is not None:
+            repeated = self._play(_SET_UP_PLAN, None, records_calls=True)
+            return result if repeated.error is None else repeated
+        if server is not None:
+            server.is_set_up = True
+        return None
+
+    def _play(
+        self, plan: TestPlan, trace: Callable[[bytes], None] | None, records_calls: bool
+    ) -> SimulationResult:
         if self.fork_server is None:
             try:
                 return avoiding_hangs(plan, lambda: self._play_here(plan, trace, records_calls))
@@ -148,12 +200,42 @@ class Runner:
                 session.fork_server.is_needed = True
                 raise _StartsCommand
 
-        def prepare(world: SimulatedWorld) -> None:
-            world._kernel.on_command = on_command
-
-        result = run_once(_bound(self._test, own), self._setup, plan, trace, records_calls, prepare)
+        result = self._run(own, plan, trace, records_calls, on_command)
         if self.fork_server is not None:  # the test or a program may have caught the exception
             raise _StartsCommand
+        return result
+
+    def _run(
+        self,
+        arguments: dict[str, Any],
+        plan: TestPlan,
+        trace: Callable[[bytes], None] | None,
+        records_calls: bool,
+        on_command: Callable[[], None] = lambda: None,
+    ) -> SimulationResult:
+        """Run the test or its set-up in this process."""
+        function = self._test
+        is_set_up = self._set_up is not None and plan == _SET_UP_PLAN
+        if self._set_up is not None and is_set_up:
+            function = self._set_up
+            parameters = inspect.signature(function).parameters
+            arguments = {name: value for name, value in arguments.items() if name in parameters}
+        worlds: list[SimulatedWorld] = []
+
+        def prepare(world: SimulatedWorld) -> None:
+            worlds.append(world)
+            world._kernel.on_command = on_command
+            world._server_directory = self._directory
+            world._saves_servers = is_set_up
+            if self._saved_world is not None:
+                world._continue_from(self._saved_world)
+
+        async def once(world: SimulatedWorld) -> None:
+            await function(**arguments, world=world)
+
+        result = run_once(once, self._setup, plan, trace, records_calls, prepare)
+        if is_set_up and result.error is None:
+            self._saved_world = worlds[0]._save()
         return result
 
     # -- forked runs, in the user's process -------------------------------------------------------
@@ -166,7 +248,7 @@ class Runner:
             plan, trace is not None, records_calls, self._pickle_generated(), Preemptor.unsafe_sites
         )
         try:
-            response = self._session.fork_server.request(request)
+            response = self._session.fork_server.request(request, self.progress.refresh)
         except BaseException as interruption:
             raise_if_timeout(interruption, plan)
             raise
@@ -207,9 +289,10 @@ class Runner:
         self._shared_classes = exception_classes()
         serve(connection, self._run_in_child, self._inherit)
 
-    def _run_in_child(self, request: _Request) -> tuple[_Outcome, object]:
-        """Return the response, and a picklable value for ``_inherit`` or None."""
+    def _run_in_child(self, request: _Request) -> tuple[_Outcome, _Inherited]:
+        """Return the response, and the value for ``_inherit``."""
         assert self._session is not None
+        Kernel.is_disposable = True
         leave_example()
         Preemptor.unsafe_sites.update(request.unsafe_sites)
         arguments = self._arguments | pickle.loads(request.generated)
@@ -219,8 +302,7 @@ class Runner:
         result = None
         with warnings.catch_warnings(record=True) as caught:
             try:
-                test = _bound(self._test, arguments)
-                result = run_once(test, self._setup, request.plan, trace, request.records_calls)
+                result = self._run(arguments, request.plan, trace, request.records_calls)
                 error = result.error
                 result = replace(result, error=None)
             except BaseException as raised:
@@ -241,17 +323,12 @@ class Runner:
                 for warning in caught
             ],
         )
-        return outcome, None
+        return outcome, _Inherited(self._saved_world if request.plan == _SET_UP_PLAN else None)
 
-    def _inherit(self, value: object) -> None:
-        """Receive a child's second value in the server, before the next fork."""
-
-
-def _bound(test: AsyncTest, arguments: dict[str, Any]) -> Callable[[SimulatedWorld], Awaitable[None]]:
-    async def once(world: SimulatedWorld) -> None:
-        await test(**arguments, world=world)
-
-    return once
+    def _inherit(self, inherited: _Inherited) -> None:
+        """Receive what a child has left, in the server and before the next fork."""
+        if inherited.saved_world is not None:
+            self._saved_world = inherited.saved_world
 
 
 def _capture_log() -> io.StringIO:

@@ -147,6 +147,7 @@ class Search:
         file_system: The weakest file system that the search may assume.
         shard: The shards of a search divide its crash points and seeds, and draw different random runs.
         summary: Receives each run.
+        on_shrink: Called when the search has ended and shrinking begins.
         failures: If given, it receives the failures, and the search goes on to the end of its budget.
     """
 
@@ -160,7 +161,9 @@ class Search:
         shard: Shard,
         summary: Summary,
         failures: DistinctFailures | None = None,
+        on_shrink: Callable[[], None] = lambda: None,
     ) -> None:
+        self._on_shrink = on_shrink
         self._run, self._baseline, self._kinds, self._members = run, baseline, kinds, members
         self._shard, self._summary = shard, summary
         self._failures = failures
@@ -206,13 +209,13 @@ class Search:
                 if budget.runs_made == runs_before:  # the settings may exclude the phase that generates
                     break
             if failure is not None:
-                return shrink(self._run, failure) if Phase.shrink in user_settings.phases else failure
+                return self._shrink(failure) if Phase.shrink in user_settings.phases else failure
         if self._failures is None or not self._failures.by_signature:
             return None
         failures = list(self._failures.by_signature.values())
         if Phase.shrink in user_settings.phases:
             for distinct in failures:  # by its type alone, one failure could shrink into another
-                distinct.result = shrink(self._run, distinct.result, signature)
+                distinct.result = self._shrink(distinct.result, signature)
         return failures[0].result
 
     def with_seeds(self, seeds: Iterable[int], *, tries_crash_points: bool) -> SimulationResult | None:
@@ -233,7 +236,7 @@ class Search:
                     result = self._count(plan)
                     failure = None if result.error is None else result
             if failure is not None:
-                return failure if failure.has_drawn else shrink(self._run, failure)
+                return failure if failure.has_drawn else self._shrink(failure)
         if self._baseline.is_rejected and self._summary.runs == runs_before:
             if currently_in_test_context():
                 reject()  # the example
@@ -241,6 +244,12 @@ class Search:
                 "assume() discarded the test's run in every world, or no recorded call succeeded"
             )
         return None
+
+    def _shrink(
+        self, failure: SimulationResult, kind_of: Callable[[BaseException], Hashable] | None = None
+    ) -> SimulationResult:
+        self._on_shrink()
+        return shrink(self._run, failure, kind_of or _type_of)
 
     def _stage_ends(self) -> Iterator[tuple[Stage, float]]:
         """Yield each stage with the part of the budget that may be spent by its end."""

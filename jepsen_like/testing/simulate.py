@@ -11,8 +11,10 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterable, Mapping
-from functools import wraps
+from contextlib import ExitStack
+from functools import partial, wraps
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from types import SimpleNamespace, TracebackType
 from typing import Any
 
@@ -30,7 +32,7 @@ from tercet.sim.schedules import require_valid_schedule
 
 from .distinct_failures import DistinctFailures
 from .earlier_runs import find_leak
-from .failure_report import format_failure, format_failure_list
+from .failure_report import format_failure, format_failure_list, format_test_timeline
 from .plan import FileSystem, TestPlan, read_plan
 from .runner import AsyncTest, PytestSession, Runner
 from .runs import Setup, SimulationResult
@@ -43,6 +45,8 @@ __all__ = ["DecoratedTest", "register_with_hypothesis", "simulate"]
 
 _SEEDS_PER_EXAMPLE = range(2)
 _BASELINE_TRIES = 20
+#: A real server may wake its clients in another order, so a plan is tried this often to repeat a failure.
+_SERVER_TRIES = 3
 _FILE_NAME_MAX = 200
 _EXPECTED_ERRORS = (TercetError, trio.TooSlowError, trio.BrokenResourceError, trio.ClosedResourceError)
 _INTERNAL_MODULES = ("tercet.", "trio.", "outcome.", "contextlib")
@@ -53,6 +57,7 @@ def simulate(
     members: int = 0,
     clients: int = 0,
     servers: Mapping[str, str] | None = None,
+    setup: AsyncTest | None = None,
     faults: str = "all",
     file_system: FileSystem = "posix",
     seeds: int | Iterable[int] | None = None,
@@ -73,6 +78,10 @@ def simulate(
     worlds. ``note``, ``target`` and ``assume`` work in any task. ``assume`` discards one world, and
     ``data.draw`` draws separately in each.
 
+    If the test has commands, ``servers`` or a ``setup``, pytest starts a second process for it. That process
+    sets up the fixtures once more, and forks a child for each run. The test's changes to fixtures and modules
+    then end with the run, arguments from ``@given`` must be picklable, and ``data.draw`` is rejected.
+
     Example::
 
         @tercet.simulate(members=3, clients=2, seeds=2)
@@ -88,6 +97,9 @@ def simulate(
         clients: The number of hosts for the test's programs, >= 0. ``world.host`` creates more.
         servers: Real servers, by host name: "postgresql" listens on port 5432, and "redis" on 6379. Each run
             starts private ones, which follow virtual time.
+        setup: An async function with the parameter ``world``, and optionally some of the test's fixtures. It
+            runs once, without faults. Each run starts with a copy of the servers' data and the hosts' files
+            that it has left. None starts them empty. It cannot be combined with ``members``.
         faults: The faults to inject: "all", "none", or a comma-separated list of kinds and families. ``tercet
             sim run --faults '?'`` lists them.
         file_system: What a power cut may lose. The search tries the rules of ext4 and XFS first. With
@@ -103,6 +115,7 @@ def simulate(
 
     Raises:
         ValueError: An argument is out of range, or ``faults`` names an unknown fault.
+        TypeError: The test or ``setup`` is not async, or has the wrong parameters.
     """
     if not 0 <= members <= 9 or clients < 0 or limit <= 0:
         raise ValueError(
@@ -115,7 +128,9 @@ def simulate(
         environment |= Environment.MEMBERS
     kinds = parse_kinds(faults, environment)
     require_valid_servers(servers or {})
-    setup = Setup(
+    if setup is not None and members:
+        raise ValueError("a set-up does not keep the keys of members; write them at the start of the test")
+    world_setup = Setup(
         members=members, clients=clients, limit=limit, machines=tuple(machines), servers=dict(servers or {})
     )
 
@@ -123,9 +138,21 @@ def simulate(
         if not inspect.iscoroutinefunction(test):
             raise TypeError(f"simulate requires an async function, but {test.__qualname__} is synchronous")
         name = f"{test.__module__}.{test.__qualname__}"
-        return _wrapped(test, DecoratedTest(name, setup, kinds, file_system, seeds))
+        if setup is not None:
+            _require_valid_set_up(setup, test)
+        return _wrapped(test, DecoratedTest(name, world_setup, kinds, file_system, seeds, setup))
 
     return decorate
+
+
+def _require_valid_set_up(set_up: AsyncTest, test: AsyncTest) -> None:
+    if not inspect.iscoroutinefunction(set_up) or "world" not in inspect.signature(set_up).parameters:
+        raise TypeError(f"setup must be an async function with a parameter named world, got {set_up!r}")
+    for name, parameter in inspect.signature(set_up).parameters.items():
+        if name not in inspect.signature(test).parameters and parameter.default is parameter.empty:
+            raise TypeError(
+                f"the set-up needs the fixture {name}; add it to the parameters of {test.__name__}"
+            )
 
 
 class DecoratedTest:
@@ -138,7 +165,9 @@ class DecoratedTest:
         kinds: tuple[str, ...],
         file_system: FileSystem,
         seeds: int | Iterable[int] | None,
+        set_up: AsyncTest | None,
     ) -> None:
+        self.set_up = set_up  # runs once, before the search
         self.name = name
         self.setup = setup
         self.kinds = kinds
@@ -160,15 +189,27 @@ class DecoratedTest:
 
     def run(self, test: AsyncTest, arguments: dict[str, Any], settings: hypothesis.settings) -> None:
         """Search for a failure and raise its error, with the failure report in its notes."""
-        runner = Runner(test, self.setup, arguments, self.generated, self.session)
-        if self.session is not None and self.session.connection is not None:
-            runner.serve(self.session.connection)
-            raise KeyboardInterrupt  # ends the session, whereas Hypothesis would catch ``pytest.exit``
+        session = self.session
+        with ExitStack() as stack:
+            directory = None if session is None else session.directory
+            if session is None and self.setup.servers:
+                directory = Path(stack.enter_context(TemporaryDirectory(prefix="tercet-")))
+            runner = Runner(test, self.set_up, self.setup, arguments, self.generated, session, directory)
+            if session is not None and session.connection is not None:
+                runner.serve(session.connection)
+                raise KeyboardInterrupt  # ends the session, whereas Hypothesis would catch ``pytest.exit``
+            if (failed := runner.set_up()) is not None:
+                runner.show_output(failed)
+                raise _set_up_error(failed)
+            self._search(runner, settings)
+
+    def _search(self, runner: Runner, settings: hypothesis.settings) -> None:
+        runner.progress.phase = "searching"
         play = runner.play
         summary = self.summary or Summary()
         failures = DistinctFailures()
         try:
-            found = self._find(play, settings, summary, failures)
+            found = self._find(runner, settings, summary, failures)
         except BaseException as interruption:  # such as Ctrl-C, or a program that hangs
             self._list_failures(failures, interruption)
             raise
@@ -178,7 +219,16 @@ class DecoratedTest:
             return
         trace: list[bytes] = []
         is_one_of_many = hypothesis.currently_in_test_context() and (self.replay is None or found.has_drawn)
+        runner.progress.phase = "reporting"
         shown = found if is_one_of_many else _repeat(play, found, trace)
+        tries = 1
+        while self.setup.servers and tries < _SERVER_TRIES and not (shown.error and shown.repeats(found)):
+            tries += 1
+            trace.clear()
+            shown = _repeat(play, found, trace)
+        if shown.error is None and self.setup.servers:  # its timeline would not show the failure
+            shown = found
+            trace.clear()
         error = shown.error or found.error
         assert error is not None
         if self.replay is not None:
@@ -186,6 +236,8 @@ class DecoratedTest:
                 _require_faults_can_fire(shown)
             except ValueError as mistake:  # the test may have failed before it reached the fault
                 error.add_note(f"Also, {mistake}")
+        if tries > 1:
+            error.add_note(f"A real server does not always repeat a run: the report took {tries} tries.")
         runner.show_output(shown if shown.error else found)
         for note in shown.notes:
             error.add_note(note)
@@ -234,21 +286,27 @@ class DecoratedTest:
 
     def _find(
         self,
-        play: Callable[[TestPlan], SimulationResult],
+        runner: Runner,
         settings: hypothesis.settings,
         summary: Summary,
         failures: DistinctFailures,
     ) -> SimulationResult | None:
+        play = runner.play
         is_example = hypothesis.currently_in_test_context()
         if self.replay is not None:
             plan = read_plan(self.replay)
             faults = (fault for fault in plan.schedule if not isinstance(fault, Preemption))
             require_valid_schedule(faults, seconds=self.setup.limit)
-            result = play(plan)
-            if result.error is not None:
-                return result
-            _require_faults_can_fire(result)
-            summary.add_run(result)
+            for tries in range(1, (_SERVER_TRIES if self.setup.servers else 1) + 1):
+                result = play(plan)
+                if result.error is not None:
+                    if tries > 1:
+                        print(
+                            f"The replay failed only in try {tries}: a real server varies.", file=sys.stderr
+                        )
+                    return result
+                _require_faults_can_fire(result)
+                summary.add_run(result)
             return None
         baseline = play(TestPlan())
         # A discarded run may have stopped early, and would not show the test's duration.
@@ -260,8 +318,17 @@ class DecoratedTest:
         # Hypothesis already gives each shard of a test with ``@given`` other examples.
         shard = Shard() if is_example else self.shard
         collected = failures if self.seconds is not None and not is_example else None
+        on_shrink = partial(setattr, runner.progress, "phase", "shrinking")
         search = Search(
-            play, baseline, self.kinds, self.setup.members, self.file_system, shard, summary, collected
+            play,
+            baseline,
+            self.kinds,
+            self.setup.members,
+            self.file_system,
+            shard,
+            summary,
+            collected,
+            on_shrink,
         )
         if is_example:
             own = _SEEDS_PER_EXAMPLE if self.seeds is None else self.seeds
@@ -272,6 +339,15 @@ class DecoratedTest:
             return search.with_seeds(self.seeds, tries_crash_points=True)
         seed = self.forced_seed if self.hypothesis_seed is None else self.hypothesis_seed
         return search.with_hypothesis(settings, self.name, seed, self.seconds)
+
+
+def _set_up_error(result: SimulationResult) -> BaseException:
+    """Return the error of a set-up, with its report."""
+    error = result.error
+    assert error is not None
+    timeline = format_test_timeline(result.timeline_with_calls or result.timeline)
+    error.add_note("\n".join(["", "The set-up has failed, so the test did not run.", *timeline]))
+    return error.with_traceback(_trim_traceback(error))
 
 
 def _repeat(

@@ -232,6 +232,8 @@ class Kernel:
         self.on_close: list[Callable[[Description], None]] = []
         #: Receives the programs' calls. It is None except in the run that a failure report shows.
         self.call_log: CallRecorder | None = None
+        #: By host, the ``SavedFiles`` with which its disk starts.
+        self.saved_files: dict[str, Any] = {}
         #: Called right before a command starts.
         self.on_command: Callable[[], None] = lambda: None
         #: The top-level packages of which all commands use the test's copy, in addition to the usual ones.

@@ -71,6 +71,25 @@ class Node:
             with harness(), open(self.real, "rb") as file:
                 self.fill(file.read())
 
+    def durable_copy(self, copies: dict[Node, Node]) -> Node:
+        """Return a copy of this node and all below it, in which everything is durable.
+
+        Args:
+            copies: Receives each node with its copy, so that hard links stay links.
+        """
+        if self not in copies:
+            copy = copies[self] = type(self)(self.number, self.device, self.attributes, self.changed)
+            copy.accessed = self.accessed
+            copy.modified = self.modified
+            copy.links = self.links
+            copy.real = self.real
+            if self.real is None or self.kind != stat.S_IFREG:
+                copy.fill(self.contents.read(0, self.contents.size))
+            else:
+                copy.contents.size = self.contents.size
+                copy.is_loaded = False
+        return copies[self]
+
     def is_within(self, other: Node) -> bool:
         """Return whether this node is ``other`` or lies below it."""
         node: Node | None = self
@@ -109,6 +128,14 @@ class Directory(Node):
         self.entries[name] = self.durable[name] = node
         node.parent, node.name = self, name
         node.links = node.links or (2 if isinstance(node, Directory) else 1)
+
+    def durable_copy(self, copies: dict[Node, Node]) -> Directory:
+        copy = super().durable_copy(copies)
+        assert isinstance(copy, Directory)
+        for name, node in self.entries.items():
+            copy.mount(name, node.durable_copy(copies))
+        copy._covered |= self._covered
+        return copy
 
     def walk(self) -> Iterator[tuple[str, Directory, str, Node]]:
         """Yield the path, directory, name and node of each entry below this root. Parents come first."""

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path, PurePath
-from typing import Any, Final, TypeVar, overload
+from typing import Any, Final, NamedTuple, TypeVar, overload
 
 import trio
 
@@ -25,11 +25,12 @@ from tercet.net.common.exception_groups import only_leaf
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.definition import definition_of
 
-from ..engine.engine import seconds_to_ns
+from ..engine.engine import SECOND, seconds_to_ns
 from ..engine.escape_guard import Escape, escapes_first, harness
 from ..engine.seeds import stream
 from ..faults.catalog import KINDS, LEADER, Fault, Schedule
 from ..host_os import patches
+from ..host_os.fs.file_system import FileSystem, SavedFiles
 from ..host_os.isolation.watchdog import ProgramHung, blocked_threads
 from ..host_os.kernel import current_process
 from ..host_os.preemption import Preempt, Preemption
@@ -53,7 +54,7 @@ from .scheduler_hook import HostScheduler, Priorities
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["SimTimeout", "SimulatedWorld"]
+__all__ = ["SavedWorld", "SimTimeout", "SimulatedWorld"]
 
 T = TypeVar("T")
 
@@ -71,6 +72,13 @@ _DESTRUCTIVE: Final = "The test injected the fault {} into a member, so Tercet c
 
 class SimTimeout(AssertionError):
     """The test exceeded its virtual time limit."""
+
+
+class SavedWorld(NamedTuple):
+    """What a run has left for later runs, apart from the data of its servers. It is picklable."""
+
+    files: dict[str, SavedFiles]  # by host
+    wall_ns: int  # later than every clock and timestamp of the run
 
 
 class SimulatedWorld:
@@ -362,6 +370,23 @@ class SimulatedWorld:
     def _trusted(self) -> frozenset[str]:
         """Return what the run has used but could not simulate."""
         return frozenset(self._kernel.trusted)
+
+    def _save(self) -> SavedWorld:
+        """Return the hosts' files and the time, after ``run``."""
+        machines = self._sim.hosts
+        files = {
+            name: machine.disk.mounted.save()
+            for name, machine in machines.items()
+            if isinstance(machine.disk.mounted, FileSystem)
+        }
+        latest = max(machine.clock.wall_ns() for machine in machines.values())
+        latest += self._kernel.durations.elapsed_ns
+        return SavedWorld(files, (latest // SECOND + 1) * SECOND)
+
+    def _continue_from(self, saved: SavedWorld) -> None:
+        """Start with the files and the time of an earlier run. Call this before ``run``."""
+        self._kernel.saved_files = saved.files
+        self._sim.epoch_ns = saved.wall_ns
 
     def _record_calls(self) -> CallLog:
         """Record the programs' file, lock and SQL calls, and their requests. Call this before ``run``."""

@@ -37,13 +37,14 @@ class _Timer:
 class HostClock:
     """The hardware clock of one host. It outlives the host's processes."""
 
-    def __init__(self, engine: Engine, host: Host) -> None:
+    def __init__(self, engine: Engine, host: Host, epoch_ns: int = EPOCH_NS) -> None:
         self._engine = engine
         self._host = host
         self._true = 0
         self._local = 1_000_000_000 * (host.index + 1)  # monotonic readings are not comparable across hosts
         self._rate_ppm = _MILLION
-        self._offset = EPOCH_NS - self._local
+        self._epoch = epoch_ns  # the correct wall time at virtual time 0
+        self._offset = epoch_ns - self._local
         self._timers: dict[_Timer, None] = {}
 
     @property
@@ -90,7 +91,7 @@ class HostClock:
     def correct(self) -> None:
         """Restore the correct rate and wall time, as a time service eventually would."""
         self.set_rate(_MILLION)
-        self._offset = EPOCH_NS + self._now() - self.monotonic_ns()
+        self._offset = self._epoch + self._now() - self.monotonic_ns()
 
     def start_timer(self, nanoseconds: int, target: _Fires) -> _Timer:
         now = self._now()

@@ -23,7 +23,7 @@ from tercet.net.world import CURRENT_WORLD, World
 
 from ..engine.engine import Engine
 from ..engine.seeds import SchedulerHook, stream
-from .clock import HostClock, SimClock
+from .clock import EPOCH_NS, HostClock, SimClock
 from .compute import SimCompute
 from .disk import SimDisk
 from .disk_port import DiskPort
@@ -88,6 +88,8 @@ class SimWorld:
         self.clients_retry = False
         self.harmful_calls = HarmfulCalls(self._end_and_restart)
         self.hosts: dict[str, SimMachine] = {}
+        #: The wall time at virtual time 0, in ns, for the hosts that are created from now on.
+        self.epoch_ns = EPOCH_NS
         #: Environment variables for programs started from now on.
         self.environment: dict[str, str] = {}
         #: Entered before the first program starts, and exited after the last one has ended.
@@ -102,7 +104,7 @@ class SimWorld:
         """Return the named host, creating it if necessary."""
         found = self.hosts.get(name)
         if found is None:
-            found = SimMachine(self.engine, name, len(self.hosts), self.file_system)
+            found = SimMachine(self.engine, name, len(self.hosts), self.file_system, self.epoch_ns)
             found.on_crash_point = self._crash_point
             found.on_io = self._on_io
             found.on_mark = self._on_mark
@@ -363,10 +365,10 @@ def _is_exit_request(error: BaseException) -> bool:
 class SimMachine(Host):
     """A host on which ``SimWorld`` starts programs. ``index`` numbers the hosts of a world from 0."""
 
-    def __init__(self, engine: Engine, name: str, index: int, file_system: Model) -> None:
+    def __init__(self, engine: Engine, name: str, index: int, file_system: Model, epoch_ns: int) -> None:
         super().__init__(engine, name, index)
         self.disk = SimDisk(engine, self, file_system)
-        self.clock = HostClock(engine, self)
+        self.clock = HostClock(engine, self, epoch_ns)
 
 
 class SimRng:

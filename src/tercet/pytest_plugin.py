@@ -15,6 +15,7 @@ import time
 from collections.abc import Generator, Iterator
 from contextlib import closing
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -42,6 +43,8 @@ __all__ = [
 
 _SHARD = "tercet_shard"  # the parameter of a test that selects its shard
 _SUMMARY = "tercet summary"  # the name of the user property, which pytest-xdist and JUnit files carry
+#: A descriptor of the terminal that pytest does not capture, if searches show their progress.
+_TERMINAL = pytest.StashKey[int]()
 #: The arguments that turn options off when a test runs in a second pytest process.
 _OVERRIDES = {
     "xmlpath": "--junitxml=",
@@ -121,6 +124,16 @@ def pytest_configure(config: pytest.Config) -> None:
         os.set_inheritable(int(descriptor), False)  # the user's process must notice if the server dies
         config.add_cleanup(partial(shutil.rmtree, directory, ignore_errors=True))
         config.option.usepdb = config.option.trace = False
+    # Without capturing, the output of the runs would overwrite the progress line.
+    is_captured = config.getoption("capture", "no") in ("fd", "sys")
+    if (
+        is_captured
+        and os.isatty(1)
+        and os.environ.get("TERM") != "dumb"
+        and not hasattr(config, "workerinput")
+    ):
+        config.stash[_TERMINAL] = os.dup(1)
+        config.add_cleanup(partial(os.close, config.stash[_TERMINAL]))
 
 
 @pytest.hookimpl(optionalhook=True, tryfirst=True)
@@ -193,19 +206,21 @@ def _session_for(item: pytest.Item, command: list[str]) -> PytestSession:
 
     from tercet.jepsen_like.testing.fixtures import Fixtures
     from tercet.jepsen_like.testing.fork_server import ForkServer
+    from tercet.jepsen_like.testing.progress_line import ProgressLine
     from tercet.jepsen_like.testing.runner import PytestSession
 
     option = item.config.getoption
     session = PytestSession(
         fixtures=Fixtures(item),
         fork_server=ForkServer(command, item.config.invocation_params.dir, os.environ),
+        progress=ProgressLine(item.config.stash.get(_TERMINAL, None)),
         shows_all_output=option("capture", "no") == "no" or option("--tercet-replay") is not None,
         shows_locals=option("showlocals", False),
         add_log=partial(item.add_report_section, "call", "log"),
     )
     if address := option("--tercet-fork-server"):
-        descriptor, _, _ = address.partition(":")
-        return session._replace(connection=Connection(int(descriptor)))
+        descriptor, _, directory = address.partition(":")
+        return session._replace(connection=Connection(int(descriptor)), directory=Path(directory, "servers"))
     return session
 
 
@@ -251,7 +266,8 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
     if simulation is None:
         yield
         return
-    with closing(simulation.session.fork_server):  # after Ctrl-C, pytest calls no hook for the teardown
+    # Not in the teardown, for which pytest calls no hook after Ctrl-C.
+    with closing(simulation.session.fork_server), closing(simulation.session.progress):
         yield
         # With ``@given``, Hypothesis decides when the test ends, so the test is repeated.
         while simulation.generated and simulation.seconds and time.monotonic() - begun < simulation.seconds:

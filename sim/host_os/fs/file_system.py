@@ -23,7 +23,7 @@ from ...world.world import SimMachine
 from ..durations import Durations
 from ..nodes import Attributes, Directory, Node
 
-__all__ = ["HOME", "FileSystem"]
+__all__ = ["HOME", "FileSystem", "SavedFiles"]
 
 #: The working directory in which each process starts.
 HOME: Final = "/data"
@@ -41,6 +41,14 @@ class _Seen(NamedTuple):
     attributes: Attributes
     data: bytearray
     size: int
+
+
+class SavedFiles(NamedTuple):
+    """A picklable copy of a host's files, for the same host in another run."""
+
+    root: Directory
+    last_number: int  # of an inode
+    used: int  # bytes
 
 
 class FileSystem:
@@ -76,6 +84,23 @@ class FileSystem:
         attributes = Attributes(stat.S_IFDIR | 0o755, self.uid, self.gid)
         self.root.mount(name, directory := Directory(self._number, 1, attributes, _EARLIEST_NS))
         return directory
+
+    def save(self) -> SavedFiles:
+        """Return a copy of the files as programs see them now."""
+        return SavedFiles(self.root.durable_copy({}), self._number, self._used)
+
+    def restore(self, saved: SavedFiles) -> None:
+        """Give a new file system a durable copy of these files."""
+        self.root = saved.root.durable_copy({})
+        self._number = saved.last_number
+        self._used = saved.used
+        self.home = self._directory(HOME[1:])
+        self.devices = self._directory("dev")
+        self.devices.mount("null", self.null)
+
+    def _directory(self, name: str) -> Directory:
+        node = self.root.entries.get(name)
+        return node if isinstance(node, Directory) else self._mount(name)
 
     def now(self) -> int:
         """Return the time for a timestamp, in ns.

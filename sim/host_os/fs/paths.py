@@ -41,7 +41,10 @@ def current_file_system() -> FileSystem:
     if isinstance(mounted, FileSystem):
         return mounted
     kernel = current_kernel()
-    return FileSystem(machine, kernel.durations, lambda: _open_nodes(kernel, machine))
+    file_system = FileSystem(machine, kernel.durations, lambda: _open_nodes(kernel, machine))
+    if machine.name in kernel.saved_files:
+        file_system.restore(kernel.saved_files[machine.name])
+    return file_system
 
 
 def _open_nodes(kernel: Kernel, machine: SimMachine) -> Iterator[Node]:

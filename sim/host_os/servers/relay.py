@@ -17,7 +17,6 @@ from typing import Final
 
 from ...engine.escape_guard import harness
 from ...engine.seeds import stream
-from ...world.clock import EPOCH_NS
 from ...world.connection import CAPACITY, Endpoint
 from ...world.host import Waiter
 from ...world.network import ANY, NetworkPort
@@ -214,7 +213,9 @@ def running_servers(
         for name, kind in servers.items():
             server = RealServer(name, KINDS[kind], DataDirectory(directory / f"{kind}-{name}", KINDS[kind]))
             stack.callback(server.stop)
-            server.start(library, stream(kernel.sim.seed, f"server {name}").getrandbits(63), EPOCH_NS)
+            server.start(
+                library, stream(kernel.sim.seed, f"server {name}").getrandbits(63), kernel.sim.epoch_ns
+            )
             started.append(server)
             relays[name] = Relay(server)
             stack.callback(relays[name].close)

@@ -1,0 +1,66 @@
+"""The progress of a long search, at the end of pytest's current line.
+
+``sim.progress_bar`` does not fit here: it would erase pytest's line, and its thread would draw during a run,
+when clocks and locks are simulated.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from time import monotonic
+from typing import Final
+
+__all__ = ["ProgressLine"]
+
+_DELAY_SECONDS: Final = 3.0
+_REFRESH_SECONDS: Final = 0.25
+_ERASE: Final = "\x1b[K"  # from the cursor to the end of the line
+#: Saves the cursor, prints the text without wrapping it, and restores the cursor.
+_AT_CURSOR: Final = "\x1b7\x1b[?7l" + _ERASE + "{}\x1b[?7h\x1b8"
+
+
+class ProgressLine:
+    """Shows the phase, the number of runs and their rate, once a test has lasted 3 s.
+
+    Args:
+        terminal: A descriptor of the terminal. None shows nothing.
+    """
+
+    def __init__(self, terminal: int | None, clock: Callable[[], float] = monotonic) -> None:
+        self._terminal = terminal
+        self._clock = clock
+        #: When the test began.
+        self._begun = clock()
+        #: The earliest time of the next refresh.
+        self._next_refresh = self._begun + _DELAY_SECONDS
+        #: The terminal shows text of this object.
+        self._is_shown = False
+        #: The finished runs of all phases.
+        self._runs = 0
+        #: Such as "searching".
+        self.phase = "starting"
+
+    def add_run(self) -> None:
+        """Count a run that has ended."""
+        self._runs += 1
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Draw the line if that is due. No run may be in progress in this process."""
+        if self._terminal is None:
+            return
+        now = self._clock()
+        if now >= self._next_refresh:
+            self._next_refresh = now + _REFRESH_SECONDS
+            seconds = now - self._begun
+            runs = f"{self._runs:,} run{'s' * (self._runs != 1)}"
+            text = f" [{self.phase}: {runs} in {seconds:.0f} s, {self._runs / seconds:.1f} runs/s]"
+            os.write(self._terminal, _AT_CURSOR.format(text).encode())
+            self._is_shown = True
+
+    def close(self) -> None:
+        """Erase the line."""
+        if self._terminal is not None and self._is_shown:
+            os.write(self._terminal, _ERASE.encode())
+            self._is_shown = False
