@@ -150,6 +150,8 @@ def _layer(event: TimelineEvent) -> tuple[bool, bool, bool]:
 def _lane_bar(event: TimelineEvent, window: Window) -> Bar:
     """Return the bar of an event. That of a call shows the call, if it has room."""
     bar = event_bar(event)
+    if isinstance(event, RequestEvent):  # a pending wait has a row of its own, and would hide the whole lane
+        bar = replace(bar, end=event.at)
     width = window.percent(window.end if bar.end is None else bar.end) - window.percent(bar.begin)
     if isinstance(event, CallEvent) and width > _LABEL_PERCENT:
         return replace(bar, label=event.label)
