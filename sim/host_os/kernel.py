@@ -93,24 +93,31 @@ class Description:
     """An open file description in the sense of POSIX: what descriptors refer to. No method blocks."""
 
     file_type = 0  # for ``st_mode``, if it is not on the disk
+    has_local_peer = False  # another description, perhaps of another process, sees when it is closed
 
     def __init__(self) -> None:
-        self.process = current_process()
+        self.process = current_process()  # with which it ends: its creator, or later one that inherited it
+        self.sharers: set[Process] = set()  # once a child has inherited it, all processes that have had it
         self.owner = Owner(self.process)
         self.is_finalizing = False  # Python is flushing its file object, on behalf of any process
         self.changed = WaitQueue()  # fires when ``readable`` or ``writable`` may have changed
         self.blocking = True  # O_NONBLOCK is not set
         self.flags = os.O_RDWR  # the other flags of ``open``
-        self.references = 0  # the number of descriptors
+        self.references = 0  # the number of descriptors, in all processes
 
     def check_owner(self) -> None:
-        """Raise ``Escape`` if a process other than the creator is calling, in this run or a later one."""
+        """Raise ``Escape`` if the caller has neither created nor inherited it, in this run or a later one."""
         kernel = Kernel.current
         if kernel is None or self.is_finalizing:
             return
         caller = CURRENT_PROCESS.get(None) if kernel.thread is None else kernel.thread.process
         if caller is not self.process and caller is not None and escape_guard.is_guarded_thread():
-            self.owner.check(caller, _KINDS.get(self.file_type, "a file"))
+            if caller not in self.sharers:
+                self.owner.check(caller, _KINDS.get(self.file_type, "a file"))
+
+    def move_to(self, process: Process) -> None:
+        """Let it last as long as ``process``, because the previous one has given up its last descriptor."""
+        self.process = process
 
     def readable(self) -> bool:
         """Return whether ``read`` would return or fail immediately."""
@@ -143,7 +150,17 @@ class Description:
 class ProcessState:
     """The state of a process in the operating system, apart from its descriptors."""
 
-    def __init__(self) -> None:
+    def __init__(self, process: Process) -> None:
+        self.program = process  # the first process of its program, which the service manager has started
+        self.parent: Process | None = None  # None for that process, and for an orphan
+        self.children: list[Process] = []  # those for which it has not waited yet, alive or not
+        self.child_names: Counter[str] = Counter()  # how many children it has started under each name
+        self.child_ended = WaitQueue()
+        self.group = self.session = process.pid  # the IDs of its process group and its session
+        self.exit_code = 0  # from 0 to 255, once a child has exited
+        self.exit_now: Callable[[int], object] | None = None  # performs ``os._exit`` for a command
+        self.standard_streams: tuple[int, ...] = ()  # a command's descriptors in place of 0, 1 and 2
+        self.thread_exit_handlers: list[Callable[[], object]] = []  # called before its threads are joined
         self.directory: Directory | None = None  # the working directory; None: the initial one
         self.umask = 0o022
         self.threads: dict[threading.Thread, None] = {}
@@ -209,6 +226,7 @@ class Kernel:
         self.durations = Durations(sim.seed)  # of file calls and process starts
         self.on_thread_killed: Callable[[], object] = lambda: None  # called after the thread has unwound
         self.descriptors: dict[int, Description] = {}  # numbers are unique across hosts, and never reused
+        self.holders: dict[int, list[Process]] = {}  # of each descriptor; a child inherits the same number
         self.inheritable: set[int] = set()  # the descriptors without FD_CLOEXEC
         self.io_choices = stream(sim.seed, "io")  # for the outcomes that Linux leaves open
         self.cleanups: list[Callable[[], object]] = []  # called in reverse order after the run
@@ -228,8 +246,8 @@ class Kernel:
         self.on_file_io: Callable[[str, str, str, str, tuple[str, ...]], None] = lambda *_: None
         #: The hosts on which a schedule has injected disk errors. A test that injects one itself expects it.
         self.hosts_with_disk_faults: set[str] = set()
-        #: Called with the description whenever a descriptor of a live process is closed.
-        self.on_close: list[Callable[[Description], None]] = []
+        #: Called with the description and the process whenever a descriptor of a live process is closed.
+        self.on_close: list[Callable[[Description, Process], None]] = []
         #: Receives the programs' calls. It is None except in the run that a failure report shows.
         self.call_log: CallRecorder | None = None
         #: By host, the ``SavedFiles`` with which its disk starts.
@@ -249,7 +267,7 @@ class Kernel:
     def state(self, process: Process | None = None) -> ProcessState:
         """Return the state of a process; None means the caller's."""
         process = process or current_process()
-        return self._states.get(process) or self._states.setdefault(process, ProcessState())
+        return self._states.get(process) or self._states.setdefault(process, ProcessState(process))
 
     def explains_exit(self, process: Process, error: BaseException) -> bool:
         """Return whether a scheduled disk fault explains an unhandled error, so that the program restarts."""
@@ -280,9 +298,34 @@ class Kernel:
     def add(self, description: Description) -> int:
         """Return a new descriptor for ``description``."""
         self._last_descriptor += 1
-        self.descriptors[self._last_descriptor] = description
-        description.references += 1
+        self.install(self._last_descriptor, description)
         return self._last_descriptor
+
+    def install(self, descriptor: int, description: Description) -> None:
+        """Let a number that is not in use refer to ``description``."""
+        self.descriptors[descriptor] = description
+        self.holders[descriptor] = [current_process() if description.sharers else description.process]
+        description.references += 1
+
+    def pass_on(self, descriptor: int, child: Process) -> None:
+        """Let a child inherit an open descriptor of the caller."""
+        description = self.descriptors[descriptor]
+        description.sharers |= {current_process(), child}
+        description.references += 1
+        self.holders[descriptor].append(child)
+
+    def descriptors_of(self, process: Process) -> list[int]:
+        """Return the open descriptors of a process."""
+        return [number for number, holders in self.holders.items() if process in holders]
+
+    def lookup(self, descriptor: int) -> Description | None:
+        """Return what a number refers to. Return None if it is closed, even if a relative still has it."""
+        description = self.descriptors.get(descriptor)
+        if description is not None and description.sharers and not description.is_finalizing:
+            caller = CURRENT_PROCESS.get(None) if self.thread is None else self.thread.process
+            if caller in description.sharers and caller not in self.holders[descriptor]:
+                return None
+        return description
 
     def was_issued(self, descriptor: int) -> bool:
         """Return whether ``add`` has returned this number."""
@@ -295,23 +338,39 @@ class Kernel:
             OSError: The descriptor is closed (EBADF).
             Escape: It belongs to another process.
         """
-        found = self.descriptors.get(descriptor if isinstance(descriptor, int) else descriptor.fileno())
+        found = self.lookup(descriptor if isinstance(descriptor, int) else descriptor.fileno())
         if found is not None:
             found.check_owner()
         if found is None or not found.process.alive:
             raise os_error(errno.EBADF)
         return found
 
-    def close(self, descriptor: int) -> None:
-        """Close a descriptor, if it is open."""
-        if (description := self.descriptors.pop(descriptor, None)) is not None:
+    def close(self, descriptor: int, process: Process | None = None) -> None:
+        """Close a descriptor of a process, if it is open. None means the caller."""
+        description = self.descriptors.get(descriptor)
+        if description is None:
+            return
+        holders = self.holders[descriptor]
+        process = (process or current_process()) if description.sharers else description.process
+        if process not in holders:
+            return
+        holders.remove(process)
+        if not holders:
+            del self.descriptors[descriptor], self.holders[descriptor]
             self.inheritable.discard(descriptor)
-            description.references -= 1
-            for notify in self.on_close if description.process.alive else ():
-                notify(description)
-            if not description.references and description.process.alive:
-                description.close()
-                description.changed.fire()
+        description.references -= 1
+        if not process.alive:
+            return
+        for notify in self.on_close:
+            notify(description, process)
+        if not description.references:
+            description.close()
+            description.changed.fire()
+        elif description.sharers and process is description.process:
+            numbers = [number for number, other in self.descriptors.items() if other is description]
+            remaining = [holder for number in numbers for holder in self.holders[number]]
+            if process not in remaining:
+                description.move_to(remaining[0])
 
 
 def current_kernel() -> Kernel:
@@ -466,8 +525,11 @@ def block(call: str, ready: Callable[[], object], seconds: float | None, *queues
             " function",
         )
     if thread.thread is thread.main and not thread.state.defers_handlers:
-        return _block_interruptibly(thread, ready, seconds, queues)
-    return thread.call(until, ready, seconds, queues)
+        is_ready = _block_interruptibly(thread, ready, seconds, queues)
+    else:
+        is_ready = thread.call(until, ready, seconds, queues)
+    thread.raise_pending_error()
+    return is_ready
 
 
 def _block_interruptibly(
@@ -522,6 +584,7 @@ class HostThread:
         self._counted_at = self._busy_since = -1
         self.is_preemptible = False  # the run has preemptions, and the thread has a rival
         self.preempted_at: str | None = None  # the site, while it is preempted
+        self.pending_error: type[BaseException] | None = None  # from ``PyThreadState_SetAsyncExc``
         self._giving_way: trio.CancelScope | None = None
         self._is_hurried = False  # it runs in ``hurry``
         self._is_ahead = False  # it has run in ``hurry``, so the request that its task performs is obsolete
@@ -729,6 +792,14 @@ class HostThread:
             self._calls.clear()
             self.give_way(until, bool, polling_charge(engine.now - self._busy_since), ())
             self._counted_at = engine.now
+            self.raise_pending_error()
+
+    def raise_pending_error(self) -> None:
+        """Raise the exception that another thread has set for this one, unless C code has made the call."""
+        if self.pending_error is not None and not self.state.defers_handlers:
+            error = self.pending_error
+            self.pending_error = None
+            raise error
 
     def _check(self) -> None:
         if self._killed or not self.process.alive or self._returned:

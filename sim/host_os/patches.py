@@ -28,6 +28,7 @@ import trio
 from ..engine.escape_guard import harness, is_guarded_thread, refuse
 from ..world.host import ProcessDied
 from . import trio_api
+from .commands import children, fork_hints, gunicorn_workers, multiprocess, subprocesses
 from .commands.main import current_commands
 from .databases import sqlite
 from .fs import directories, file_objects, files, locks, memory_map, metadata
@@ -43,6 +44,7 @@ from .network import sockets, tls
 from .process import (
     alarms,
     environment,
+    family,
     finalizers,
     hashes,
     queries,
@@ -130,6 +132,10 @@ def _is_called_by_a_program() -> bool:
     return True
 
 
+def _is_in_command(args: tuple[Any, ...]) -> bool:
+    return current_commands().is_in_command
+
+
 def _is_exit_handler_of_a_program(args: tuple[Any, ...]) -> bool:
     """The handler of ``weakref`` also serves the objects of the real process."""
     return getattr(args[0], "__module__", "") != "weakref"
@@ -182,7 +188,10 @@ def _log_unless_dead(logger: logging.Logger, record: logging.LogRecord) -> None:
 def _load_module(spec: Any) -> object:
     if current_commands().is_in_command:
         module = _real_load_module(spec)
-        _patch_private_copy(spec.name)
+        if spec.name in _ADAPTERS:
+            _ADAPTERS[spec.name](module)
+        else:
+            _patch_private_copy(spec.name)
         return module
     module = finalizers.load_module(spec)
     _patches().add_package(spec.name)
@@ -210,7 +219,11 @@ def _stand_ins_by_package() -> dict[str, list[tuple[str, Any]]]:
     return packages
 
 
-_NO_PROCESSES: Final = "subprocesses are not simulated; run the code on another host"
+#: By the name of a module, the function that changes a command's copy of it, in place of ``STAND_INS``.
+_ADAPTERS: Final = multiprocess.ADAPTERS | gunicorn_workers.ADAPTERS
+_NEEDS_COMMAND: Final = (
+    "a function shares its modules with the test; run this program as a command, such as 'python -m app'"
+)
 _REAL_SYSTEM: Final = "it is not simulated, and would act on the real system"
 _OWN_IO: Final = "its C code does its own I/O, which cannot be simulated"
 
@@ -236,7 +249,7 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "uuid.uuid1": environment.time_based_uuid,
     "uuid.getnode": lambda: 0x0200_0000_0000 + current_process().host.index,
     "os.getpid": environment.process_id,
-    "os.getppid": _returns(1),
+    "os.getppid": family.parent_id,
     "os.uname": environment.uname,
     "platform.node": lambda: current_process().host.name,
     "os.sched_yield": lambda: threads.sleep(0),
@@ -282,15 +295,32 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "signal.sigwait": signals.wait,
     "signal.raise_signal": signals.raise_signal,
     "os.kill": signals.kill,
-    "os.wait os.wait3 os.wait4 os.waitid os.waitpid": signals.wait_for_child,
     "os.killpg": lambda group, number: signals.kill(-group, number),
-    "os.getpgid os.getpgrp os.getsid": signals.group_of,
     "trio.open_signal_receiver": signals.open_receiver,
     "atexit.unregister": _When(_is_exit_handler_of_a_program, shutdown.unregister),
     "weakref.finalize.__init__": finalizers.create_finalizer,
     "importlib._bootstrap._load_unlocked": _load_module,
     "warnings._showwarnmsg": finalizers.show_warning,
     "atexit.register": _When(_is_exit_handler_of_a_program, shutdown.register),
+    "threading._register_atexit": _When(_is_in_command, shutdown.register_before_join),
+    "threading._shutdown": shutdown.end_threads,
+    # Child processes
+    "subprocess.Popen._execute_child": subprocesses.execute_child,
+    "subprocess._active": _Fresh(list),
+    "asyncio.unix_events.can_use_pidfd": _returns(False),
+    "os.system": subprocesses.system,
+    "os._exit": children.exit_now,
+    "os.waitpid": family.wait_for_pid,
+    "os.wait": lambda: family.wait_for_pid(-1, 0),
+    "os.wait3": lambda options: os.wait4(-1, options),
+    "os.wait4": lambda pid, options: (*family.wait_for_pid(pid, options), queries.resource_usage(-1)),
+    "os.waitid": family.wait_for_id,
+    "os.getpgid os.getpgrp": signals.group_of,
+    "os.getsid": signals.session_of,
+    "os.setpgid": family.set_group,
+    "os.setpgrp": lambda: family.set_group(0, 0),
+    "os.setsid": family.start_session,
+    **{name: partial(fork_hints.refuse_fork, name) for name in fork_hints.FORKING_CALLS},
     # Threads
     "threading.Thread.start": threads.start,
     "threading.Thread.join": threads.join,
@@ -298,10 +328,7 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "concurrent.futures.ThreadPoolExecutor.submit": threads.submit,
     "_thread.start_new_thread": threads.start_new_thread,
     "_thread.interrupt_main": _rejecting("_thread.interrupt_main", "use os.kill(os.getpid(), signal.SIGINT)"),
-    **_refused(
-        "ctypes.pythonapi.PyThreadState_SetAsyncExc",
-        "the thread would raise the exception inside the simulator; stop it with a threading.Event",
-    ),
+    "ctypes.pythonapi.PyThreadState_SetAsyncExc": threads.set_pending_error,
     "threading.main_thread": threads.main_thread,
     "threading.enumerate": threads.list_threads,
     "threading.active_count": lambda: len(threads.list_threads()),
@@ -440,15 +467,13 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "trio.lowlevel.wait_readable": trio_api.wait_readable,
     "trio.lowlevel.wait_writable": trio_api.wait_writable,
     # What cannot be simulated, and raises no audit event that ``escape_guard`` could reject
-    **_refused("os._exit os.abort", "it would end the test; use sys.exit"),
-    **_refused(
-        "os.fork os.forkpty os.system os.execv os.execve os.posix_spawn os.posix_spawnp", _NO_PROCESSES
-    ),
+    **_refused("os.abort", "it would end the test; use sys.exit"),
+    **_refused("os.execv os.execve os.posix_spawn os.posix_spawnp", "it is not simulated; use subprocess"),
     **_refused("signal.sigwaitinfo signal.sigtimedwait", "it is not simulated; use signal.sigwait"),
     **_refused("os.setuid os.seteuid os.setgid os.setegid os.chroot", "it would change the test's process"),
-    **_refused("multiprocessing.shared_memory.SharedMemory.__init__", _NO_PROCESSES),
-    **_refused("multiprocessing.process.BaseProcess.start", _NO_PROCESSES),
-    **_refused("concurrent.futures.process.ProcessPoolExecutor.__init__", _NO_PROCESSES),
+    **_refused("multiprocessing.shared_memory.SharedMemory.__init__", multiprocess.NO_SHARED_MEMORY),
+    **_refused("multiprocessing.process.BaseProcess.start", _NEEDS_COMMAND),
+    **_refused("concurrent.futures.process.ProcessPoolExecutor.__init__", _NEEDS_COMMAND),
     **_refused("dbm.ndbm.open", f"{_OWN_IO}; use dbm.dumb"),
     **_refused("dbm.gnu.open", f"{_OWN_IO}; use dbm.dumb"),
     **_refused("uvloop.Loop.__init__", f"{_OWN_IO}; use asyncio's own event loop"),
@@ -691,6 +716,7 @@ async def _running(kernel: Kernel, barrier: Barrier) -> AsyncIterator[None]:
                 except BaseException as error:  # raised again outside the nursery, which would wrap it
                     errors.append(error)
         kernel.descriptors.clear()
+        kernel.holders.clear()
         if not Kernel.is_disposable:
             # A program that calls ``gc.collect`` moves its objects to the oldest generation.
             gc.collect(1 if gc.get_stats()[1:] == older_generations else 2)

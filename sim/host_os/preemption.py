@@ -77,6 +77,9 @@ _ITERATION: Final = "after-iteration"
 _WRAPPERS: Final = (
     "tercet.sim.testbed.host",
     "tercet.sim.host_os.commands.main",
+    "tercet.sim.host_os.commands.children",
+    "tercet.sim.host_os.commands.gunicorn_workers",
+    "tercet.sim.host_os.commands.multiprocess",
     "tercet.sim.host_os.process.hashes",
 )
 _imports_in_progress: Final = vars(importlib._bootstrap)["_module_locks"]

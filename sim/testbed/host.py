@@ -29,7 +29,7 @@ from ..host_os.commands.command_line import default_environment, find_target, pa
 from ..host_os.commands.main import run_command
 from ..host_os.commands.output import Output, open_standard_streams
 from ..host_os.kernel import current_kernel, current_process
-from ..host_os.process import shutdown, signals
+from ..host_os.process import family, shutdown, signals
 from ..host_os.process.threads import run_in_thread
 from ..world.host import Process, ProcessDied
 from ..world.world import SimWorld
@@ -138,11 +138,15 @@ class Program(Generic[T]):
                 await self._run_on_trio(process, self._call)
             elif (awaitable := await _in_main_thread(partial(self._run_in_thread, process))) is not None:
                 await self._run_on_trio(process, lambda: awaitable)
-            process.check()
-            self.exited = not self._is_stopping or isinstance(self._result, outcome.Error)
-            if not self.exited and not self._has_failed:
-                self.host.log(f"{self.name} has shut down")
-            self.host._sim.end_process(process)
+            self._end(process)
+
+    def _end(self, process: Process) -> None:
+        """End the process, whose result has been recorded."""
+        process.check()
+        self.exited = not self._is_stopping or isinstance(self._result, outcome.Error)
+        if not self.exited and not self._has_failed:
+            self.host.log(f"{self.name} has shut down")
+        self.host._sim.end_process(process)
 
     def _run_in_thread(self, process: Process) -> Awaitable[T] | None:
         """Run a plain function and shut down, unless it returns an awaitable, as ``lambda: work(1)`` does."""
@@ -236,7 +240,12 @@ class CommandProgram(Program[str]):
         await super().wait()
         return self.stdout
 
+    def _exit_now(self, status: int) -> None:
+        self._record(current_process(), outcome.Error(SystemExit(status)))
+        self._end(current_process())
+
     def _main(self) -> str:
+        current_kernel().state().exit_now = self._exit_now
         run_command(self._command, self._target, partial(open_standard_streams, self._stdout, self._stderr))
         return self.stdout
 
@@ -302,7 +311,7 @@ class SimulatedHost:
         self.on_output = on_output  # called with each line that a command prints
         self.log = log  # adds an event to the timeline
         self.on_unhandled = on_unhandled  # called with the exception of a program that has no waiter
-        self.is_shared = False  # it has run several programs at once
+        self.is_shared = False  # it has run several processes at once
         self._sim = sim
         self._programs: list[Program[Any]] = []  # unfinished programs
         self._names: Counter[str] = Counter()  # how many programs it has started with each function name
@@ -372,16 +381,22 @@ class SimulatedHost:
 
     def kill_one(self, position: int) -> Callable[[], None] | None:
         """Inject the fault ``kill-process``; see ``ServiceManager``."""
-        if not (running := [one for one in self._programs if one._process is not None]):
+        running = self._running()
+        if not running:
             return None
-        program = running[position % len(running)]
-        release = program._hold()
-        program.kill()
-        return release
+        process = running[position % len(running)]
+        holds = [program._hold() for program in self._programs if program._process is process]
+        signals.send(process, signals.SIGKILL)
+        return holds[0] if holds else lambda: None  # only its parent can replace a child
+
+    def _running(self) -> list[Process]:
+        """Return the process of each running program, followed by its descendants."""
+        first = [program._process for program in self._programs if program._process is not None]
+        return [member for process in first for member in (process, *family.descendants_of(process))]
 
     def position_of(self, process: Process) -> int | None:
         """Return the argument of ``kill_one`` that selects a process, or None if it is not running here."""
-        running = [one._process for one in self._programs if one._process is not None]
+        running = self._running()
         return running.index(process) if process in running else None
 
     def terminate(self, grace_ns: int) -> Callable[[], None] | None:

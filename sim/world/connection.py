@@ -61,6 +61,9 @@ class Ending(Enum):
 class EndpointObserver(Protocol):
     """Records what one end of a connection does, for a failure report. It must not affect the run."""
 
+    #: The process that has this end.
+    process: Process
+
     def on_send(self, data: bytes) -> None: ...
 
     def on_read(self, count: int) -> None: ...
@@ -515,6 +518,14 @@ class Endpoint:
         return b"".join(pipe.buffer)[:max_bytes] if peek else pipe.read(max_bytes)
 
     # -- the kernel -------------------------------------------------------------------------------
+
+    def move_to(self, process: Process) -> None:
+        """Let this end last as long as another process of the host."""
+        if process is not self.process:
+            self._handle = process.take_socket(self.process, self._handle)
+            self.process = process
+            if self.observer is not None:
+                self.observer.process = process
 
     def attach(self, incoming: Pipe, outgoing: Pipe) -> None:
         self._in = incoming

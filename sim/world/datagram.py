@@ -122,6 +122,11 @@ class SimDatagramSocket:
             if link.loss and link.loses_packet():
                 engine.at(sent + link.delay(), arrive)
 
+    def move_to(self, process: Process) -> None:
+        """Let the socket last as long as another process of the host."""
+        self._handle = process.take_socket(self._process, self._handle)
+        self._process = process
+
     def close(self) -> None:
         if not self._closed and self._process.alive:
             self.cut(reset=False)

@@ -91,11 +91,18 @@ class ServiceManager(Protocol):
     A fault returns the function that allows the programs to restart, or None if none is running.
     """
 
+    #: Adds an event of the host to the timeline.
+    log: Callable[[str], None]
+    #: Adds a line that a command has printed.
+    on_output: Callable[[str], None]
+    #: The host has run several processes at once.
+    is_shared: bool
+
     def kill_one(self, position: int) -> Callable[[], None] | None:
-        """Kill the running program at ``position``, from 0, modulo their number."""
+        """Kill the process at ``position``, from 0, modulo their number. Children follow their program."""
 
     def position_of(self, process: Process) -> int | None:
-        """Return the position of a process among the running programs, or None if it is not one."""
+        """Return the position of a process for ``kill_one``, or None if it is not running."""
 
     def terminate(self, grace_ns: int) -> Callable[[], None] | None:
         """Send SIGTERM to all programs, and SIGKILL to those that still run after ``grace_ns``."""
@@ -246,6 +253,8 @@ class Process:
         self.was_killed = False
         #: Called in order once the process is dead. The keys prevent duplicates.
         self.on_end: dict[object, Callable[[], object]] = {}
+        #: Called before it ends alone, while it is alive and has its sockets. The host goes on.
+        self.before_end: Callable[[], object] | None = None
         self.alive = True
         self.scope = trio.CancelScope()
         self.done = trio.Event()
@@ -273,6 +282,13 @@ class Process:
     def next_handle(self) -> int:
         self._handles += 1
         return self._handles
+
+    def take_socket(self, previous: Process, handle: int) -> int:
+        """Take over a socket of another process of the host, and return its new handle."""
+        new_handle = self.next_handle()
+        if handle in previous.sockets:
+            self.sockets[new_handle] = previous.sockets.pop(handle)
+        return new_handle
 
     def check(self) -> None:
         """Raise ``ProcessDied`` if the process is dead."""

@@ -209,6 +209,13 @@ class SimListener:
         if not self._closed and self.process.alive:
             self.cut(reset=True)
 
+    def move_to(self, process: Process) -> None:
+        """Let the listener and its waiting connections last as long as another process of the host."""
+        self._handle = process.take_socket(self.process, self._handle)
+        self.process = process
+        for endpoint in self._queue:
+            endpoint.move_to(process)
+
     def arrived(self, endpoint: Endpoint) -> bool:
         if self.is_opaque:
             endpoint.make_opaque()

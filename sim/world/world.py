@@ -236,6 +236,8 @@ class SimWorld:
     def end_process(self, process: Process, fatal_signal: str = "") -> None:
         """End one child process, if it is alive. The kernel closes its connections and releases its locks."""
         if process.alive:
+            if process.before_end is not None:
+                process.before_end()
             process.alive, process.fatal_signal = False, fatal_signal
             process.host.children.remove(process)
             self.engine.note(_NOTE_LIFECYCLE, process.host.index, process.number << 8 | 3)

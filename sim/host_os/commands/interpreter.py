@@ -8,6 +8,7 @@ the state of the test.
 from __future__ import annotations
 
 import asyncio.events
+import concurrent.futures
 import operator
 import os
 import socket
@@ -122,6 +123,8 @@ class Switcher(trio.abc.Instrument):
         modules = self._shared_modules(sys.modules)
         modules["__main__"] = ModuleType("__main__")
         interpreter = Interpreter(modules, values, environment.get("TZ", _UTC))
+        for name in ("process", "ProcessPoolExecutor"):  # the shared package imports them on demand
+            interpreter.overrides[Attribute(concurrent.futures, name)] = MISSING
         self._interpreters[process] = interpreter
         self.activate(interpreter)
 

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import trio
 
+from ...world.host import Process
 from ..kernel import current_kernel, current_process
 from .command_line import Command, Target, TargetKind
 from .import_cache import ImportCache
@@ -37,6 +38,8 @@ class Commands:
     def __init__(self) -> None:
         #: None until the first command starts.
         self._switcher: Switcher | None = None
+        #: What each process that runs a command has started with.
+        self.started: dict[Process, Command] = {}
         #: Undoes the replacements.
         self._restore = ExitStack()
 
@@ -50,6 +53,7 @@ class Commands:
         if self._switcher is None:
             self._switcher = self._install()
         current_kernel().state().runs_command = True
+        self.started[current_process()] = command
         self._switcher.add(current_process(), command.environment)
 
     def _install(self) -> Switcher:
@@ -115,6 +119,7 @@ def _python_arguments(target: Target) -> list[str]:
 
 def _set_standard_streams(descriptors: tuple[int, int, int]) -> None:
     """Output is written line by line, so that a kill loses no complete line of the log."""
+    current_kernel().state().standard_streams = descriptors
     for name, descriptor in zip(_STREAM_NAMES, descriptors, strict=True):
         mode = "r" if name == "stdin" else "w"
         errors = "backslashreplace" if name == "stderr" else "surrogateescape"

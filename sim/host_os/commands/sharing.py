@@ -18,6 +18,8 @@ __all__ = ["MISSING", "Attribute", "SharedNames", "SharedNamespaces"]
 MISSING: Final[Any] = object()
 #: The packages of the standard library whose state is the configuration of one process.
 _PRIVATE: Final = frozenset({"logging", "multiprocessing"})
+#: It is private too, because it builds on ``multiprocessing``.
+_PROCESS_POOL: Final = "concurrent.futures.process"
 #: The simulator and the test runner. ``typing_extensions`` has no state, and changes ``typing``.
 _INFRASTRUCTURE: Final = frozenset({
     "tercet", "trio", "outcome", "sniffio", "msgspec", "time_machine", "_time_machine", "hypothesis",
@@ -33,7 +35,9 @@ class SharedNames:
         self._packages = (sys.stdlib_module_names - _PRIVATE) | _INFRASTRUCTURE | frozenset(packages)
 
     def __contains__(self, module: object) -> bool:
-        return isinstance(module, str) and module.partition(".")[0] in self._packages
+        if not isinstance(module, str) or module == _PROCESS_POOL:
+            return False
+        return module.partition(".")[0] in self._packages
 
 
 class Attribute(NamedTuple):

@@ -93,10 +93,10 @@ class _Locks:
     def table(self, file: Description, is_flock: bool) -> _Table:
         return self._tables.setdefault((_identity(file), is_flock), _Table())
 
-    def _on_close(self, file: Description) -> None:
+    def _on_close(self, file: Description, process: Process) -> None:
         for is_flock in (False, True):
             if (table := self._tables.get((_identity(file), is_flock))) is not None:
-                table.release(file.process)
+                table.release(process)
                 if not file.references:
                     table.release(file)
 
@@ -112,9 +112,7 @@ class _Locks:
                 block(call, lambda: table.conflict(wanted) != holder, None, table.changed)
             finally:
                 self._waiting.remove((table, wanted))
-        owner = wanted.owner
-        process = owner if isinstance(owner, Process) else owner.process
-        process.on_end.setdefault((table, owner), lambda: table.release(owner))
+        _release_with_process(table, wanted.owner)
         table.put(wanted)
 
     def _would_deadlock(self, owner: object, holder: object) -> bool:
@@ -127,6 +125,14 @@ class _Locks:
             if holder is owner:
                 return True
         return False
+
+
+def _release_with_process(table: _Table, owner: Process | Description) -> None:
+    process = owner if isinstance(owner, Process) else owner.process
+    if process.alive:  # by the time of the next call, a child may have taken over the description
+        process.on_end.setdefault((table, owner), lambda: _release_with_process(table, owner))
+    else:
+        table.release(owner)
 
 
 def _identity(file: Any) -> object:

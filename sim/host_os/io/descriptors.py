@@ -17,7 +17,16 @@ from typing import Any, Final, NoReturn
 
 from ...engine.escape_guard import harness, is_guarded_thread, refuse
 from ...world.host import CURRENT_PROCESS, Process
-from ..kernel import FIRST_DESCRIPTOR, Description, Kernel, block, current_kernel, os_error, system_call
+from ..kernel import (
+    FIRST_DESCRIPTOR,
+    Description,
+    Kernel,
+    block,
+    current_kernel,
+    current_process,
+    os_error,
+    system_call,
+)
 from .pipes import Pipe, PipeEnd
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -42,6 +51,7 @@ __all__ = [
     "refuse_real",
     "release",
     "require_standard_stream",
+    "resolve_standard",
     "scatter",
     "sendfile",
     "set_blocking",
@@ -80,6 +90,14 @@ def find(descriptor: Any) -> Description:
     """Begin a system call on a descriptor, and return what it refers to."""
     system_call()
     return current_kernel().find(descriptor)
+
+
+def resolve_standard(descriptor: int) -> int:
+    """Return the simulated descriptor for 0, 1 or 2 in a command, and otherwise the argument."""
+    if not 0 <= descriptor <= 2 or CURRENT_PROCESS.get(None) is None:
+        return descriptor
+    streams = current_kernel().state().standard_streams
+    return streams[descriptor] if streams else descriptor
 
 
 def is_standard_stream(descriptor: int) -> bool:
@@ -153,7 +171,8 @@ def read_into(descriptor: int, buffers: Sequence[Any]) -> int:
 
 def write(descriptor: int, data: Any) -> int:
     """Stand in for ``os.write``."""
-    if index(descriptor) < FIRST_DESCRIPTOR:
+    descriptor = resolve_standard(index(descriptor))
+    if descriptor < FIRST_DESCRIPTOR:
         require_standard_stream("os.write", descriptor)
         with harness():
             return os.write(descriptor, data)
@@ -247,14 +266,14 @@ def release(kernel: Kernel, owner: Process, descriptor: int) -> None:
             if owner is (CURRENT_PROCESS.get(None) if kernel.thread is None else kernel.thread.process):
                 find(descriptor)
     finally:
-        kernel.close(descriptor)
+        kernel.close(descriptor, owner)
 
 
 def close_range(low: int, high: int) -> None:
     """Stand in for ``os.closerange``. It leaves real descriptors open, because they belong to the test."""
     process, kernel = system_call(), current_kernel()
-    for number, description in list(kernel.descriptors.items()):
-        if low <= number < high and description.process is process:
+    for number in kernel.descriptors_of(process):
+        if low <= number < high:
             kernel.close(number)
 
 
@@ -277,9 +296,10 @@ def dup2(fd: int, fd2: int, inheritable: bool = True) -> int:
         if not inheritable:
             raise os_error(errno.EINVAL)
         return fd2
+    if kernel.holders.get(fd2, [current_process()]) != [current_process()]:
+        refuse(f"os.dup2({fd}, {fd2})", "another process has the second descriptor too")
     kernel.close(fd2)
-    kernel.descriptors[fd2] = description
-    description.references += 1
+    kernel.install(fd2, description)
     _mark_inheritable(fd2, inheritable)
     return fd2
 

@@ -44,6 +44,7 @@ class PipeEnd(Description):
     """One end of a pipe. The operation of the other end fails."""
 
     file_type = stat.S_IFIFO
+    has_local_peer = True
 
     def __init__(self, pipe: Pipe, flags: int) -> None:
         super().__init__()

@@ -64,7 +64,7 @@ class _StandardStream(Description):
 def _lookup(call: str, number: int) -> Description | None:
     """Return what a descriptor refers to, or None if it is closed. Refuse most real descriptors."""
     if number >= FIRST_DESCRIPTOR:
-        description = current_kernel().descriptors.get(number)
+        description = current_kernel().lookup(number)
         if description is not None:
             description.check_owner()
         return description

@@ -76,7 +76,7 @@ class Socket(socket.socket):
 
     def __init__(self, family: int = -1, type: int = -1, proto: int = -1, fileno: int | None = None) -> None:
         self._io_refs, self._closed = 0, False  # for ``makefile``
-        system_call()
+        self._process = system_call()
         self._kernel, self._proto = current_kernel(), max(proto, 0)
         if fileno is None:
             fileno = self._kernel.add(_new_transport(family, type))
@@ -105,8 +105,8 @@ class Socket(socket.socket):
 
     def __del__(self) -> None:
         if self._fd >= 0:
-            is_leak = self._transport.process.alive and self._fd in self._kernel.descriptors
-            self._kernel.close(self._fd)
+            is_leak = self._process.alive and self._fd in self._kernel.descriptors
+            self._kernel.close(self._fd, self._process)
             if is_leak:
                 warnings.warn(f"unclosed {self!r}", ResourceWarning, stacklevel=2, source=self)
 
@@ -248,7 +248,7 @@ class Socket(socket.socket):
         """Called by ``close`` once the files from ``makefile`` are closed too."""
         if self._fd >= 0:
             fd, self._fd = self._fd, -1
-            release(self._kernel, self._transport.process, fd)
+            release(self._kernel, self._process, fd)
 
     def _parse(self, address: Any, *, creates: bool = False) -> Address:
         if self._transport.path is not None:

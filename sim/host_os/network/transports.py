@@ -15,6 +15,7 @@ from typing import Any, Final, TypeAlias
 from ...engine.escape_guard import refuse
 from ...world.connection import CAPACITY, Endpoint, is_tls_handshake
 from ...world.datagram import BROADCAST, SimDatagramSocket
+from ...world.host import Process
 from ...world.network import ANY, LOOPBACK, ConnectionAttempt, NetworkPort, SimListener
 from ..kernel import POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP, Description, current_kernel, os_error
 
@@ -145,8 +146,21 @@ class TcpTransport(Transport):
             raise os_error(errno.EINVAL)
         accepted = TcpTransport()
         accepted.options, accepted.path = dict(self.options), self.path
-        accepted._attach(self._bound.accept_now())
+        endpoint = self._bound.accept_now()
+        endpoint.move_to(accepted.process)  # several processes can share the listener
+        accepted._attach(endpoint)
         return accepted
+
+    def move_to(self, process: Process) -> None:
+        super().move_to(process)
+        if self._bound is not None:
+            self._bound.move_to(process)
+        if self._endpoint is not None:
+            self._endpoint.move_to(process)
+        if self._attempt is not None:
+            self._attempt.process = process
+            if self._attempt.endpoint is not None:
+                self._attempt.endpoint.move_to(process)
 
     def connect(self, address: Address) -> None:
         if self._attempt is not None:
@@ -348,6 +362,11 @@ class UdpTransport(Transport):
         if self._bound is not None:
             self._bound.close()
 
+    def move_to(self, process: Process) -> None:
+        super().move_to(process)
+        if self._bound is not None:
+            self._bound.move_to(process)
+
     def _resolve(self, address: Address) -> Address:
         ip = BROADCAST if address[0] == "<broadcast>" else self.network.address_of(address[0])
         if ip == BROADCAST and not self.options.get((SOL_SOCKET, SO_BROADCAST)):
@@ -365,6 +384,8 @@ class UdpTransport(Transport):
 
 class Channel(Transport):
     """One end of a socket pair. Data arrives immediately and is not subject to faults."""
+
+    has_local_peer = True
 
     def __init__(self) -> None:
         super().__init__()

@@ -21,7 +21,15 @@ from .finalizers import current_owners, register_for_module
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["clean_up", "has_work", "register", "shut_down", "unregister"]
+__all__ = [
+    "clean_up",
+    "end_threads",
+    "has_work",
+    "register",
+    "register_before_join",
+    "shut_down",
+    "unregister",
+]
 
 F = TypeVar("F", bound=Callable[..., object])
 
@@ -56,18 +64,31 @@ def shut_down(on_lingering: Callable[[], object]) -> None:
         on_lingering: Called before waiting for a thread that the program itself has left running.
     """
     state = current_kernel().state()
+    end_threads(on_lingering)
+    handlers, state.exit_handlers = state.exit_handlers, []
+    while handlers:
+        _call(handlers.pop()[1])
+    _call(partial(current_owners().finalize_at_exit, is_alone=len(state.threads) == 1))
+
+
+def register_before_join(function: Callable[..., object], /, *args: Any, **options: Any) -> None:
+    """Stand in for ``threading._register_atexit`` in a command."""
+    current_kernel().state().thread_exit_handlers.append(partial(function, *args, **options))
+
+
+def end_threads(on_lingering: Callable[[], object] = bool) -> None:
+    """Stand in for ``threading._shutdown``: stop the executors, and join the non-daemon threads."""
+    state = current_kernel().state()
     state.main_has_ended = True
     state.main_ended.fire()
+    while state.thread_exit_handlers:
+        _call(state.thread_exit_handlers.pop())
     pooled = concurrent.futures.thread._threads_queues
     for thread in [one for one in state.threads if one in pooled]:
         reference = getattr(thread, "_args", (None,))[0]  # the first argument of the executor's worker
         if (executor := reference and reference()) is not None:
             executor.shutdown(wait=False)
     _call(partial(_join_threads, on_lingering))
-    handlers, state.exit_handlers = state.exit_handlers, []
-    while handlers:
-        _call(handlers.pop()[1])
-    _call(partial(current_owners().finalize_at_exit, is_alone=len(state.threads) == 1))
 
 
 class _Wakeup:

@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import copy_context
 from operator import index
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, TypeVar
 
 import trio
 
@@ -27,8 +27,9 @@ from ..kernel import ProcessState, block, current_kernel, current_process, os_er
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
-    "SIGKILL", "get_handler", "group_of", "kill", "open_receiver", "pause", "pending", "raise_signal",
-    "run_as_main", "send", "set_handler", "set_mask", "set_wakeup_descriptor", "wait", "wait_for_child",
+    "SIGKILL", "find_process", "get_handler", "group_of", "kill", "open_receiver", "pause", "pending",
+    "raise_signal", "run_as_main", "send", "session_of", "set_handler", "set_mask", "set_wakeup_descriptor",
+    "wait",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -139,7 +140,7 @@ def send(process: Process, number: int) -> None:
 
 
 def kill(pid: int, number: int, /) -> None:
-    """Stand in for ``os.kill``. Each program leads its own process group."""
+    """Stand in for ``os.kill``. Each program leads a process group, which its children join."""
     caller = system_call()
     if not 0 <= index(number) < signal.NSIG:
         raise os_error(errno.EINVAL)
@@ -147,28 +148,43 @@ def kill(pid: int, number: int, /) -> None:
         refuse("os.kill(-1)", "signals to all processes are not simulated")
     if pid == _INIT_PID:  # it exists, and ignores every signal
         return
-    target = _find(caller, abs(pid))
+    targets = [find_process(caller, pid)] if pid > 0 else _members(caller, -pid)
     if number:
-        send(target, number)
+        for target in targets:
+            if target.alive:
+                send(target, number)
         _handle_now()
 
 
-def _find(caller: Process, pid: int) -> Process:
-    for process in (caller, *caller.host.children):
+def _members(caller: Process, group: int) -> list[Process]:
+    """Return the processes of a group, with the caller last. 0 stands for the caller's group."""
+    kernel = current_kernel()
+    group = group or kernel.state(caller).group
+    others = [process for process in caller.host.children if process is not caller]
+    members = [process for process in (*others, caller) if kernel.state(process).group == group]
+    if not members:
+        raise os_error(errno.ESRCH)
+    return members
+
+
+def find_process(caller: Process, pid: int) -> Process:
+    """Return a process of the caller's host, or its own zombie. 0 is the caller. Raise ESRCH otherwise."""
+    for process in (caller, *caller.host.children, *current_kernel().state(caller).children):
         if pid in (0, process.pid):
             return process
     raise os_error(errno.ESRCH)
 
 
 def group_of(pid: int = 0) -> int:
-    """Stand in for ``os.getpgid``, ``os.getpgrp`` and ``os.getsid``."""
-    return pid if pid == _INIT_PID else _find(system_call(), index(pid)).pid
+    """Stand in for ``os.getpgid`` and ``os.getpgrp``."""
+    return pid if pid == _INIT_PID else current_kernel().state(find_process(system_call(), index(pid))).group
 
 
-def wait_for_child(*_: object, **__: object) -> NoReturn:
-    """Stand in for ``os.waitpid`` and its relatives. No program has a child process."""
-    system_call()
-    raise os_error(errno.ECHILD)
+def session_of(pid: int, /) -> int:
+    """Stand in for ``os.getsid``."""
+    if pid == _INIT_PID:
+        return pid
+    return current_kernel().state(find_process(system_call(), index(pid))).session
 
 
 def raise_signal(number: int, /) -> None:

@@ -25,8 +25,8 @@ from .thread_locks import current_locks
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
-    "is_alive", "join", "list_threads", "main_thread", "run_in_thread", "sleep", "start",
-    "start_new_thread", "submit",
+    "is_alive", "join", "list_threads", "main_thread", "run_in_thread", "set_pending_error", "sleep",
+    "start", "start_new_thread", "submit",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -120,6 +120,19 @@ def is_alive(thread: threading.Thread) -> bool:
         return _real_is_alive(thread)
     _check_owner(thread)  # the caller would rely on another process to do its work
     return not _has_ended(thread)
+
+
+def set_pending_error(ident: Any, error: Any, /) -> int:
+    """Stand in for ``PyThreadState_SetAsyncExc``. The thread raises when its current or next wait ends."""
+    process = system_call()
+    kind = getattr(error, "value", error) or None
+    for thread in current_kernel().threads.values():
+        if thread.process is process and thread.thread.ident == getattr(ident, "value", ident):
+            thread.pending_error = kind
+            if thread is current_kernel().thread:
+                thread.raise_pending_error()
+            return 1
+    return 0
 
 
 def main_thread() -> threading.Thread:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import importlib.util
 import logging
 import multiprocessing
@@ -40,10 +39,9 @@ def select_real_file() -> None:
 REFUSED: dict[str, Callable[[], object]] = {
     "subprocess.Popen": lambda: subprocess.run(["true"], capture_output=True),
     "subprocess.Popen (asyncio)": lambda: asyncio.run(asyncio.create_subprocess_exec("true")),
-    "os.system": lambda: os.system("true"),
+    "subprocess.Popen (os.system)": lambda: os.system("true"),
     "os.fork": lambda: os.fork(),
     "os.kill": lambda: os.kill(-1, 0),
-    "PyThreadState_SetAsyncExc": lambda: ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(0), None),
     "os._exit": lambda: os._exit(0),
     "BaseProcess.start": lambda: multiprocessing.get_context("spawn").Process(target=print).start(),
     "ProcessPoolExecutor": lambda: ProcessPoolExecutor(),

@@ -1,0 +1,208 @@
+"""Start a command as a child of the calling process, and run it to its end."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from typing import Any, Final, NoReturn
+
+from tercet.net.common.exception_groups import only_leaf
+
+from ...engine.escape_guard import refuse
+from ...world.host import Process, ProcessDied, ServiceManager
+from ..kernel import current_kernel, current_process, machine_of, system_call
+from ..process import family, shutdown
+from ..process.threads import run_in_thread
+from .command_line import Command, Target
+from .main import run_command
+from .output import Output, open_standard_streams
+
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
+
+__all__ = ["INHERITED", "exit_now", "log_event", "reporting_errors", "start_child"]
+
+#: In place of a descriptor: the child gets the parent's standard stream.
+INHERITED: Final = -1
+
+
+def start_child(
+    command: Command,
+    target: Target,
+    name: str,
+    descriptors: Iterable[int] = (),
+    streams: tuple[int, ...] = (INHERITED, INHERITED, INHERITED),
+) -> Process:
+    """Return a new child of the caller. It begins to run when the caller gives up the turn.
+
+    Args:
+        name: For reports, which show it after the name of the parent.
+        descriptors: Those that the child inherits, under the same numbers.
+        streams: The caller's descriptors for the child's standard input, output and error.
+
+    Raises:
+        OSError: A descriptor is closed. No process has started.
+        Escape: The caller is the test function.
+    """
+    kernel = current_kernel()
+    parent = system_call()
+    manager = parent.host.service_manager
+    if manager is None or parent is parent.host.process:
+        refuse("starting a process", "only a program on a host can have children; use host.run(command)")
+    kernel.on_command()
+    state = kernel.state(parent)
+    defaults = state.standard_streams or (INHERITED,) * 3
+    chosen = [
+        default if given == INHERITED else given for given, default in zip(streams, defaults, strict=True)
+    ]
+    inherited = [number for number in (*chosen, *descriptors) if number != INHERITED]
+    for number in inherited:
+        kernel.find(number)
+
+    state.child_names[name] += 1
+    if state.child_names[name] > 1:
+        name = f"{name}#{state.child_names[name]}"
+    name = f"{parent.name}:{name}"
+    child = _Child(command, target, chosen, manager, has_own_errors=chosen[2] != defaults[2])
+    kernel.durations.add_start(machine_of(parent))
+    process = kernel.sim.spawn(parent.host.name, child.run, f"{parent.host.name}: {name}")
+    process.name = name
+    process.on_end[child] = partial(child.on_end, process)
+    family.adopt(process, inherited)
+    manager.is_shared = True
+    return process
+
+
+class _Child:
+    """The main thread of a child process."""
+
+    def __init__(
+        self,
+        command: Command,
+        target: Target,
+        streams: list[int],
+        manager: ServiceManager,
+        has_own_errors: bool,
+    ) -> None:
+        self._command = command
+        self._target = target
+        #: Its descriptors for the standard streams. ``INHERITED`` remains if the parent is a function.
+        self._streams = streams
+        #: The service manager of its host.
+        self._manager = manager
+        #: The parent has redirected standard error, and so expects that the child can fail.
+        self._has_own_errors = has_own_errors
+        #: It has shut down in the normal way.
+        self._has_exited = False
+
+    async def run(self, process: Process) -> None:
+        with ExitStack() as stack, suppress(ProcessDied), process.scope:
+            stack.callback(process.done.set)
+            process.check()
+            status = await run_in_thread(self._main, threading.Thread(name="MainThread", daemon=False))
+            self._has_exited = True
+            self._exit(status)
+
+    def on_end(self, process: Process) -> None:
+        kernel = current_kernel()
+        process.was_killed = not self._has_exited or bool(kernel.state(process).threads)
+        kernel.durations.note_end()
+        shutdown.clean_up(process)
+        if process.fatal_signal:
+            self._manager.log(f"{process.name} is killed by {process.fatal_signal}")
+
+    def _exit(self, status: int) -> None:
+        process = current_process()
+        process.check()
+        state = current_kernel().state(process)
+        state.exit_code = status & 0xFF
+        if state.exit_code:
+            self._manager.log(f"{process.name} exits with status {state.exit_code}")
+        current_kernel().sim.end_process(process)
+
+    def _main(self) -> int:
+        current_kernel().state().exit_now = self._exit
+        status = self._run_command()
+        shutdown.shut_down(lambda: None)
+        if status is None:
+            current_kernel().sim.end_process(current_process(), "SIGINT")
+        return status or 0
+
+    def _run_command(self) -> int | None:
+        """Return the exit status, or None after ``KeyboardInterrupt``, which Python turns into a signal."""
+        try:
+            with reporting_errors(is_expected=self._has_own_errors):
+                run_command(self._command, self._target, self._open_streams)
+        except SystemExit as request:
+            if request.code is None or isinstance(request.code, int):
+                return request.code or 0
+            _print_safely(print, request.code, file=sys.stderr)
+        except BaseException as error:
+            current_process().check()
+            _print_safely(sys.excepthook, type(error), error, error.__traceback__)
+            if isinstance(error, KeyboardInterrupt):
+                return None
+        else:
+            return 0
+        return 1
+
+    def _open_streams(self) -> tuple[int, int, int]:
+        streams = self._streams
+        if INHERITED in streams:
+            own = open_standard_streams(Output(self._on_line), Output(self._on_line))
+            streams = [new if old == INHERITED else old for old, new in zip(streams, own, strict=True)]
+        return streams[0], streams[1], streams[2]
+
+    def _on_line(self, line: str) -> None:
+        if line and not current_kernel().state().is_logging:  # the timeline already has the log record
+            self._manager.on_output(line)
+
+
+def _print_safely(function: Callable[..., object], *args: Any, **options: Any) -> None:
+    with suppress(Exception):  # standard error can be a broken pipe
+        function(*args, **options)
+
+
+@contextmanager
+def reporting_errors(is_expected: bool = False) -> Iterator[None]:
+    """Fail the test with an exception that ends the body and thus a child, unless a fault explains it.
+
+    The exception propagates in any case.
+
+    Args:
+        is_expected: Only a failed assertion fails the test.
+    """
+    try:
+        yield
+    except (ProcessDied, SystemExit, KeyboardInterrupt):
+        raise
+    except BaseException as error:
+        kernel = current_kernel()
+        process = current_process()
+        process.check()
+        leaf = only_leaf(error)
+        is_ordinary = isinstance(leaf, Exception) and not isinstance(leaf, AssertionError)
+        if (is_expected and is_ordinary) or kernel.explains_exit(process, leaf):
+            log_event(f"{process.name} ends with {type(leaf).__name__}")
+        else:
+            kernel.on_thread_error(f"{process.name} on {process.host.name}", error)
+        raise
+
+
+def log_event(text: str) -> None:
+    """Add an event of the caller's host to the timeline."""
+    manager = current_process().host.service_manager
+    if manager is not None:
+        manager.log(text)
+
+
+def exit_now(status: int) -> NoReturn:
+    """Stand in for ``os._exit``."""
+    process = system_call()
+    perform = current_kernel().state().exit_now
+    if perform is None:
+        refuse("os._exit", "only a command can call it; use sys.exit")
+    perform(status)
+    raise ProcessDied(process.host.name)

@@ -1,0 +1,62 @@
+"""``fork`` is not simulated. This module knows how common programs can be told to do without it."""
+
+from __future__ import annotations
+
+import sys
+from traceback import walk_stack
+from typing import Final, NoReturn
+
+from ...engine.escape_guard import refuse
+
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
+
+__all__ = ["FORKING_CALLS", "HINTS", "hint_for_caller", "refuse_fork"]
+
+#: billiard's pool creates real semaphores before it forks.
+FORKING_CALLS: Final = ("os.fork", "os.forkpty", "billiard.pool.Pool.__init__")
+_DEFAULT_HINT: Final = (
+    "keep the program in the foreground, without an option such as --daemon, and let it use threads,"
+    " subprocess or multiprocessing"
+)
+_OTHER_SERVER: Final = "serve the application with gunicorn or uvicorn"
+#: By the name of a module, a package or a program. The most specific name applies.
+HINTS: Final = {
+    "celery": "start Celery's worker with -P threads or -P solo, and run celery beat separately, without -B",
+    "celery.apps.multi": "start celery worker -P threads instead of celery multi",
+    "celery.platforms": "remove --detach",
+    "daemon": "remove the option that starts a daemon, such as --daemon",
+    "django_q": "set 'sync': True in Q_CLUSTER",
+    "granian": _OTHER_SERVER,
+    "gunicorn": "remove --dirty-app, and do not send SIGUSR2 to gunicorn",
+    "gunicorn.util": "remove --daemon",
+    "huey": "start huey's consumer with -k thread",
+    "hypercorn": "start hypercorn with --workers 0",
+    "rq": "start RQ's worker with -w rq.worker.SimpleWorker",
+    "sanic": "start Sanic with --single-process",
+    "socketserver": "use ThreadingMixIn instead of ForkingMixIn, or threaded=True instead of processes",
+    "supervisor": "start each program of supervisord's configuration as a command of its own",
+    "tornado": "start Tornado's server with one process, as with server.start(1)",
+    "twisted": "start twistd with --nodaemon",
+    "uwsgi": _OTHER_SERVER,
+}
+#: These call ``fork`` themselves only as a server or a daemon, but are also on the stack of a request.
+_ONLY_AS_CALLER: Final = ("gunicorn", "socketserver", "tornado", "twisted", "sanic", "hypercorn", "granian")
+
+
+def hint_for_caller() -> str | None:
+    """Return the hint for the innermost known package on the stack, or None."""
+    modules = [str(frame.f_globals.get("__name__")) for frame, _ in walk_stack(sys._getframe())]
+    callers = [name for name in modules if not name.startswith(("tercet.", "multiprocessing.", "contextlib"))]
+    for depth, module in enumerate(callers):
+        if depth and module.startswith(_ONLY_AS_CALLER):
+            continue
+        while module and module not in HINTS:
+            module = module.rpartition(".")[0]
+        if module:
+            return HINTS[module]
+    return None
+
+
+def refuse_fork(call: str, /, *_: object, **__: object) -> NoReturn:
+    """Stand in for the function ``call`` of ``FORKING_CALLS``."""
+    refuse(call, f"fork is not simulated; {hint_for_caller() or _DEFAULT_HINT}")

@@ -1,0 +1,156 @@
+"""Run gunicorn without ``fork``.
+
+Where the master would fork, it starts its own command again as a child that inherits the listening sockets.
+That child loads the configuration, skips the master's loop, and takes the worker's branch of
+``Arbiter.spawn_worker``. Signals, timeouts and the replacement of workers are gunicorn's own code.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, Final, NamedTuple
+
+from ...engine.escape_guard import refuse
+from ...world.host import Process
+from ..kernel import Description, current_kernel, current_process
+from .children import reporting_errors, start_child
+from .command_line import find_target
+from .main import current_commands
+
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
+
+__all__ = ["ADAPTERS"]
+
+_TRUSTED: Final = "gunicorn's fork (its workers start afresh, without the master's memory)"
+#: Both would need features that are not simulated, and neither changes how requests are served.
+_SETTINGS: Final = {"reuse_port": False, "control_socket_disable": True}
+
+
+class _Inheritance(NamedTuple):
+    """What a worker gets from its master."""
+
+    master_pid: int
+    age: int  # its number, from 1
+    listeners: list[int]
+    heartbeat: int  # a descriptor
+
+
+class _Workers(dict[Process, _Inheritance]):
+    """The workers of a run."""
+
+
+def _inheritance() -> _Inheritance | None:
+    """Return None if the caller is the master."""
+    return current_kernel().singleton(_Workers).get(current_process())
+
+
+class _Timestamp(Description):
+    """The shared part of a heartbeat."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.seconds = time.time()  # like the modification time of a new file
+
+
+class _Heartbeat:
+    """Replaces ``WorkerTmp``, whose file would add a crash point to each round of a worker's loop."""
+
+    def __init__(self, _config: object) -> None:
+        kernel = current_kernel()
+        inherited = _inheritance()
+        #: -1 once it is closed.
+        self._descriptor = kernel.add(_Timestamp()) if inherited is None else inherited.heartbeat
+        self._timestamp: Any = kernel.find(self._descriptor)
+        #: The clock with which the master compares it.
+        self._clock = time.monotonic if sys.modules["gunicorn"].version_info >= (22,) else time.time
+
+    def notify(self) -> None:
+        self._timestamp.seconds = self._clock()
+
+    def last_update(self) -> float:
+        return float(self._timestamp.seconds)
+
+    def fileno(self) -> int:
+        return self._descriptor
+
+    def close(self) -> None:
+        current_kernel().close(self._descriptor)
+        self._descriptor = -1
+
+
+def _start_worker(arbiter: Any) -> int:
+    """Replaces ``Arbiter.spawn_worker`` in the master."""
+    arbiter.worker_age += 1
+    age = arbiter.worker_age
+    worker = arbiter.worker_class(
+        age, arbiter.pid, arbiter.LISTENERS, arbiter.app, arbiter.timeout / 2, arbiter.cfg, arbiter.log
+    )
+    arbiter.cfg.pre_fork(arbiter, worker)
+    command = current_commands().started[current_process()]
+    target = find_target(command)
+    command = command._replace(environment=dict(os.environ))
+    listeners = [listener.fileno() for listener in arbiter.LISTENERS]
+    heartbeat = worker.tmp.fileno()
+    child = start_child(command, target, f"worker-{age}", [*listeners, heartbeat])
+    current_kernel().singleton(_Workers)[child] = _Inheritance(arbiter.pid, age, listeners, heartbeat)
+    worker.pid = child.pid
+    arbiter.WORKERS[child.pid] = worker
+    return child.pid
+
+
+def _become_worker(module: Any, arbiter: Any, inherited: _Inheritance) -> None:
+    """Run a worker until it raises ``SystemExit``."""
+    arbiter.pid = inherited.master_pid
+    arbiter.worker_age = inherited.age - 1
+    arbiter.LISTENERS = module.sock.create_sockets(arbiter.cfg, arbiter.log, inherited.listeners)
+    initialize = arbiter.worker_class.init_process
+
+    def init_process(worker: Any) -> None:
+        with reporting_errors():  # gunicorn would only log the error
+            initialize(worker)
+
+    arbiter.worker_class.init_process = init_process
+    module.os = SimpleNamespace(**vars(os) | {"fork": lambda: 0})
+    arbiter.spawn_worker()
+
+
+def _adapt_arbiter(module: Any) -> None:
+    real_setup = module.Arbiter.setup
+    real_run = module.Arbiter.run
+
+    def setup(arbiter: Any, app: Any) -> None:
+        worker_class = str(app.cfg.settings["worker_class"].get())
+        if "gevent" in worker_class.lower() or "eventlet" in worker_class.lower():
+            refuse(
+                f"gunicorn -k {worker_class}", "green threads are not simulated; use -k gthread --threads 8"
+            )
+        for name in _SETTINGS.keys() & app.cfg.settings.keys():
+            app.cfg.set(name, _SETTINGS[name])
+        real_setup(arbiter, app)
+
+    def run(arbiter: Any) -> None:
+        inherited = _inheritance()
+        if inherited is None:
+            current_kernel().trusted.add(_TRUSTED)
+            module.Arbiter.spawn_worker = _start_worker
+            real_run(arbiter)
+        else:
+            _become_worker(module, arbiter, inherited)
+
+    module.Arbiter.setup = setup
+    module.Arbiter.run = run
+
+
+def _adapt_heartbeat(module: Any) -> None:
+    module.WorkerTmp = _Heartbeat
+
+
+#: By the name of a module, the function that changes a command's copy of it.
+ADAPTERS: Final[dict[str, Callable[[Any], None]]] = {
+    "gunicorn.arbiter": _adapt_arbiter,
+    "gunicorn.workers.workertmp": _adapt_heartbeat,
+}

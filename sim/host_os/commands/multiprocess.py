@@ -1,0 +1,241 @@
+"""Change a command's copy of ``multiprocessing``, so that it uses nothing real.
+
+Every start method becomes "spawn". Semaphores and shared memory are simulated, so no resource tracker is
+needed. The rest of the package runs as it is.
+
+Sources: CPython's ``Modules/_multiprocessing/semaphore.c``, and the Linux manual page sem_overview(7).
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from types import SimpleNamespace
+from typing import Any, Final
+
+from ...engine.escape_guard import refuse
+from ...world.host import Process
+from ..kernel import Description, WaitQueue, block, current_kernel, current_process, system_call
+from ..network.sockets import Socket
+from .children import reporting_errors, start_child
+from .command_line import Command, Target, TargetKind
+from .fork_hints import hint_for_caller
+
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
+
+__all__ = ["ADAPTERS", "NO_SHARED_MEMORY"]
+
+NO_SHARED_MEMORY: Final = "named shared memory is not simulated; use multiprocessing.Array"
+_RECURSIVE_MUTEX: Final = 0
+_NO_FORK: Final = 'fork is not simulated, so multiprocessing starts every process as with "spawn"'
+_PICKLING_HINT: Final = "use a module-level function as the target, and arguments that can be pickled"
+
+#: Its attribute ``name`` is that of the process which the thread is starting.
+_starting: Final = threading.local()
+
+
+# -- semaphores -----------------------------------------------------------------------------------
+
+
+class _Counter:
+    """The part of a semaphore that processes share. As on Linux, the death of a holder does not change it."""
+
+    def __init__(self, value: int) -> None:
+        self.value = value
+        self.raised = WaitQueue()
+
+
+class _Counters(list[_Counter]):
+    """The semaphores of a run, by handle."""
+
+
+class _SemLock:
+    """Replaces ``_multiprocessing.SemLock``. Each process has its own instance."""
+
+    SEM_VALUE_MAX: Final = (1 << 31) - 1
+
+    def __init__(self, kind: int, value: int, maxvalue: int, name: object, unlink: object) -> None:
+        if value < 0:
+            raise ValueError("semaphore initial value must be >= 0")
+        counters = current_kernel().singleton(_Counters)
+        counters.append(_Counter(value))
+        self._attach(len(counters) - 1, kind, maxvalue)
+
+    @classmethod
+    def _rebuild(cls, handle: int, kind: int, maxvalue: int, name: object) -> _SemLock:
+        semaphore = cls.__new__(cls)
+        semaphore._attach(handle, kind, maxvalue)
+        return semaphore
+
+    def _attach(self, handle: int, kind: int, maxvalue: int) -> None:
+        self.handle = handle
+        self.kind = kind
+        self.maxvalue = maxvalue
+        self.name = None  # so nothing is registered for removal
+        self._counter = current_kernel().singleton(_Counters)[handle]
+        self._acquisitions = 0  # by this process, less its releases
+        self._holder: threading.Thread | None = None  # the thread that has acquired it last
+
+    def acquire(self, block: bool = True, timeout: float | None = None) -> bool:
+        system_call()
+        if self.kind != _RECURSIVE_MUTEX or not self._is_mine():
+            if not _await_unit(self._counter, timeout if block else 0):
+                return False
+            self._counter.value -= 1
+            self._holder = threading.current_thread()
+        self._acquisitions += 1
+        return True
+
+    def release(self) -> None:
+        current_process().check()
+        if self.kind == _RECURSIVE_MUTEX:
+            if not self._is_mine():
+                raise AssertionError("attempt to release recursive lock not owned by thread")
+        elif self._counter.value >= self.maxvalue:
+            raise ValueError("semaphore or lock released too many times")
+        self._acquisitions -= 1
+        if self.kind != _RECURSIVE_MUTEX or not self._acquisitions:
+            self._counter.value += 1
+            self._counter.raised.fire()
+        system_call()  # afterward, because the exception of a signal handler must not prevent the release
+
+    def __enter__(self) -> bool:
+        return self.acquire()
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+    def _count(self) -> int:
+        return self._acquisitions
+
+    def _is_mine(self) -> bool:
+        return self._acquisitions > 0 and self._holder is threading.current_thread()
+
+    def _get_value(self) -> int:
+        system_call()
+        return self._counter.value
+
+    def _is_zero(self) -> bool:
+        return not self._get_value()
+
+    def _after_fork(self) -> None:
+        self._acquisitions = 0
+
+
+def _await_unit(counter: _Counter, seconds: float | None) -> bool:
+    return block("multiprocessing's acquire", lambda: counter.value > 0, seconds, counter.raised)
+
+
+def _adapt_synchronize(module: Any) -> None:
+    module._multiprocessing = SimpleNamespace(SemLock=_SemLock)
+
+
+# -- shared memory --------------------------------------------------------------------------------
+
+
+class _Memory(Description):
+    """The bytes of an arena, from which ``Value`` and ``Array`` are allocated."""
+
+    def __init__(self, size: int) -> None:
+        super().__init__()
+        self.buffer = bytearray(size)
+
+
+def _open_arena(arena: Any, size: int, fd: int = -1) -> None:
+    kernel = current_kernel()
+    arena.size = size
+    arena.fd = kernel.add(_Memory(size)) if fd == -1 else fd
+    memory: Any = kernel.find(arena.fd)
+    arena.buffer = memory.buffer
+
+
+def _adapt_heap(module: Any) -> None:
+    module.Arena.__init__ = _open_arena
+
+
+def _adapt_shared_memory(module: Any) -> None:
+    module.SharedMemory.__init__ = lambda *_, **__: refuse("SharedMemory", NO_SHARED_MEMORY)
+
+
+def _adapt_resource_tracker(module: Any) -> None:
+    for name in ("ensure_running", "getfd", "register", "unregister"):
+        setattr(module, name, lambda *_: None)
+
+
+# -- processes ------------------------------------------------------------------------------------
+
+
+def _spawn(path: object, arguments: Sequence[Any], descriptors: Sequence[int | None]) -> int:
+    """Replaces ``util.spawnv_passfds``. The arguments end with ``-c``, the code and a marker."""
+    words = tuple(map(os.fsdecode, arguments[-3:]))
+    command = Command((sys.executable, *words), dict(os.environ), os.getcwd())
+    target = Target(TargetKind.CODE, words[1], words[2:])
+    inherited = [number for number in descriptors if number is not None]  # None is the resource tracker's
+    child: Process = start_child(command, target, getattr(_starting, "name", target.name), inherited)
+    return child.pid
+
+
+def _adapt_util(module: Any) -> None:
+    module.spawnv_passfds = _spawn
+
+
+def _adapt_context(module: Any) -> None:
+    real_start = module.SpawnProcess._Popen
+
+    def start(process: Any) -> Any:
+        _starting.name = process.name
+        try:
+            return real_start(process)
+        except (pickle.PicklingError, AttributeError, TypeError) as error:
+            reason = f"{_NO_FORK}, but it cannot pickle this one ({error})"
+            refuse("multiprocessing.Process.start", f"{reason}; {hint_for_caller() or _PICKLING_HINT}")
+
+    for kind in (module.ForkProcess, module.ForkServerProcess, module.SpawnProcess):
+        kind._Popen = staticmethod(start)
+        kind._after_fork = staticmethod(lambda: None)
+    module.ForkContext._name = module.ForkServerContext._name = "spawn"
+
+
+def _adapt_process(module: Any) -> None:
+    real_bootstrap = module.BaseProcess._bootstrap
+
+    def bootstrap(process: Any, *args: Any, **options: Any) -> Any:
+        process.run = reporting_errors()(process.run)  # the package would only print the error
+        return real_bootstrap(process, *args, **options)
+
+    module.BaseProcess._bootstrap = bootstrap
+
+
+def _adapt_spawn(module: Any) -> None:
+    real_main = module._main
+
+    def main(*args: Any) -> Any:
+        try:
+            return real_main(*args)
+        except Exception as error:  # from the import of the main module, or from unpickling
+            error.add_note(f"In the simulator, {_NO_FORK}. The child imports the program's modules again.")
+            raise
+
+    module._main = main
+
+
+def _adapt_reduction(module: Any) -> None:
+    module.register(Socket, module._reduce_socket)
+
+
+#: By the name of a module, the function that changes a command's copy of it.
+ADAPTERS: Final[dict[str, Callable[[Any], None]]] = {
+    "multiprocessing": lambda module: None,  # the refusals in ``STAND_INS`` are for functions
+    "multiprocessing.context": _adapt_context,
+    "multiprocessing.heap": _adapt_heap,
+    "multiprocessing.process": _adapt_process,
+    "multiprocessing.reduction": _adapt_reduction,
+    "multiprocessing.resource_tracker": _adapt_resource_tracker,
+    "multiprocessing.shared_memory": _adapt_shared_memory,
+    "multiprocessing.spawn": _adapt_spawn,
+    "multiprocessing.synchronize": _adapt_synchronize,
+    "multiprocessing.util": _adapt_util,
+}

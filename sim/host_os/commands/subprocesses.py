@@ -1,0 +1,137 @@
+"""Stand-ins for the calls that start a program. The rest of ``subprocess`` runs as it is."""
+
+from __future__ import annotations
+
+import errno
+import os
+import subprocess
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NoReturn
+
+from ...engine.escape_guard import is_importing, refuse
+from ..io import descriptors
+from ..kernel import FIRST_DESCRIPTOR, current_kernel, current_process, os_error
+from .children import INHERITED, log_event, start_child
+from .command_line import Command, NotPython, Target, TargetKind, find_target, parse_command
+from .fork_hints import HINTS
+
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
+
+__all__ = ["execute_child", "system"]
+
+#: Applications ask these for a version or about the machine, and must cope with a container that lacks them.
+_NOT_INSTALLED: Final = frozenset({
+    "git", "hg", "svn", "bzr", "uname", "hostname", "lsb_release", "ldconfig", "file", "nvidia-smi",
+})  # fmt: skip
+_COMMAND_NOT_FOUND: Final = (
+    "import sys; print(f'sh: {sys.argv[1]}: not found', file=sys.stderr); sys.exit(127)"
+)
+
+
+def execute_child(
+    popen: Any,
+    args: Any,
+    executable: Any,
+    preexec_fn: Any,
+    close_fds: bool,
+    pass_fds: Sequence[int],
+    cwd: Any,
+    env: Mapping[Any, Any] | None,
+    _startupinfo: object,
+    _creationflags: object,
+    shell: bool,
+    *rest: Any,
+) -> None:
+    """Stand in for ``Popen._execute_child``, which forks and executes the program."""
+    pipes = rest[:6]
+    _, gid, _, uid, umask, starts_session, group = rest[6:]
+    words = [args] if isinstance(args, str | bytes | os.PathLike) else list(args)
+    words = list(map(os.fsdecode, words))
+    if executable is not None and not shell:
+        words[0] = os.fsdecode(executable)
+    variables = os.environ if env is None else env
+    environment = {os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()}
+    command = Command(tuple(words), environment, _working_directory(cwd))
+    try:
+        command, target = _resolve_line(command) if shell else (command, _resolve(command))
+    except ValueError as error:
+        _refuse(words[0], str(error))
+    if is_importing():
+        _refuse(words[0], "all processes and runs share this module; import it before the run")
+    if uid not in (None, os.getuid()) or gid not in (None, os.getgid()):
+        _refuse(words[0], "all programs run as the user of the test")
+    if preexec_fn not in (None, os.setsid, os.setpgrp):
+        _refuse(words[0], "preexec_fn needs fork; use start_new_session, process_group or umask")
+
+    kernel = current_kernel()
+    inherited = list(map(descriptors.resolve_standard, pass_fds))
+    if not close_fds:
+        inherited += filter(kernel.inheritable.__contains__, kernel.descriptors_of(current_process()))
+    streams = tuple(map(_stream, (pipes[0], pipes[3], pipes[5])))
+    child = start_child(command, target, target.name, inherited, streams)
+    state = kernel.state(child)
+    if umask >= 0:
+        state.umask = umask
+    if starts_session or preexec_fn is os.setsid:
+        state.group = state.session = child.pid
+    elif group >= 0 or preexec_fn is not None:
+        state.group = max(group, 0) or child.pid
+    popen.pid = child.pid
+    popen._child_created = True
+    popen._close_pipe_fds(*pipes)
+
+
+def system(command: str | bytes) -> int:
+    """Stand in for ``os.system``."""
+    code = subprocess.call(command, shell=True, close_fds=False)
+    return -code if code < 0 else code << 8
+
+
+def _refuse(program: str, reason: str) -> NoReturn:
+    refuse(f"subprocess.Popen({program!r})", reason)
+
+
+def _working_directory(cwd: Any) -> str:
+    if cwd is None:
+        return os.getcwd()
+    if not os.path.isdir(cwd):
+        raise os_error(errno.ENOTDIR if os.path.exists(cwd) else errno.ENOENT, cwd)
+    return os.path.abspath(os.fsdecode(cwd))
+
+
+def _stream(descriptor: int) -> int:
+    descriptor = descriptors.resolve_standard(descriptor)
+    if descriptor == INHERITED or descriptor >= FIRST_DESCRIPTOR:
+        return descriptor
+    if descriptor:  # a function has the real standard streams
+        descriptors.require_standard_stream("subprocess.Popen", descriptor)
+    return INHERITED
+
+
+def _resolve(command: Command) -> Target:
+    """Raise ``FileNotFoundError`` as Linux does, or ``ValueError`` if the program cannot be simulated."""
+    program = command.arguments[0]
+    name = os.path.basename(program)
+    if name in _NOT_INSTALLED:
+        log_event(f"{current_process().name} cannot start {name}, which a simulated host does not have")
+        raise os_error(errno.ENOENT, program)
+    try:
+        return find_target(command)
+    except FileNotFoundError:
+        raise os_error(errno.ENOENT, program) from None
+    except NotPython as error:
+        hint = HINTS.get(name, "if the application can do without it, give its host a PATH that lacks it")
+        raise NotPython(f"{error}; {hint}") from None
+
+
+def _resolve_line(command: Command) -> tuple[Command, Target]:
+    """Return what the shell would execute for the line in the first argument."""
+    line = command.arguments[0]
+    first_word = "".join(line.split()[:1])
+    if first_word in _NOT_INSTALLED:  # the line may go on with a redirection
+        line = first_word
+    command = parse_command(line, command.environment, command.directory)
+    try:
+        return command, _resolve(command)
+    except FileNotFoundError:
+        return command, Target(TargetKind.CODE, _COMMAND_NOT_FOUND, command.arguments[:1])

@@ -1,0 +1,167 @@
+"""Parents and children: what a child inherits, what its end causes, and the stand-ins for ``wait``.
+
+As in a container, all descendants of a program are killed when its first process ends. The children of any
+other process become orphans.
+
+Sources: the Linux manual pages execve(2), wait(2), setpgid(2), setsid(2) and pid_namespaces(7).
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import signal
+from collections.abc import Iterable
+from functools import partial
+from operator import index
+from typing import Any, Final
+
+from ...world.host import Process
+from ..kernel import block, current_kernel, current_process, os_error, system_call
+from . import signals
+
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
+
+__all__ = [
+    "adopt", "descendants_of", "parent_id", "set_group", "start_session", "wait_for_id", "wait_for_pid",
+]  # fmt: skip
+
+# The values of Linux
+_SIGCHLD: Final = 17
+_WNOHANG, _WNOWAIT = 1, 0x0100_0000
+_P_ALL, _P_PID, _P_PGID = 0, 1, 2
+_CLD_EXITED, _CLD_KILLED = 1, 2
+
+
+def adopt(child: Process, descriptors: Iterable[int]) -> None:
+    """Make a new process a child of the caller. It inherits these descriptors, which must be open."""
+    kernel = current_kernel()
+    parent = current_process()
+    parent_state = kernel.state(parent)
+    state = kernel.state(child)
+    state.program = parent_state.program
+    state.parent = parent
+    state.group = parent_state.group
+    state.session = parent_state.session
+    state.umask = parent_state.umask
+    state.blocked_signals = set(parent_state.blocked_signals)
+    for number, handler in parent_state.signal_handlers.items():
+        if handler is signal.SIG_IGN:
+            state.signal_handlers[number] = handler
+    for descriptor in dict.fromkeys(descriptors):
+        kernel.pass_on(descriptor, child)
+    parent_state.children.append(child)
+    for process in (parent, child):
+        process.before_end = partial(_close_shared_descriptors, process)
+        process.on_end.setdefault(_tell_relatives, partial(_tell_relatives, process))
+
+
+def descendants_of(program: Process) -> list[Process]:
+    """Return the live processes that descend from the first process of a program, oldest first."""
+    kernel = current_kernel()
+    others = [process for process in program.host.children if process is not program]
+    return [process for process in others if kernel.state(process).program is program]
+
+
+def _close_shared_descriptors(process: Process) -> None:
+    """Close the descriptors whose end another process can see. The others end with the process."""
+    kernel = current_kernel()
+    for number in kernel.descriptors_of(process):
+        description = kernel.descriptors[number]
+        if description.sharers or description.has_local_peer:
+            kernel.close(number, process)
+
+
+def _tell_relatives(process: Process) -> None:
+    kernel = current_kernel()
+    if not kernel.sim.is_running:
+        return
+    state = kernel.state(process)
+    for child in state.children:
+        kernel.state(child).parent = None
+    for descendant in descendants_of(process):
+        kernel.sim.end_process(descendant, "SIGKILL")
+    if state.parent is not None and state.parent.alive:
+        parent_state = kernel.state(state.parent)
+        if parent_state.signal_handlers.get(_SIGCHLD) is signal.SIG_IGN:  # it wants no zombies
+            parent_state.children.remove(process)
+        parent_state.child_ended.fire()
+        signals.send(state.parent, _SIGCHLD)
+
+
+def parent_id() -> int:
+    """Stand in for ``os.getppid``."""
+    parent = current_kernel().state().parent
+    return 1 if parent is None else parent.pid
+
+
+# -- waiting --------------------------------------------------------------------------------------
+
+
+def _await_child(pid: int, options: int) -> Process | None:
+    """Return a child that has ended, or None because of WNOHANG. ``pid`` is as for ``waitpid``."""
+    kernel = current_kernel()
+    state = kernel.state(system_call())
+
+    def selected() -> list[Process]:
+        if pid > 0 or pid == -1:
+            return [child for child in state.children if pid in (-1, child.pid)]
+        return [child for child in state.children if kernel.state(child).group == (-pid or state.group)]
+
+    def is_decided() -> bool:
+        children = selected()
+        return not children or not all(child.alive for child in children)
+
+    if not block("os.waitpid", is_decided, 0 if options & _WNOHANG else None, state.child_ended):
+        return None
+    for child in selected():
+        if not child.alive:
+            if not options & _WNOWAIT:
+                state.children.remove(child)
+            return child
+    raise os_error(errno.ECHILD)
+
+
+def _fatal_signal(child: Process) -> int:
+    """Return the number of the signal that has ended a process, or 0."""
+    name = child.fatal_signal
+    return int(getattr(signal, name, None) or name.removeprefix("signal ") or 0)
+
+
+def wait_for_pid(pid: int, options: int, /) -> tuple[int, int]:
+    """Stand in for ``os.waitpid``."""
+    child = _await_child(index(pid), index(options))
+    if child is None:
+        return 0, 0
+    return child.pid, _fatal_signal(child) or current_kernel().state(child).exit_code << 8
+
+
+def wait_for_id(kind: int, number: int, options: int, /) -> Any:
+    """Stand in for ``os.waitid``."""
+    pids = {_P_ALL: -1, _P_PID: number, _P_PGID: -number}
+    if kind not in pids:
+        raise os_error(errno.EINVAL)
+    child = _await_child(pids[kind], options)
+    if child is None:
+        return None
+    code = _CLD_KILLED if child.fatal_signal else _CLD_EXITED
+    status = _fatal_signal(child) or current_kernel().state(child).exit_code
+    return os.waitid_result((child.pid, os.getuid(), _SIGCHLD, status, code))
+
+
+# -- groups ---------------------------------------------------------------------------------------
+
+
+def set_group(pid: int, group: int, /) -> None:
+    """Stand in for ``os.setpgid``."""
+    process = signals.find_process(system_call(), index(pid))
+    current_kernel().state(process).group = index(group) or process.pid
+
+
+def start_session() -> None:
+    """Stand in for ``os.setsid``."""
+    process = system_call()
+    state = current_kernel().state()
+    if state.group == process.pid:
+        raise os_error(errno.EPERM)
+    state.group = state.session = process.pid
