@@ -45,8 +45,8 @@ def execute_child(
     """Stand in for ``Popen._execute_child``, which forks and executes the program."""
     pipes = rest[:6]
     _, gid, _, uid, umask, starts_session, group = rest[6:]
-    words = [args] if isinstance(args, str | bytes | os.PathLike) else list(args)
-    words = list(map(os.fsdecode, words))
+    given = [args] if isinstance(args, str | bytes | os.PathLike) else args
+    words = [os.fsdecode(word) for word in given]
     if executable is not None and not shell:
         words[0] = os.fsdecode(executable)
     variables = os.environ if env is None else env
