@@ -27,7 +27,7 @@ from tercet.jepsen_like.campaign.scenarios import SCENARIOS
 from tercet.jepsen_like.checkers.dispatch import check_history
 from tercet.jepsen_like.mutations import MUTATIONS
 from tercet.jepsen_like.mutations.locks import keys_only_without_lease
-from tercet.jepsen_like.workloads.features import leases
+from tercet.jepsen_like.workloads.features import leases, membership
 from tercet.jepsen_like.workloads.features.auth.revoke import error_of
 from tercet.jepsen_like.workloads.features.base import Indeterminate
 from tercet.jepsen_like.workloads.features.machines import failures
@@ -609,3 +609,21 @@ def test_ttls_workload_finds_expiry_that_ignores_a_refresh(
 
     monkeypatch.setattr(V2Store, "begin_expire", expire_unconditionally)
     assert any("/race expired" in run_workload("ttls", seed=seed)[0].reason for seed in scan(range(3, 13)))
+
+
+def test_members_workload_removes_the_learner_of_an_iteration_that_timed_out(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    call = membership._MemberList._call
+    lost: list[str] = []
+
+    async def lose_first_removal(self: Any, method: str, **fields: Any) -> Any:
+        if method == "MemberRemove" and not lost:
+            lost.append(method)
+            raise Indeterminate("timed out")
+        return await call(self, method, **fields)
+
+    monkeypatch.setattr(membership._MemberList, "_call", lose_first_removal)
+    result, _ = run_workload("members", seconds=0.5)
+    assert lost
+    assert result.verdict == "valid", result.reason

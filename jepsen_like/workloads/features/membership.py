@@ -95,6 +95,10 @@ class _MemberList:
             self.members = list(
                 await self.feature.expect_ok("list", partial(client.members, linearizable=True))
             )
+        # An earlier iteration leaves its learner behind if one of its calls has timed out.
+        for leftover in [member for member in self.members if member.is_learner and not member.name]:
+            await self._call("MemberRemove", ID=leftover.id)
+            self.members.remove(leftover)
         known = sorted(url for member in self.members for url in member.client_urls)
         self.feature.check_equal("the members' client URLs", known, sorted(self.feature.context.endpoints))
         url = self._url()
