@@ -17,6 +17,9 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from hypothesis.strategies import DataObject
 from msgspec.structs import replace
 
+from tercet.sim.host_os import patches
+from tercet.sim.host_os.commands.import_cache import ImportCache, WarmUp
+from tercet.sim.host_os.commands.main import Commands
 from tercet.sim.host_os.kernel import Kernel
 from tercet.sim.host_os.preemption import Preemptor
 from tercet.sim.testbed.world import SavedWorld, SimulatedWorld
@@ -91,6 +94,7 @@ class _Inherited(NamedTuple):
     """What a child leaves to the fork server, and so to all later children."""
 
     saved_world: SavedWorld | None  # the result of the set-up
+    warm_up: WarmUp
 
 
 class Runner:
@@ -130,6 +134,8 @@ class Runner:
         self._warned: set[object] = set()
         #: In the fork server, the exception classes from before the first run.
         self._shared_classes: set[type[BaseException]] = set()
+        #: In the fork server, what the commands of earlier runs have imported.
+        self._import_cache = ImportCache()
 
     @property
     def fork_server(self) -> ForkServer | None:
@@ -287,6 +293,7 @@ class Runner:
     def serve(self, connection: Connection) -> None:
         """Make the runs that the user's process requests, until it closes the connection."""
         self._shared_classes = exception_classes()
+        Commands.lasting_cache = self._import_cache
         serve(connection, self._run_in_child, self._inherit)
 
     def _run_in_child(self, request: _Request) -> tuple[_Outcome, _Inherited]:
@@ -323,12 +330,16 @@ class Runner:
                 for warning in caught
             ],
         )
-        return outcome, _Inherited(self._saved_world if request.plan == _SET_UP_PLAN else None)
+        saved_world = self._saved_world if request.plan == _SET_UP_PLAN else None
+        return outcome, _Inherited(saved_world, self._import_cache.added)
 
     def _inherit(self, inherited: _Inherited) -> None:
         """Receive what a child has left, in the server and before the next fork."""
         if inherited.saved_world is not None:
             self._saved_world = inherited.saved_world
+        self._import_cache.preload(inherited.warm_up)
+        if inherited.warm_up.shared_modules:
+            patches.prepare()
 
 
 def _capture_log() -> io.StringIO:

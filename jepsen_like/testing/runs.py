@@ -42,6 +42,7 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
     limit: float
     machines: tuple[type[StateMachine], ...] = ()
     servers: dict[str, str] = {}  # the kind of each real server, by host
+    shared_packages: tuple[str, ...] = ()
 
 
 class Output(NamedTuple):
@@ -162,6 +163,7 @@ def run_once(
         members=setup.members,
         clients=setup.clients,
         servers=setup.servers,
+        shared_packages=setup.shared_packages,
         schedule=plan.schedule,
         pct=plan.pct,
         preempt=plan.preempt,

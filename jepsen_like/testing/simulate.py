@@ -63,6 +63,7 @@ def simulate(
     seeds: int | Iterable[int] | None = None,
     limit: float = 600.0,
     machines: Iterable[type[StateMachine]] = (),
+    shared_packages: Iterable[str] = (),
 ) -> Callable[[AsyncTest], Callable[..., None]]:
     """Run an async test in many simulated worlds, and report the simplest one in which it fails.
 
@@ -109,6 +110,8 @@ def simulate(
             example, and the default is 2.
         limit: The time limit of one run in virtual seconds, > 0.
         machines: The state machine classes that the members run. ``world.deploy`` rolls out other ones.
+        shared_packages: Top-level packages of which all commands use the test's copy. That saves the time of
+            their imports, but their state is then common to all processes of a run.
 
     Returns:
         A decorator that turns the async test into a synchronous one.
@@ -128,10 +131,17 @@ def simulate(
         environment |= Environment.MEMBERS
     kinds = parse_kinds(faults, environment)
     require_valid_servers(servers or {})
+    if isinstance(shared_packages, str):
+        raise ValueError(f"shared_packages must be a list of names, such as [{shared_packages!r}]")
     if setup is not None and members:
         raise ValueError("a set-up does not keep the keys of members; write them at the start of the test")
     world_setup = Setup(
-        members=members, clients=clients, limit=limit, machines=tuple(machines), servers=dict(servers or {})
+        members=members,
+        clients=clients,
+        limit=limit,
+        machines=tuple(machines),
+        servers=dict(servers or {}),
+        shared_packages=tuple(shared_packages),
     )
 
     def decorate(test: AsyncTest) -> Callable[..., None]:
