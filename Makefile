@@ -22,9 +22,9 @@ PYTEST_OPTIONS = -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --timeout
 BASIC_PACKAGES := etcd-server etcd-client curl iproute2
 BASIC_PROGRAMS := etcd etcdctl curl ip
 # What `make test-ecosystem` needs in addition.
-DEBIAN_PACKAGES := nghttp2-client chromium postgresql golang-go golang-etcd-server-dev prometheus \
+DEBIAN_PACKAGES := nghttp2-client chromium postgresql redis-server gcc libc6-dev golang-go golang-etcd-server-dev prometheus \
 	bind9-dnsutils haproxy dnsperf bind9 unbound dnsmasq-base libnss3-tools prometheus-node-exporter
-PROGRAMS := h2load chromium node npm psql prometheus dig haproxy dnsperf named unbound dnsmasq pk12util prometheus-node-exporter
+PROGRAMS := h2load chromium node npm psql redis-server cc prometheus dig haproxy dnsperf named unbound dnsmasq pk12util prometheus-node-exporter
 # Debian installs HAProxy in a directory that is only on root's path.
 export PATH := $(PATH):/usr/sbin
 # etcd 3.4's v2 tests are built from Debian's sources with Debian's Go compiler.
@@ -36,6 +36,7 @@ ETCD_37 := 3.7.4
 KUBERNETES := 1.34.3
 # The tests that run published packages in the simulator.
 PUBLISHED := tests/sim/host_os/published
+SERVER_TESTS := tests/sim/host_os/servers
 PACKAGE_TESTS ?= servers clusters storage survey files locks
 # What `make test-pythons` runs, and on which interpreters.
 PYTHONS ?= python3.11 python3.12 python3.13 python3.14
@@ -43,7 +44,7 @@ QUICK_TESTS ?= tests/core tests/net
 CLUSTER_TESTS ?= tests/e2e/test_crash.py
 NIGHTLY_MINUTES ?= 30
 
-.PHONY: help install cluster fast test test-ecosystem simulate-packages basic-tests quiet-checks bytecode seeds lab-matrix lab-mutants lab-grading site dist test-wheel test-pythons nightly new-seeds campaign-coverage pins docs check lint types unit client-matrix discovery-acceptance fuzz-cost debian-basic debian tools etcd-tools bench zoo hypothesis-zoo simulate-zoo upstream kubernetes soak proto clean
+.PHONY: help install cluster fast test test-ecosystem simulate-packages simulate-servers simulate-current-servers basic-tests quiet-checks bytecode seeds lab-matrix lab-mutants lab-grading site dist test-wheel test-pythons nightly new-seeds campaign-coverage pins docs check lint types unit client-matrix discovery-acceptance fuzz-cost debian-basic debian tools etcd-tools bench zoo hypothesis-zoo simulate-zoo upstream kubernetes soak proto clean
 
 help:
 	@echo "make install        install into .venv; then run: . .venv/bin/activate"
@@ -52,6 +53,8 @@ help:
 	@echo "make test           lint, type-check, build the docs and test; installs Debian's etcd and etcdctl"
 	@echo "make test-ecosystem test with etcd 3.7, Patroni, Prometheus, a browser and other software; also guides and long searches"
 	@echo "make simulate-packages  run published Python servers, queues and clusters in the simulator, under faults"
+	@echo "make simulate-servers   test the drivers of PostgreSQL and Redis in the simulator"
+	@echo "make simulate-current-servers  the same with the newest servers; needs micromamba"
 	@echo "make seeds          store the seeds that find planted bugs, after a change to simulated code"
 	@echo "make test-pythons   run the quick tests and a cluster on each of Python 3.11 to 3.14 that is on the path"
 	@echo "make nightly        run a campaign with new seeds, the zoo, the upstream suites and the soak; takes hours"
@@ -99,11 +102,27 @@ test-ecosystem:
 	@$(MAKE) --no-print-directory -j 3 tools
 	$(BIN)/pytest -q $(PYTEST_OPTIONS) -m ecosystem $(PYTEST_ARGS)
 	@$(MAKE) --no-print-directory simulate-packages PACKAGE_TESTS='servers clusters' PYTEST_ARGS=
+	@$(MAKE) --no-print-directory simulate-servers PYTEST_ARGS=
 
 # These packages configure logging when they are imported, so they get their own process.
 simulate-packages: $(VENV)/published/.installed
 	PYTHONHASHSEED=0 PYTHONPATH=$(VENV)/published/site-packages $(BIN)/pytest -q -n 2 --timeout $(TEST_TIMEOUT) -W ignore \
 		$(PACKAGE_TESTS:%=$(PUBLISHED)/%.py) $(PYTEST_ARGS)
+
+# The second command uses psycopg's Python implementation, and the system's libpq.
+simulate-servers: $(VENV)/published/.installed
+	PYTHONPATH=$(VENV)/published/site-packages $(BIN)/pytest -q --timeout $(TEST_TIMEOUT) $(SERVER_TESTS)/drivers.py $(PYTEST_ARGS)
+	PSYCOPG_IMPL=python PYTHONPATH=$(VENV)/published/site-packages $(BIN)/pytest -q --timeout $(TEST_TIMEOUT) \
+		$(SERVER_TESTS)/drivers.py -k 'not (psycopg2 or pg8000 or redis or faults)' $(PYTEST_ARGS)
+
+simulate-current-servers: export PATH := $(abspath $(TOOLS))/servers/bin:$(PATH)
+simulate-current-servers: $(TOOLS)/servers/bin/postgres $(VENV)/.dev-installed
+	$(BIN)/pytest -q --timeout $(TEST_TIMEOUT) $(SERVER_TESTS) $(PYTEST_ARGS)
+	@$(MAKE) --no-print-directory simulate-servers
+
+$(TOOLS)/servers/bin/postgres:
+	@command -v micromamba >/dev/null || { echo "install micromamba, which fetches PostgreSQL and Redis from conda-forge" >&2; exit 1; }
+	micromamba create --quiet --yes --prefix $(abspath $(TOOLS))/servers --channel conda-forge postgresql redis-server
 
 # aiocluster asks for Python 3.13, and its test supplies what older versions lack.
 $(VENV)/published/.installed: $(PUBLISHED)/requirements.txt | $(VENV)/.dev-installed

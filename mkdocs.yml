@@ -100,6 +100,7 @@ nav:
       - Reference:
           - Faults and workloads: faults.md
           - Simulated hosts: reference/simulated-hosts.md
+          - Simulated servers: reference/simulated-servers.md
   - For teachers and students:
       - Raft course: course/index.md
       - Lessons: lessons.html

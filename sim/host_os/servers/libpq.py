@@ -87,7 +87,7 @@ def enable(kernel: Kernel, trampolines: Path) -> None:
         library = ctypes.CDLL(str(trampolines.absolute()))
         table = c_size_t * c_long.in_dll(library, "trampoline_count").value
         for index, name in enumerate(_CALLS):
-            table.in_dll(library, "callbacks")[index] = ctypes.cast(_callback(name), c_void_p).value
+            table.in_dll(library, "callbacks")[index] = ctypes.cast(_callback(name), c_void_p).value or 0
             _trampolines[name] = table.in_dll(library, "trampolines")[index]
     kernel.singleton(_Redirection).is_enabled = True
     _redirect_libraries(kernel)  # a program may use a connection of an earlier run without making one
@@ -243,7 +243,7 @@ def _getenv(name: bytes) -> int:
 
 
 def _gettimeofday(result: int, zone: int | None) -> int:
-    (c_long * 2).from_address(result)[:] = divmod(wall_ns() // 1000, 1_000_000)
+    (c_long * 2).from_address(result)[:] = list(divmod(wall_ns() // 1000, 1_000_000))
     return 0
 
 

@@ -1,7 +1,7 @@
 """Run a real server in lockstep with the simulation. ``lockstep.c`` is the server's side.
 
-Invariant: the server runs only inside the methods of ``RealServer``, which return when all of its processes
-wait. The processes report that themselves, so the result does not depend on the load of the machine.
+Invariant: once started, the server runs only inside the methods of ``RealServer``, which return when all of
+its processes wait. The processes report that themselves, so the load of the machine makes no difference.
 During a run, call these methods inside ``escape_guard.harness``.
 """
 
@@ -92,6 +92,8 @@ class RealServer:
         self._resources = ExitStack()
         #: False if a method has raised while the server had the turn.
         self._is_idle = False
+        #: The server still has the turn with which it was started.
+        self._is_starting = False
         #: What the server's monotonic clock adds to that of its host, in ns.
         self._offset_ns = 0
         self._shared: _Shared
@@ -101,8 +103,10 @@ class RealServer:
     def start(self, library: Path, seed: int, wall_ns: int) -> None:
         """Start the server from its initial data. Call ``stop`` afterwards, even if this raises.
 
-        The server is killed when the calling thread ends. ``seed`` has at most 63 bits.
+        The server starts side by side with the run, until its first use. It is killed when the calling thread
+        ends. ``seed`` has at most 63 bits.
         """
+        is_first_start = not self._data.log.exists()
         self._data.restore()
         directory = os.open(self._data.path, os.O_RDONLY)
         self._resources.callback(os.close, directory)
@@ -111,7 +115,7 @@ class RealServer:
             memory.truncate(ctypes.sizeof(_Shared))
             self._shared = shared = _Shared.from_buffer(mmap.mmap(memory.fileno(), 0))
             self._resources.callback(delattr, self, "_shared")  # its map holds a descriptor
-            shared.wall = wall_ns
+            shared.wall = wall_ns - seed % 1_000_000_000  # Redis seeds its generators with the time
             shared.monotonic = 1_000_000_000
             shared.entropy = seed
             shared.simulator_pid = os.getpid()
@@ -120,11 +124,19 @@ class RealServer:
             _libc().sem_init(shared.processes[0].turn, 1, 0)
             self._spawn(directory, code.fileno(), memory.fileno())
         self._resources.callback(self._kill)
+        self._is_starting = True
+        if is_first_start:  # an unsuitable installation must fail before the run
+            self._finish_starting()
+
+    def _finish_starting(self) -> None:
+        if not self._is_starting:
+            return
+        self._is_starting = False
         self._wait_until_idle()
         for _ in range(_TIMERS_MAX):
             self._require_alive()
             if self.kind.is_ready(self._data.path):
-                self._offset_ns = shared.monotonic
+                self._offset_ns = self._shared.monotonic
                 return
             self._skip_to_next_timer()
         raise self._error("does not finish starting")
@@ -135,7 +147,7 @@ class RealServer:
             try:
                 self._process = subprocess.Popen(
                     command,
-                    cwd=self._data.path,
+                    cwd="/",
                     stdout=log,
                     stderr=log,
                     pass_fds=(directory, library, memory),
@@ -151,6 +163,7 @@ class RealServer:
 
     def save(self) -> None:
         """Shut the server down, and make its data the initial data. Open transactions are rolled back."""
+        self._finish_starting()
         with ExitStack() as stack:
             if self.kind.shutdown_signal is None:
                 connection, _ = self.connect()
@@ -171,6 +184,7 @@ class RealServer:
 
     def connect(self) -> tuple[_socket.socket, Worker]:
         """Return a new non-blocking connection, which the server has accepted."""
+        self._finish_starting()
         shared = self._shared
         connection = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
         try:
@@ -195,6 +209,7 @@ class RealServer:
 
     def set_clocks(self, wall_ns: int, monotonic_ns: int) -> None:
         """Set the clocks to those of the host, and let the server handle the timers that are due."""
+        self._finish_starting()
         shared = self._shared
         shared.wall = wall_ns
         shared.monotonic = monotonic_ns + self._offset_ns
@@ -233,7 +248,7 @@ class RealServer:
     def _has_crashed(self) -> bool:
         """Return whether the process with the turn has ended without passing it on."""
         if self._process.poll() is not None:
-            return self._shared.processes[0].state != _EXITED
+            return bool(self._shared.processes[0].state != _EXITED)
         process = self._shared.processes[self._shared.running]
         with suppress(OSError):
             status = Path(f"/proc/{process.real_pid}/stat").read_text()
@@ -250,6 +265,8 @@ class RealServer:
         return ServerError(f"{message}. Its output:\n{output}" if output else message)
 
     def _kill(self) -> None:
+        with suppress(ServerError, ProgramHung):
+            self._finish_starting()  # so that it can reap its children
         if self._is_idle and self._process.poll() is None:
             self._shared.is_stopping = True
             _libc().sem_post(self._shared.processes[0].turn)

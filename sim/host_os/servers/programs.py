@@ -115,7 +115,7 @@ class _Redis(Kind):
         raise _missing("the program redis-server", "redis-server", "redis-server")
 
     def command(self, directory: str) -> list[str]:
-        options = "--port 0 --jemalloc-bg-thread no --loglevel warning"
+        options = f"--port 0 --dir {directory} --jemalloc-bg-thread no --loglevel warning"
         address = f"{directory}/{self.socket_name}"
         return [str(self.find_program()), *options.split(), "--save", "", "--unixsocket", address]
 

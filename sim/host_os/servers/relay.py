@@ -128,12 +128,13 @@ class Relay:
         listener = NetworkPort(process, current_kernel().sim.network).listen_now(ANY, kind.port, _BACKLOG)
         listener.waiter = waiter
         listener.is_opaque = True
-        self._set_clocks()
         while self._connections:
+            self._set_clocks()
             self._connections.pop(0).disconnect()
         active_at = clock.monotonic_ns()
         while True:
-            self._set_clocks()
+            if self._connections or listener.readable:
+                self._set_clocks()
             while listener.readable:
                 endpoint = listener.accept_now()
                 endpoint.notify(waiter)

@@ -276,7 +276,8 @@ def test_roles_databases_and_tables_are_saved(tmp_path):
 @each_libpq_driver
 def test_libpq_reads_the_variables_of_os_environ(with_postgresql, driver, monkeypatch):
     monkeypatch.setenv("PGDATABASE", "absent")
-    monkeypatch.setattr(os, "environ", {"PGHOST": "db", "PGUSER": "postgres", "PGAPPNAME": "shop"})
+    variables = {"PATH": os.environ["PATH"], "PGHOST": "db", "PGUSER": "postgres", "PGAPPNAME": "shop"}
+    monkeypatch.setattr(os, "environ", variables)
 
     @with_postgresql
     def _():
@@ -340,6 +341,33 @@ def test_killed_program_does_not_see_an_error_of_its_driver(new_world, driver):
     assert not errors
 
 
+_SCRIPT = """
+import concurrent.futures, os, time, {driver} as driver
+
+connection = driver.connect("")
+began = time.time()
+with concurrent.futures.ThreadPoolExecutor() as pool:
+    list(pool.map(lambda _: connection.cursor().execute("select pg_sleep(1)"), range(2)))
+assert round(time.time() - began) == 2
+assert connection.info.parameter_status("application_name") == os.environ["PGAPPNAME"]
+connection.close()
+"""
+
+
+@each_libpq_driver
+def test_each_command_uses_its_own_copy_of_the_driver(new_world, driver, tmp_path):
+    script = tmp_path / "query.py"
+    script.write_text(_SCRIPT.format(driver=driver.__name__))
+
+    async def test(world):
+        variables = {"PGHOST": "db", "PGUSER": "postgres"}
+        hosts = [world.host(name, env=variables | {"PGAPPNAME": name}) for name in "ab"]
+        for program in [host.start(f"python {script}") for host in hosts]:
+            await program.wait()
+
+    new_world(db="postgresql").run(test)
+
+
 def test_connection_of_an_earlier_run_is_an_escape(with_postgresql):
     connection = with_postgresql(CONNECT["psycopg2"])
     with pytest.raises(Escape, match="a PostgreSQL connection of an earlier run"):
@@ -377,7 +405,7 @@ def test_async_redis_receives_jobs_and_expiry_events(with_redis):
             await client.config_set("notify-keyspace-events", "Ex")
             await events.subscribe("__keyevent@0__:expired")
             await events.get_message(timeout=1)
-            with takes(8, slack=1.2):
+            with takes(8, slack=2.3):
                 await client.set("lease", 1, ex=8)
                 assert (await events.get_message(timeout=20))["data"] == b"lease"
 

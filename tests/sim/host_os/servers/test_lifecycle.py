@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import select
+import signal
 import socket
 import subprocess
 import sys
@@ -159,8 +160,9 @@ def test_wait_for_a_stopped_server_is_bounded(new_world, server_directory, monke
 
     def start_and_stop(server, *args):
         start(server, *args)
+        server._finish_starting()
         monkeypatch.setattr(lockstep, "BUSY_SECONDS", 0.2)
-        os.kill(server._process.pid, 19)  # SIGSTOP
+        os.kill(server._process.pid, signal.SIGSTOP)
 
     monkeypatch.setattr(lockstep.RealServer, "start", start_and_stop)
     with pytest.raises(ProgramHung, match="Redis on cache has been busy"):
