@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import ctypes
 import mmap
+import os
 import struct
 from collections.abc import Iterator
 from functools import cache
 from typing import Final, NamedTuple
 
-__all__ = ["Library", "imports_of", "loaded_libraries", "replace_pointer"]
+__all__ = ["Library", "exports", "imports_of", "loaded_libraries", "replace_pointer"]
 
 _RTLD_DI_LINKMAP: Final = 2
 _DT_STRTAB: Final = 5
@@ -57,6 +58,15 @@ def loaded_libraries() -> Iterator[Library]:
         entry = _LinkMap.from_address(address)
         yield Library(entry.path or b"", entry.base, entry.dynamic)
         address = entry.next
+
+
+@cache
+def exports(library: Library, symbol: str) -> bool:
+    """Return whether a library, or one on which it depends, defines a symbol."""
+    try:
+        return hasattr(ctypes.CDLL(os.fsdecode(library.path), os.RTLD_NOLOAD), symbol)
+    except OSError:
+        return False
 
 
 @cache

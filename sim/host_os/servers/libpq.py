@@ -32,7 +32,7 @@ from ..kernel import FIRST_DESCRIPTOR, Kernel, WaitQueue, block, current_kernel,
 from ..network.sockets import Socket, gethostbyname
 from ..ownership import Owner
 from ..process.environment import wall_ns
-from .import_table import Library, imports_of, loaded_libraries, replace_pointer
+from .import_table import Library, exports, imports_of, loaded_libraries, replace_pointer
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -117,11 +117,10 @@ def in_python(function: str) -> Callable[..., Any]:
 
 def _redirect_libraries(kernel: Kernel) -> None:
     state = kernel.singleton(_Redirection)
-    driver = os.fsencode(getattr(sys.modules.get("psycopg2._psycopg"), "__file__", None) or "?")
     for library in loaded_libraries():
         if os.path.basename(library.path).startswith((b"libpq.", b"libpq-")):
             state.add(kernel, library, tuple(_LIBPQ_CALLS))
-        elif library.path == driver:
+        elif exports(library, "PyInit__psycopg"):  # the copy of a command has another path
             state.add(kernel, library, tuple(_PSYCOPG2_CALLS))
 
 
@@ -140,7 +139,8 @@ def _socket(family: int, kind: int, protocol: int) -> int:
     kernel = current_kernel()
     descriptor = next(_numbers)
     first_number = Socket(family, kind, protocol).detach()
-    kernel.descriptors[descriptor] = kernel.descriptors.pop(first_number)
+    kernel.install(descriptor, kernel.find(first_number))
+    kernel.close(first_number)
     connection = Socket(family, kind, protocol, descriptor)
     connection.setblocking(not kind & socket.SOCK_NONBLOCK)  # the default timeout is only Python's
     _state().sockets[descriptor] = connection
