@@ -290,11 +290,9 @@ def _instantiate(described: _Error, members: list[BaseException]) -> BaseExcepti
 
 def _fill(kind: Any, described: _Error, members: list[BaseException]) -> BaseException:
     """Create an exception without calling ``__init__``, whose arguments are unknown."""
-    error: BaseException
-    if members:
-        error = BaseExceptionGroup.__new__(kind, str(described.attributes["message"]), members)
-    else:
-        error = kind.__new__(kind)
+    arguments = (str(described.attributes["message"]), members) if members else ()
+    create: Any = BaseExceptionGroup.__new__ if members else kind.__new__
+    error: BaseException = create(kind, *arguments)
     error.args = described.args
     for name, value in described.attributes.items():
         with suppress(AttributeError, TypeError):  # it is read-only

@@ -294,6 +294,7 @@ class Runner:
         """Make the runs that the user's process requests, until it closes the connection."""
         self._shared_classes = exception_classes()
         Commands.lasting_cache = self._import_cache
+        patches.prepare()  # otherwise each child would search the modules that fixtures have imported
         serve(connection, self._run_in_child, self._inherit)
 
     def _run_in_child(self, request: _Request) -> tuple[_Outcome, _Inherited]:

@@ -531,6 +531,8 @@ class _Patches:
         self._genuine: list[tuple[str, Any, str, Any]] = []  # the package, owner, attribute and original
         #: The owner, the attribute and the value of each function that the test has replaced before the run.
         self._doubles: list[tuple[Any, str, Any]] = []
+        #: The length of ``sys.modules`` after the latest ``resolve``.
+        self.module_count = 0
         self._unresolved = {name: stand_in for names, stand_in in STAND_INS.items() for name in names.split()}
         self._unresolved |= _refused(" ".join(unlisted_calls(self._unresolved)), _REAL_SYSTEM)
         self._numbered = [
@@ -546,6 +548,7 @@ class _Patches:
                 self._doubles.append((owner, attribute, value))
         self._add_rows(lambda package: package in sys.stdlib_module_names or package in sys.modules)
         self._found = self._references.search()
+        self.module_count = len(sys.modules)
 
     def add_package(self, imported: str) -> None:
         """Add and apply the rows of a package that the run in progress has just imported."""
@@ -671,7 +674,9 @@ def remove_leftovers() -> None:
 @contextmanager
 def installed(kernel: Kernel) -> Iterator[None]:
     """Simulate the operating system for the run in the body, and watch it. Restore everything afterwards."""
-    _patches().resolve()
+    # The fork server has resolved them. In its child, the search would copy many pages.
+    if not Kernel.is_disposable or _patches().module_count != len(sys.modules):
+        _patches().resolve()
     loop = LoopThread(kernel)
     kernel.sim.engine.launch = loop.run
     kernel.allow_real = loop.barrier.allow

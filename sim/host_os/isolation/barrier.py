@@ -137,6 +137,9 @@ def _start_supervisor(channel: int, shared: int) -> None:
         stack.callback(os.close, memory)
         descriptors = (channel, process, memory, shared)
         numbers = [*descriptors, ctypes.addressof(escape_guard.exempt_thread)]
+        if Kernel.is_disposable and threading.active_count() == 1:
+            _fork_supervisor(descriptors, numbers)
+            return
         Popen(
             [sys.executable, "-I", "-S", supervisor.__file__, *map(str, numbers)],
             stdin=DEVNULL,
@@ -146,6 +149,21 @@ def _start_supervisor(channel: int, shared: int) -> None:
             pass_fds=descriptors,
             start_new_session=True,  # Ctrl-C must not end it before the run
         ).wait(_START_SECONDS)
+
+
+def _fork_supervisor(descriptors: tuple[int, ...], arguments: list[int]) -> None:
+    """Start the supervisor without a new interpreter. Only a process that Tercet has started may do this."""
+    if os.fork() != 0:
+        return
+    try:
+        first_to_close = 3
+        for kept in sorted(descriptors):
+            os.closerange(first_to_close, kept)
+            first_to_close = kept + 1
+        os.closerange(first_to_close, os.sysconf("SC_OPEN_MAX"))
+        supervisor._Supervisor(*arguments).serve()
+    finally:
+        os._exit(0)
 
 
 class _Connection:

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 import traceback
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,7 @@ from tercet.jepsen_like.testing.progress_line import ProgressLine
 PYTEST = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"]
 
 TESTS = """
-import ctypes, os, time, pytest, tercet
+import ctypes, tercet
 runs = []
 
 async def nothing(world):
@@ -42,7 +43,7 @@ async def test_exit(world):
 """
 
 ENDLESS = """
-import time, tercet
+import tercet
 
 async def nothing(world):
     pass
@@ -68,9 +69,10 @@ def test_forked_runs_are_isolated_and_report_like_local_ones(tmp_path: Path) -> 
 
 def processes_in(directory: Path) -> list[int]:
     pids = []
-    for link in Path("/proc").glob("[0-9]*/cwd"):
-        if os.path.realpath(link, strict=False) == str(directory):
-            pids.append(int(link.parent.name))
+    for name in filter(str.isdigit, os.listdir("/proc")):
+        with suppress(OSError):  # the process has ended
+            if os.readlink(f"/proc/{name}/cwd") == str(directory):
+                pids.append(int(name))
     return pids
 
 
