@@ -249,6 +249,11 @@ class CommandProgram(Program[str]):
         run_command(self._command, self._target, partial(open_standard_streams, self._stdout, self._stderr))
         return self.stdout
 
+    def _on_end(self, process: Process) -> None:
+        if self.exited and not self.awaited and not isinstance(self._result, outcome.Error):
+            self.host.log(f"{self.name} exits with status 0, and is not restarted")
+        super()._on_end(process)
+
     def _on_line(self, line: str) -> None:
         if line and not current_kernel().state().is_logging:  # the timeline already has the log record
             self.host.on_output(line)
