@@ -491,6 +491,13 @@ _NUMBERED: Final = (
 )
 
 
+class _Function(staticmethod):  # type: ignore[type-arg]
+    """Like a built-in function, it does not become a method in a class, and it is pickled by name."""
+
+    def __reduce__(self) -> str:
+        return self.__func__.__qualname__
+
+
 def _replacement(original: Any, stand_in: Any, is_method: bool) -> Any:
     """Return a function that calls ``stand_in`` in the simulation, and ``original`` elsewhere."""
     applies, stand_in = stand_in if isinstance(stand_in, _When) else (None, stand_in)
@@ -508,8 +515,7 @@ def _replacement(original: Any, stand_in: Any, is_method: bool) -> Any:
             return original(*args, **options)
 
     update_wrapper(replacement, original, updated=())
-    # Like a built-in function, it must not become a method when a class has it as an attribute.
-    return replacement if is_method else staticmethod(replacement)
+    return replacement if is_method else _Function(replacement)
 
 
 def _replacement_of(original: Any, stand_in: Any) -> Any:

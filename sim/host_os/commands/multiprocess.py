@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import pickle
+import pkgutil
 import sys
 import threading
 from collections.abc import Callable, Sequence
@@ -21,6 +22,7 @@ from ...world.host import Process
 from ..fs.paths import working_directory
 from ..kernel import Description, WaitQueue, block, current_kernel, current_process, system_call
 from ..network.sockets import Socket
+from ..process.thread_locks import Lock
 from .children import reporting_errors, start_child
 from .command_line import Command, Target, TargetKind
 from .fork_hints import hint_for_caller
@@ -224,8 +226,20 @@ def _adapt_spawn(module: Any) -> None:
     module._main = main
 
 
+def _adapt_managers(module: Any) -> None:
+    """A manager sends the ``id`` of its objects to its clients, and an address would change the digest."""
+    numbered: dict[int, tuple[int, object]] = {}  # it keeps each object, so that no address is reused
+    module.id = lambda item: numbered.setdefault(id(item), (len(numbered) + 1, item))[0]
+
+
 def _adapt_reduction(module: Any) -> None:
     module.register(Socket, module._reduce_socket)
+    module.register(type(Lock), _reduce_lock_class)
+
+
+def _reduce_lock_class(kind: type) -> Any:
+    """A manager's registry has ``threading.Lock``, whose stand-in is not found under its own name."""
+    return (pkgutil.resolve_name, ("threading:Lock",)) if kind is Lock else kind.__qualname__
 
 
 #: By the name of a module, the function that changes a command's copy of it.
@@ -233,6 +247,7 @@ ADAPTERS: Final[dict[str, Callable[[Any], None]]] = {
     "multiprocessing": lambda module: None,  # the refusals in ``STAND_INS`` are for functions
     "multiprocessing.context": _adapt_context,
     "multiprocessing.heap": _adapt_heap,
+    "multiprocessing.managers": _adapt_managers,
     "multiprocessing.process": _adapt_process,
     "multiprocessing.reduction": _adapt_reduction,
     "multiprocessing.resource_tracker": _adapt_resource_tracker,
