@@ -36,7 +36,9 @@ def output_after(directory: Path, fault: str, amount: int = 0) -> list[str]:
         program = world.host("app", directory=directory).start("python tree.py 0")
         await trio.sleep(1)
         assert program.stdout.splitlines() == ["starts 0", "starts 1", "starts 2"]
-        await world.inflict(fault, "app", amount=amount, seconds=2)
+        handle = world.inflict(fault, "app", amount=amount)
+        await trio.sleep(2)
+        handle.heal()
         await trio.sleep(1)
         return program.stdout.splitlines()[3:]
 
@@ -55,7 +57,9 @@ def test_descendants_end_with_the_program(tmp_path: Path, fault: str, amount: in
 
 def test_function_can_start_a_child() -> None:
     def program() -> str:
-        return subprocess.check_output([sys.executable, "-c", "import socket; print(socket.gethostname())"], text=True)
+        return subprocess.check_output(
+            [sys.executable, "-c", "import socket; print(socket.gethostname())"], text=True
+        )
 
     assert SimulatedWorld(1).run(lambda world: world.host("app").run(program)) == "app\n"
 
@@ -79,7 +83,7 @@ def test_error_of_a_child_after_a_fault_is_left_to_its_parent(tmp_path: Path) ->
 
     async def test(world: SimulatedWorld) -> str:
         host = world.host("app", directory=tmp_path)
-        await world.inflict("pause", "app", seconds=1)
+        world.inflict("pause", "app").heal()
         return await host.run("python app.py")
 
     assert SimulatedWorld(1).run(test) == "1\n"
