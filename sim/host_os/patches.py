@@ -110,6 +110,11 @@ def _has_simulated_path(args: tuple[Any, ...]) -> bool:
     return _is_called_by_a_program()
 
 
+def _has_simulated_directory(args: tuple[Any, ...]) -> bool:
+    """In a command, even the import system must resolve a relative path from the command's directory."""
+    return current_commands().is_in_command or _is_called_by_a_program()
+
+
 def _is_call_of_a_program(args: tuple[Any, ...]) -> bool:
     return _has_simulated_descriptor(args) or _is_called_by_a_program()
 
@@ -141,7 +146,12 @@ def _is_exit_handler_of_a_program(args: tuple[Any, ...]) -> bool:
     return getattr(args[0], "__module__", "") != "weakref"
 
 
-_MAY_USE_REAL_FILES: Final = (_has_simulated_path, _is_call_of_a_program, _opens_code_for_a_program)
+_MAY_USE_REAL_FILES: Final = (
+    _has_simulated_path,
+    _has_simulated_directory,
+    _is_call_of_a_program,
+    _opens_code_for_a_program,
+)
 _by_descriptor = partial(_When, _has_simulated_descriptor)
 _by_caller = partial(_When, _is_call_of_a_program)  # also for real descriptors
 _by_path = partial(_When, _has_simulated_path)
@@ -433,7 +443,7 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "os.link": _by_path(directories.link),
     "os.symlink": _by_path(directories.symlink),
     "os.readlink": _by_path(directories.readlink),
-    "os.getcwd": _by_path(directories.getcwd),
+    "os.getcwd": _When(_has_simulated_directory, directories.getcwd),
     "os.getcwdb": lambda: os.fsencode(os.getcwd()),
     "os.chdir": directories.chdir,
     "os.fchdir": lambda fd: directories.chdir(descriptors.number_of(fd)),

@@ -18,14 +18,17 @@ from subprocess import DEVNULL, PIPE, STDOUT, Popen, run
 def python(code):
     return [sys.executable, "-c", "import os, signal, sys, time; " + code]
 
-print(run(python("print(input().upper()); sys.exit('no')"), input=b"a\\n", capture_output=True).__dict__ | {"args": 0})
+result = run(python("print(input().upper()); sys.exit('no')"), input=b"a\\n", capture_output=True)
+print(result.returncode, result.stdout, result.stderr)
 print(run(python("sys.stdout.write(sys.stdin.read())"), input=b"x" * 300_000, stdout=PIPE).stdout.count(b"x"))
 failed = run(python("1 / 0"), stdout=PIPE, stderr=STDOUT, text=True)
 print(failed.returncode, failed.stdout.splitlines()[-1], flush=True)
 print(run(python("print('inherited', flush=True); os._exit(7)"), stdin=DEVNULL).returncode)
-print(subprocess.check_output(python("os.write(1, (os.getcwd() + os.environ['A']).encode())"), cwd="/tmp", env={"A": "b"}))
+describe = python("os.write(1, (os.getcwd() + os.environ['A']).encode())")
+print(subprocess.check_output(describe, cwd="/tmp", env={"A": "b"}))
 print(int(subprocess.check_output(python("print(os.getppid())"))) == os.getpid())
-print(subprocess.getoutput(f"A=1 {sys.executable} -c 'print(2)'"), run("no-such", shell=True, stderr=PIPE).returncode)
+print(subprocess.getoutput(f"A=1 {sys.executable} -c 'print(2)'"))
+print(run("no-such", shell=True, stderr=PIPE).returncode)
 for options in ({"args": ["no-such-program"]}, {"args": python(""), "cwd": "/no-such-directory"}):
     try:
         run(**options)
@@ -99,7 +102,8 @@ import asyncio, sys
 
 async def main():
     pipe = asyncio.subprocess.PIPE
-    child = await asyncio.create_subprocess_exec(sys.executable, "-c", "print(input() * 2)", stdin=pipe, stdout=pipe)
+    arguments = sys.executable, "-c", "print(input() * 2)"
+    child = await asyncio.create_subprocess_exec(*arguments, stdin=pipe, stdout=pipe)
     print(await child.communicate(b"ab"), child.returncode)
 
 asyncio.run(main())

@@ -59,6 +59,8 @@ class Importer:
         def get_code(loader: SourceFileLoader, name: str) -> CodeType | None:
             if self._switcher.is_in_command and type(loader) is SourceFileLoader:
                 self._switcher.active.has_imported = True
+                if not loader.path.startswith("/"):
+                    loader = SourceFileLoader(name, _absolute(loader.path))
                 return self._cache.get_code(loader, name)
             return _get_code(loader, name)
 

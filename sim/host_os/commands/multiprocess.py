@@ -19,7 +19,6 @@ from typing import Any, Final
 
 from ...engine.escape_guard import refuse
 from ...world.host import Process
-from ..fs.paths import working_directory
 from ..kernel import Description, WaitQueue, block, current_kernel, current_process, system_call
 from ..network.sockets import Socket
 from ..process.thread_locks import Lock
@@ -210,7 +209,6 @@ def _adapt_process(module: Any) -> None:
         return real_bootstrap(process, *args, **options)
 
     module.BaseProcess._bootstrap = bootstrap
-    module.ORIGINAL_DIR = working_directory().path  # an import of the standard library sees the real one
 
 
 def _adapt_spawn(module: Any) -> None:

@@ -135,8 +135,9 @@ def test_thread_raises_an_asynchronous_exception_when_its_wait_ends(tmp_path: Pa
         thread = threading.Thread(target=work)
         thread.start()
         time.sleep(3)
+        error = ctypes.py_object(TimeoutError)
         for ident in (0, thread.ident):
-            print(ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(ident), ctypes.py_object(TimeoutError)))
+            print(ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(ident), error))
     """
     write(tmp_path, app=source)
     assert run_side_by_side(tmp_path, "python app.py") == ["0\n1\n4"]
