@@ -94,7 +94,7 @@ class RealServer:
         self._is_idle = False
         #: The server still has the turn with which it was started.
         self._is_starting = False
-        #: What the server's monotonic clock adds to that of its host, in ns.
+        #: The offset of the server's monotonic clock from that of its host, in ns.
         self._offset_ns = 0
         self._shared: _Shared
         self._process: subprocess.Popen[bytes]  # the first one
