@@ -330,7 +330,7 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "os.setpgid": family.set_group,
     "os.setpgrp": lambda: family.set_group(0, 0),
     "os.setsid": family.start_session,
-    **{name: partial(fork_hints.refuse_fork, name) for name in fork_hints.FORKING_CALLS},
+    **{name: partial(fork_hints.reject_fork, name) for name in fork_hints.FORKING_CALLS},
     # Threads
     "threading.Thread.start": threads.start,
     "threading.Thread.join": threads.join,

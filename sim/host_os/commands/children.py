@@ -24,7 +24,7 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = ["INHERITED", "exit_now", "log_event", "reporting_errors", "start_child"]
 
-#: In place of a descriptor: the child gets the parent's standard stream.
+#: Instead of a descriptor: the child gets the parent's standard stream.
 INHERITED: Final = -1
 
 

@@ -1,4 +1,4 @@
-"""``fork`` is not simulated. This module knows how common programs can be told to do without it."""
+"""``fork`` is not simulated. This module has the options with which common programs avoid it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ...engine.escape_guard import refuse
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["FORKING_CALLS", "HINTS", "hint_for_caller", "refuse_fork"]
+__all__ = ["FORKING_CALLS", "HINTS", "hint_for_caller", "reject_fork"]
 
 #: billiard's pool creates real semaphores before it forks.
 FORKING_CALLS: Final = ("os.fork", "os.forkpty", "billiard.pool.Pool.__init__")
@@ -57,6 +57,6 @@ def hint_for_caller() -> str | None:
     return None
 
 
-def refuse_fork(call: str, /, *_: object, **__: object) -> NoReturn:
+def reject_fork(call: str, /, *_: object, **__: object) -> NoReturn:
     """Stand in for the function ``call`` of ``FORKING_CALLS``."""
     refuse(call, f"fork is not simulated; {hint_for_caller() or _DEFAULT_HINT}")

@@ -31,7 +31,7 @@ _SETTINGS: Final = {"reuse_port": False, "control_socket_disable": True}
 
 
 class _Inheritance(NamedTuple):
-    """What a worker gets from its master."""
+    """The values that a worker gets from its master."""
 
     master_pid: int
     age: int  # its number, from 1

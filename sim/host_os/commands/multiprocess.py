@@ -242,7 +242,7 @@ def _reduce_lock_class(kind: type) -> Any:
 
 #: By the name of a module, the function that changes a command's copy of it.
 ADAPTERS: Final[dict[str, Callable[[Any], None]]] = {
-    "multiprocessing": lambda module: None,  # the refusals in ``STAND_INS`` are for functions
+    "multiprocessing": lambda module: None,  # ``STAND_INS`` rejects it only for functions
     "multiprocessing.context": _adapt_context,
     "multiprocessing.heap": _adapt_heap,
     "multiprocessing.managers": _adapt_managers,

@@ -19,7 +19,7 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = ["execute_child", "system"]
 
-#: Applications ask these for a version or about the machine, and must cope with a container that lacks them.
+#: Applications query these for a version or the machine, and must cope with a container that lacks them.
 _NOT_INSTALLED: Final = frozenset({
     "git", "hg", "svn", "bzr", "uname", "hostname", "lsb_release", "ldconfig", "file", "nvidia-smi",
 })  # fmt: skip
@@ -52,16 +52,16 @@ def execute_child(
     variables = os.environ if env is None else env
     environment = {os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()}
     command = Command(tuple(words), environment, _working_directory(cwd))
+    if is_importing():
+        _reject(words[0], "all processes and runs share this module, so import it before the run")
     try:
         command, target = _resolve_line(command) if shell else (command, _resolve(command))
     except ValueError as error:
-        _refuse(words[0], str(error))
-    if is_importing():
-        _refuse(words[0], "all processes and runs share this module; import it before the run")
+        _reject(words[0], str(error))
     if uid not in (None, os.getuid()) or gid not in (None, os.getgid()):
-        _refuse(words[0], "all programs run as the user of the test")
+        _reject(words[0], "all programs run as the user of the test")
     if preexec_fn not in (None, os.setsid, os.setpgrp):
-        _refuse(words[0], "preexec_fn needs fork; use start_new_session, process_group or umask")
+        _reject(words[0], "preexec_fn needs fork; use start_new_session, process_group or umask")
 
     kernel = current_kernel()
     inherited = list(map(descriptors.resolve_standard, pass_fds))
@@ -87,7 +87,7 @@ def system(command: str | bytes) -> int:
     return -code if code < 0 else code << 8
 
 
-def _refuse(program: str, reason: str) -> NoReturn:
+def _reject(program: str, reason: str) -> NoReturn:
     refuse(f"subprocess.Popen({program!r})", reason)
 
 

@@ -1,4 +1,4 @@
-"""Parents and children: what a child inherits, what its end causes, and the stand-ins for ``wait``.
+"""Parents and children: inheritance, the end of a process, and the stand-ins for ``wait``.
 
 As in a container, all descendants of a program are killed when its first process ends. The children of any
 other process become orphans.
@@ -53,7 +53,7 @@ def adopt(child: Process, descriptors: Iterable[int]) -> None:
     parent_state.children.append(child)
     for process in (parent, child):
         process.before_end = partial(_close_shared_descriptors, process)
-        process.on_end.setdefault(_tell_relatives, partial(_tell_relatives, process))
+        process.on_end.setdefault(_notify_relatives, partial(_notify_relatives, process))
 
 
 def descendants_of(program: Process) -> list[Process]:
@@ -72,7 +72,7 @@ def _close_shared_descriptors(process: Process) -> None:
             kernel.close(number, process)
 
 
-def _tell_relatives(process: Process) -> None:
+def _notify_relatives(process: Process) -> None:
     kernel = current_kernel()
     if not kernel.sim.is_running:
         return

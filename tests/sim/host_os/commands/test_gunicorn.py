@@ -72,7 +72,7 @@ def test_master_replaces_and_stops_its_workers(tmp_path: Path) -> None:
 
     world = SimulatedWorld(1)
     world.run(test)
-    assert any("gunicorn" in text for text in world._trusted)
+    assert any("gunicorn" in text for text in world._trusted())
 
 
 @pytest.mark.parametrize(
