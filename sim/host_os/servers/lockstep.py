@@ -17,6 +17,7 @@ import time
 from contextlib import ExitStack, closing, suppress
 from functools import cache
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import Final, NamedTuple
 
 from ..isolation.watchdog import ProgramHung
@@ -98,6 +99,7 @@ class RealServer:
         self._offset_ns = 0
         self._shared: _Shared
         self._process: subprocess.Popen[bytes]  # the first one
+        self._hangup: int  # a pipe whose other end only the server's processes hold
         self._address: str  # of its Unix socket
 
     def start(self, library: Path, seed: int, wall_ns: int) -> None:
@@ -111,7 +113,7 @@ class RealServer:
         directory = os.open(self._data.path, os.O_RDONLY)
         self._resources.callback(os.close, directory)
         self._address = f"{descriptor_path(directory)}/{self.kind.socket_name}"
-        with open(os.memfd_create("lockstep"), "r+b") as memory, library.open("rb") as code:
+        with TemporaryFile() as memory, library.open("rb") as code:
             memory.truncate(ctypes.sizeof(_Shared))
             self._shared = shared = _Shared.from_buffer(mmap.mmap(memory.fileno(), 0))
             self._resources.callback(delattr, self, "_shared")  # its map holds a descriptor
@@ -143,14 +145,16 @@ class RealServer:
 
     def _spawn(self, directory: int, library: int, memory: int) -> None:
         command = self.kind.command(descriptor_path(directory))
-        with self._data.log.open("wb") as log:
+        self._hangup, other_end = os.pipe()
+        self._resources.callback(os.close, self._hangup)
+        with open(other_end, "wb"), self._data.log.open("wb") as log:
             try:
                 self._process = subprocess.Popen(
                     command,
                     cwd="/",
                     stdout=log,
                     stderr=log,
-                    pass_fds=(directory, library, memory),
+                    pass_fds=(directory, library, memory, other_end),
                     start_new_session=True,  # Ctrl-C must not end it before the run
                     **process_options(LD_PRELOAD=descriptor_path(library), TERCET_LOCKSTEP=str(memory)),
                 )
@@ -271,9 +275,8 @@ class RealServer:
             self._shared.is_stopping = True
             _libc().sem_post(self._shared.processes[0].turn)
             # ``Popen.wait`` with a timeout would poll, at growing intervals.
-            with suppress(OSError), open(os.pidfd_open(self._process.pid), "rb", buffering=0) as process:
-                exit_event = select.poll()
-                exit_event.register(process, select.POLLIN)
-                exit_event.poll(_STOP_SECONDS * 1000)
+            exit_event = select.poll()
+            exit_event.register(self._hangup, select.POLLIN)
+            exit_event.poll(_STOP_SECONDS * 1000)
         self._process.kill()  # Linux then kills its children
         self._process.wait()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import select
 import signal
 import socket
 import subprocess
@@ -209,12 +208,12 @@ def test_servers_die_with_a_killed_test(server_directory):
     with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as test:
         assert test.stdout.readline() == b"connected\n"
         pids = processes_in(server_directory)
-        handles = [os.pidfd_open(pid) for pid in pids]
         segments = Path("/proc/sysvipc/shm").read_text().splitlines()[1:]
         test.kill()
     assert len(pids) >= 4
-    for handle in handles:
-        assert select.select([handle], [], [], 30)[0]
-        os.close(handle)
+    deadline = time.monotonic() + 30
+    while processes_in(server_directory):
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
     # The key is 0 once a segment is marked for removal.
     assert [key for key, _, _, _, creator, *_ in map(str.split, segments) if int(creator) in pids] == ["0"]
