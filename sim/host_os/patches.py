@@ -318,6 +318,7 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "subprocess.Popen._execute_child": subprocesses.execute_child,
     "subprocess._active": _Fresh(list),
     "asyncio.unix_events.can_use_pidfd": _returns(False),
+    "os.execv os.execve": subprocesses.execute,
     "os.system": subprocesses.system,
     "os._exit": children.exit_now,
     "os.waitpid": family.wait_for_pid,
@@ -478,7 +479,7 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "trio.lowlevel.wait_writable": trio_api.wait_writable,
     # What cannot be simulated, and raises no audit event that ``escape_guard`` could reject
     **_refused("os.abort", "it would end the test; use sys.exit"),
-    **_refused("os.execv os.execve os.posix_spawn os.posix_spawnp", "it is not simulated; use subprocess"),
+    **_refused("os.posix_spawn os.posix_spawnp", "it is not simulated; use subprocess"),
     **_refused("signal.sigwaitinfo signal.sigtimedwait", "it is not simulated; use signal.sigwait"),
     **_refused("os.setuid os.seteuid os.setgid os.setegid os.chroot", "it would change the test's process"),
     **_refused("multiprocessing.shared_memory.SharedMemory.__init__", multiprocess.NO_SHARED_MEMORY),

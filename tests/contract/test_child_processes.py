@@ -152,7 +152,22 @@ if __name__ == "__main__":
     print(list(executor.map(invert, [1, 2])), repr(executor.submit(invert, 0).exception()))
 """
 
+EXEC = """
+import os, subprocess, sys
+from subprocess import PIPE
+
+final = "import signal, sys; signal.signal(15, lambda *_: sys.exit(5)); print(flush=True); input()"
+entry = "import os, sys; os.execvp(sys.executable, ['python', '-c', sys.argv[1]])"
+with subprocess.Popen([sys.executable, "-c", entry, final], stdin=PIPE, stdout=PIPE) as child:
+    child.stdout.readline()
+    child.terminate()
+    print(child.wait(), flush=True)
+os.execv(sys.executable, ["python", "-c", "print('replaced')"])
+print("not reached")
+"""
+
 SCRIPTS = {
+    "exec": EXEC,
     "subprocess": SUBPROCESS,
     "descriptors": DESCRIPTORS,
     "asyncio": ASYNCIO,

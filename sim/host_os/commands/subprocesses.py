@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import signal
 import subprocess
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NoReturn
@@ -11,18 +12,20 @@ from typing import Any, Final, NoReturn
 from ...engine.escape_guard import is_importing, refuse
 from ..io import descriptors
 from ..kernel import FIRST_DESCRIPTOR, current_kernel, current_process, os_error
-from .children import INHERITED, log_event, start_child
+from .children import INHERITED, exit_now, log_event, start_child
 from .command_line import Command, NotPython, Target, TargetKind, find_target, parse_command
 from .fork_hints import HINTS
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["execute_child", "system"]
+__all__ = ["execute", "execute_child", "system"]
 
 #: Applications query these for a version or the machine, and must cope with a container that lacks them.
 _NOT_INSTALLED: Final = frozenset({
     "git", "hg", "svn", "bzr", "uname", "hostname", "lsb_release", "ldconfig", "file", "nvidia-smi",
 })  # fmt: skip
+#: The numbers of SIGHUP, SIGINT, SIGQUIT, SIGUSR1, SIGUSR2, SIGALRM and SIGTERM on Linux.
+_FORWARDED_SIGNALS: Final = (1, 2, 3, 10, 12, 14, 15)
 _COMMAND_NOT_FOUND: Final = (
     "import sys; print(f'sh: {sys.argv[1]}: not found', file=sys.stderr); sys.exit(127)"
 )
@@ -49,9 +52,7 @@ def execute_child(
     words = [os.fsdecode(word) for word in given]
     if executable is not None and not shell:
         words[0] = os.fsdecode(executable)
-    variables = os.environ if env is None else env
-    environment = {os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()}
-    command = Command(tuple(words), environment, _working_directory(cwd))
+    command = Command(tuple(words), _environment(env), _working_directory(cwd))
     if is_importing():
         _reject(words[0], "all processes and runs share this module, so import it before the run")
     try:
@@ -63,13 +64,12 @@ def execute_child(
     if preexec_fn not in (None, os.setsid, os.setpgrp):
         _reject(words[0], "preexec_fn needs fork; use start_new_session, process_group or umask")
 
-    kernel = current_kernel()
     inherited = list(map(descriptors.resolve_standard, pass_fds))
     if not close_fds:
-        inherited += filter(kernel.inheritable.__contains__, kernel.descriptors_of(current_process()))
+        inherited += _inheritable()
     streams = tuple(map(_stream, (pipes[0], pipes[3], pipes[5])))
     child = start_child(command, target, target.name, inherited, streams)
-    state = kernel.state(child)
+    state = current_kernel().state(child)
     if umask >= 0:
         state.umask = umask
     if starts_session or preexec_fn is os.setsid:
@@ -85,6 +85,43 @@ def system(command: str | bytes) -> int:
     """Stand in for ``os.system``."""
     code = subprocess.call(command, shell=True, close_fds=False)
     return -code if code < 0 else code << 8
+
+
+def execute(path: Any, argv: Sequence[Any], env: Mapping[Any, Any] | None = None) -> NoReturn:
+    """Stand in for ``os.execv`` and ``os.execve``. The caller runs a child, and ends with it."""
+    kernel = current_kernel()
+    state = kernel.state()
+    os.stat(path)  # ``execvp`` tries each directory of PATH
+    words = [os.fsdecode(word) for word in (os.path.abspath(path), *argv[1:])]
+    call = f"os.execv({words[0]!r})"
+    if not state.runs_command or len(state.threads) > 1:
+        refuse(call, "only a command with one thread can call it; use subprocess")
+    command = Command(tuple(words), _environment(env), os.getcwd())
+    try:
+        target = _resolve(command)
+    except ValueError as error:
+        refuse(call, str(error))
+    child = start_child(command, target, target.name, _inheritable())
+    for number in kernel.descriptors_of(current_process()):
+        kernel.close(number)
+    state.blocked_signals = set()
+    for number in _FORWARDED_SIGNALS:
+        state.signal_handlers[number] = lambda caught, _: os.kill(child.pid, caught)
+    state.signal_handlers.pop(signal.SIGCHLD, None)
+    code = os.waitstatus_to_exitcode(os.waitpid(child.pid, 0)[1])
+    if code < 0:
+        kernel.sim.end_process(current_process(), child.fatal_signal)
+    exit_now(code)
+
+
+def _inheritable() -> list[int]:
+    kernel = current_kernel()
+    return [number for number in kernel.descriptors_of(current_process()) if number in kernel.inheritable]
+
+
+def _environment(variables: Mapping[Any, Any] | None) -> dict[str, str]:
+    items = (os.environ if variables is None else variables).items()
+    return {os.fsdecode(name): os.fsdecode(value) for name, value in items}
 
 
 def _reject(program: str, reason: str) -> NoReturn:
