@@ -72,6 +72,7 @@ class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
     coverage: frozenset[str] = frozenset()
     preemptions: tuple[Preemption, ...] = ()  # those that fired
     has_threads: bool = False  # a thread ran beside another one, or a Trio task, on its host
+    has_commands: bool = False
     fired: frozenset[str] = frozenset()  # the kinds of fault that took effect
     trusted: frozenset[str] = frozenset()  # what the run used but could not simulate
     uses_files: bool = False  # a program changed or synced a file
@@ -209,6 +210,7 @@ def run_once(
         coverage=world.coverage,
         preemptions=tuple(world._kernel.preemptor.fired),
         has_threads=world._kernel.preemptor.has_threads,
+        has_commands=world._kernel.has_commands,
         fired=world._fired(),
         trusted=world._trusted(),
         uses_files=any(io.site is not None for io in activity),

@@ -253,7 +253,8 @@ class Search:
 
     def _stage_ends(self) -> Iterator[tuple[Stage, float]]:
         """Yield each stage with the part of the budget that may be spent by its end."""
-        total, so_far = sum(stage.weight for stage in self._stages), 0
+        total = sum(stage.weight for stage in self._stages)
+        so_far = 0.0
         for stage in self._stages:
             so_far += stage.weight
             yield stage, so_far / total
@@ -391,6 +392,7 @@ class Search:
         placer = self._placer(stage)
         failed: list[SimulationResult] = []
         passed: set[Schedule] = set()
+        passed_seeds: set[int] = set()  # of the runs without a schedule
 
         @st.composite
         def plans(draw: st.DrawFn) -> TestPlan:
@@ -398,6 +400,7 @@ class Search:
             return self._plan(stage, placer, seed, DrawnRandom(draw_integer), pct=pct)
 
         def test(plan: TestPlan) -> None:
+            assume(plan.schedule or plan.seed not in passed_seeds)  # the seed chooses the preemptions
             assume(plan.schedule not in passed)  # Hypothesis tries the simplest schedule about 30 times
             if not failed and budget.spent >= end:
                 raise _StageEnded
@@ -410,6 +413,8 @@ class Search:
                 raise result.error
             if plan.schedule:
                 passed.add(plan.schedule)
+            else:
+                passed_seeds.add(plan.seed)
 
         # Under a shared key, each passing test would delete the stored examples of the failing ones.
         test._hypothesis_internal_add_digest = key.encode()  # type: ignore[attr-defined]

@@ -34,7 +34,7 @@ class Stage(NamedTuple):
     name: str
     kinds: tuple[str, ...]
     file_system: FileSystem
-    weight: int
+    weight: float
     crash: str = ""
 
 
@@ -54,7 +54,9 @@ def stages_for(baseline: SimulationResult, kinds: Sequence[str], last: FileSyste
         if last == "posix":
             stages.append(Stage("POSIX", kinds, "posix", 2, "power-cut"))
     if kinds and baseline.has_threads:
-        stages.insert(0, Stage("no faults", (), stages[0].file_system, 2))
+        # A run of an application takes seconds, so its crash points must not wait for twenty such runs.
+        weight = 0.5 if baseline.has_commands else 2
+        stages.insert(0, Stage("no faults", (), stages[0].file_system, weight))
     return stages
 
 

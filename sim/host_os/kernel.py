@@ -277,6 +277,11 @@ class Kernel:
             and is_caused_by_disk_error(error)
         )
 
+    @property
+    def has_commands(self) -> bool:
+        """Whether any process of the run has run a command."""
+        return any(state.runs_command for state in self._states.values())
+
     def tolerates_error(self, process: Process, error: BaseException) -> bool:
         """Return whether a fault may have caused a command's unhandled error, which then fails no test.
 
@@ -403,7 +408,7 @@ def system_call() -> Process:
     if thread is not None:
         thread.charge()
         if thread.is_preemptible:
-            kernel.preemptor.at_call(thread, sys._getframe(1), "call")
+            kernel.preemptor.at_call(thread, sys._getframe(1), "call", by_own_line=thread.state.runs_command)
         if thread.state.caught_signals and thread.thread is thread.main:
             thread.state.run_signal_handlers()
         return thread.process

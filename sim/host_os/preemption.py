@@ -183,7 +183,8 @@ class Preemptor:
         self.fired: list[Preemption] = []
         #: Whether a thread has run beside another thread of its host, or on behalf of a Trio task.
         self.has_threads = False
-        #: Called with the host and a description of each preemption.
+        #: Returns the innermost frame of the user's own code from a frame outward, or None.
+        self.own_frame: Callable[[FrameType], FrameType | None] = lambda frame: None
         #: Called with each preemption, the name of its thread and its place in the code.
         self.on_preempt: Callable[[Preemption, str, str], object] = lambda fault, thread, location: None
         #: For each process that has been stalled as a whole, when it continues, in virtual ns.
@@ -240,10 +241,15 @@ class Preemptor:
         """Forget a thread that has ended."""
         del self._running[thread.process.host.name][thread]
 
-    def at_call(self, thread: Preemptible, frame: FrameType, call: str) -> None:
-        """Visit the site of ``call``, which ``frame`` makes. ``thread`` is the caller, and is preemptible."""
+    def at_call(self, thread: Preemptible, frame: FrameType, call: str, *, by_own_line: bool = False) -> None:
+        """Visit the site of ``call``, which ``frame`` makes. ``thread`` is the caller, and is preemptible.
+
+        Args:
+            by_own_line: Each line of the user's own code that leads to the call has a site of its own. All
+                statements of an application pass through one line of its ORM, which would soon be a hot site.
+        """
         if ORIGINS[frame.f_globals.get("__name__")] == TESTED:
-            self._visit(thread, frame, call)
+            self._visit(thread, frame, call, by_own_line)
             return
         inner: FrameType | None = None  # the innermost frame of a library
         stand_in = frame  # the outermost frame of the simulator below it
@@ -257,7 +263,7 @@ class Preemptor:
                 stand_in = outer
             outer = outer.f_back
         # One line can reach several calls through a library, and some of them only while a cache is cold.
-        self._visit(thread, outer or inner or frame, (inner or stand_in).f_code.co_name)
+        self._visit(thread, outer or inner or frame, (inner or stand_in).f_code.co_name, by_own_line)
 
     def watch_code(self, thread: Preemptible) -> None:
         """Visit the sites inside Python code from now on, if the run has any. ``thread`` is the caller."""
@@ -330,11 +336,18 @@ class Preemptor:
 
         frame.f_trace = on_line
 
-    def _visit(self, thread: Preemptible, frame: FrameType, what: str) -> None:
+    def _visit(self, thread: Preemptible, frame: FrameType, what: str, by_own_line: bool = False) -> None:
         if _imports_in_progress and is_importing():  # only the first run in a process would see this visit
             return
         # Reading ``f_code`` would be slow, because it raises an audit event.
         key = frame.f_globals.get("__file__") or "script", frame.f_lineno, what
+        own = self.own_frame(frame) if by_own_line else None
+        if own is not None and own is not frame:
+            key = (
+                own.f_globals.get("__file__") or "script",
+                own.f_lineno,
+                f"{basename(key[0])}:{key[1]}:{what}",
+            )
         site = self._sites.get(key) or self._add_site(key)
         site.visits += 1
         count = site.visits_by_thread[thread.key] = site.visits_by_thread.get(thread.key, 0) + 1

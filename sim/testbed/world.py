@@ -49,7 +49,7 @@ from .client_calls import ADDRESS, describe_error, report_client_calls
 from .fault_handle import FaultHandle
 from .host import CommandLine, Program, SimulatedHost
 from .nemesis import HostIo, TestbedNemesis
-from .own_code import responsible_line
+from .own_code import own_frame, responsible_line
 from .scheduler_hook import HostScheduler, Priorities
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -164,6 +164,7 @@ class SimulatedWorld:
         self._played: list[Fault] = []
         self._kernel.preemptor.plan(preempt, (one for one in schedule if isinstance(one, Preemption)))
         self._kernel.preemptor.on_preempt = self._on_preempt
+        self._kernel.preemptor.own_frame = own_frame
         self._clients = clients
         self._limit = limit
         self._scope = trio.CancelScope()

@@ -279,3 +279,22 @@ def test_command_reaches_the_cluster(tmp_path: Path) -> None:
     """
     write(tmp_path, app=source)
     assert run_side_by_side(tmp_path, "python app.py", members=1) == ["hello"]
+
+
+def test_calls_through_one_line_of_a_library_are_separate_sites_of_preemption(tmp_path: Path) -> None:
+    library = tmp_path / "site-packages"
+    library.mkdir()
+    write(library, orm="import os\ndef execute(): os.stat('/data')")
+    write(tmp_path, app="import orm\nfor _ in range(50): orm.execute()\norm.execute()")
+
+    async def test(world: SimulatedWorld) -> None:
+        host = world.host("web", env={"PYTHONPATH": str(library)}, directory=tmp_path)
+        for program in [host.start("python app.py") for _ in range(2)]:
+            await program.wait()
+
+    sites: set[str] = set()
+    for seed in range(8):
+        world = SimulatedWorld(seed, preempt=Preempt.CALLS)
+        world.run(test)
+        sites.update(preemption.site for preemption in world._kernel.preemptor.fired)
+    assert any(site.startswith("app.py:3:orm.py:2:") for site in sites), sites
