@@ -159,6 +159,7 @@ class ProcessState:
         self.group = self.session = process.pid  # the IDs of its process group and its session
         self.exit_code = 0  # from 0 to 255, once a child has exited
         self.exit_now: Callable[[int], object] | None = None  # performs ``os._exit`` for a command
+        self.arguments: tuple[str, ...] = ()  # the program and the arguments of a command
         self.standard_streams: tuple[int, ...] = ()  # a command's descriptors in place of 0, 1 and 2
         self.thread_exit_handlers: list[Callable[[], object]] = []  # called before its threads are joined
         self.directory: Directory | None = None  # the working directory; None: the initial one

@@ -274,6 +274,7 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "mimetypes.init": _initialize_mime_types,
     "os.cpu_count os.process_cpu_count": _returns(queries.CPU_COUNT),
     "os.sched_getaffinity": queries.of_process(lambda: set(range(queries.CPU_COUNT))),
+    "psutil._pslinux.Process.cpu_affinity_get": lambda process: list(range(queries.CPU_COUNT)),
     "os.sched_getscheduler": queries.of_process(lambda: 0),  # SCHED_OTHER
     "os.sched_getparam": queries.of_process(lambda: _SYSTEM_MODULE.sched_param(0)),
     "os.getpriority": queries.priority,
@@ -490,6 +491,10 @@ STAND_INS: Final[Mapping[str, Any]] = {
     **_refused("uvloop.Loop.__init__", f"{_OWN_IO}; use asyncio's own event loop"),
     **_refused("grpc._channel.Channel.__init__", _OWN_IO),
     **_refused("grpc._server._Server.__init__", _OWN_IO),
+    **_refused(
+        "gevent.monkey.patch_all gevent.socket.socket.__init__ eventlet.monkey_patch",
+        "gevent and eventlet are not simulated; run the program with threads or asyncio",
+    ),
     **_refused("zmq.Context.__init__", _OWN_IO),
     **_refused("lmdb.open", _OWN_IO),
 }
@@ -518,6 +523,8 @@ def _replacement(original: Any, stand_in: Any, is_method: bool) -> Any:
             return original(*args, **options)
         if applies is None:
             return stand_in(*args, **options)
+        if args and type(args[0]) is int:
+            args = (descriptors.resolve_standard(args[0]), *args[1:])
         if applies(args or tuple(options[name] for name in _SUBJECTS if name in options)):
             if (log := Kernel.current.call_log) is not None:
                 return end_call(log.file_call(original.__name__, args, partial(stand_in, *args, **options)))

@@ -53,6 +53,7 @@ class Commands:
         if self._switcher is None:
             self._switcher = self._install()
         current_kernel().state().runs_command = True
+        current_kernel().state().arguments = command.arguments
         self.started[current_process()] = command
         self._switcher.add(current_process(), command.environment)
 

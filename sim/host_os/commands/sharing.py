@@ -86,18 +86,24 @@ class SharedNamespaces:
             module = modules[name]
             is_standard = name.partition(".")[0] in sys.stdlib_module_names
             if is_standard and name in self._shared and type(module) is ModuleType:
-                for owner in (module, *_classes_of(module)):
+                for owner in (module, *_classes_of(module, name)):
                     self._snapshots.append(_Snapshot(owner, vars(owner), dict(vars(owner))))
 
     def private_changes(self, known: Collection[Attribute]) -> dict[Attribute, Any]:
-        """Return each attribute that now holds an object of a private module, with its previous value.
+        """Return the attributes that hold an object of a private module, with their previous values.
 
-        All other changes become part of the snapshots. The attributes in ``known`` are skipped.
+        An attribute that a class has lost counts too. All other changes become part of the snapshots. The
+        attributes in ``known`` are skipped.
         """
         changes = {}
         for snapshot in filter(_has_changed, self._snapshots):
             for name in snapshot.copy.keys() - snapshot.namespace.keys():
-                del snapshot.copy[name]
+                if Attribute(snapshot.owner, name) in known:
+                    continue
+                if isinstance(snapshot.owner, type):  # importlib_metadata disables a method of ``PathFinder``
+                    changes[Attribute(snapshot.owner, name)] = snapshot.copy[name]
+                else:
+                    del snapshot.copy[name]
             for name, value in list(snapshot.namespace.items()):
                 previous = snapshot.copy.get(name, MISSING)
                 if value is previous or Attribute(snapshot.owner, name) in known:
@@ -109,10 +115,10 @@ class SharedNamespaces:
         return changes
 
 
-def _classes_of(module: ModuleType) -> Iterator[type]:
+def _classes_of(module: ModuleType, name: str) -> Iterator[type]:
     for value in list(vars(module).values()):
         if issubclass(type(value), type) and value.__flags__ & _HEAP_TYPE:
-            if vars(value).get("__module__") == module.__name__:
+            if vars(value).get("__module__") == name:
                 yield value
 
 

@@ -22,6 +22,7 @@ from ...world.journal import Journal
 from ...world.world import SimMachine
 from ..durations import Durations
 from ..nodes import Attributes, Directory, Node
+from .procfs import ProcDirectory
 
 __all__ = ["HOME", "FileSystem", "SavedFiles"]
 
@@ -74,15 +75,24 @@ class FileSystem:
         self._used = 0  # the bytes in the host's own files that have a name
         self.root = Directory(2, 1, Attributes(stat.S_IFDIR | 0o755, 0, 0), _EARLIEST_NS)
         self.root.real, self.root.links = "/", 2
-        self.home, self.devices, _, _ = (self._mount(name) for name in (HOME[1:], "dev", "proc", "sys"))
+        self.home = self._mount(HOME[1:])
+        self.devices = self._mount("dev")
+        self._mount("proc", ProcDirectory)
+        self._mount("sys")
         self.null = Node(3, 1, Attributes(stat.S_IFCHR | 0o666, 0, 0), _EARLIEST_NS)
-        self.devices.mount("null", self.null)
+        #: ``/dev/shm``, which a power cut empties.
+        self._shared_memory = Directory(4, 1, Attributes(stat.S_IFDIR | 0o1777, 0, 0), _EARLIEST_NS)
+        self._mount_devices()
         self.disk.mounted = self
 
-    def _mount(self, name: str) -> Directory:
+    def _mount_devices(self) -> None:
+        self.devices.mount("null", self.null)
+        self.devices.mount("shm", self._shared_memory)
+
+    def _mount(self, name: str, kind: type[Directory] = Directory) -> Directory:
         self._number += 1
         attributes = Attributes(stat.S_IFDIR | 0o755, self.uid, self.gid)
-        self.root.mount(name, directory := Directory(self._number, 1, attributes, _EARLIEST_NS))
+        self.root.mount(name, directory := kind(self._number, 1, attributes, _EARLIEST_NS))
         return directory
 
     def save(self) -> SavedFiles:
@@ -96,7 +106,7 @@ class FileSystem:
         self._used = saved.used
         self.home = self._directory(HOME[1:])
         self.devices = self._directory("dev")
-        self.devices.mount("null", self.null)
+        self._mount_devices()
 
     def _directory(self, name: str) -> Directory:
         node = self.root.entries.get(name)
@@ -249,6 +259,7 @@ class FileSystem:
         """Lose changes that are not durable, and describe them. ``mode`` is that of ``SimDisk.power_cut``."""
         before = self._snapshot()
         first_lost = self.journal.power_cut(mode, self.rng)
+        self._shared_memory.durable.clear()
         nodes: dict[Node, None] = {}
         self.root.entries, self.root.attributes = dict(self.root.durable), self.root.durable_attributes
         for _, directory, name, node in self.root.walk():

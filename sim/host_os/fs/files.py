@@ -51,6 +51,7 @@ __all__ = [
     "sync_all", "truncate",
 ]  # fmt: skip
 
+_STANDARD_STREAMS: Final = ("/dev/stdin", "/dev/stdout", "/dev/stderr")
 _ACCESS_MODE: Final = os.O_WRONLY | os.O_RDWR
 _PERMISSIONS: Final = (os.R_OK, os.W_OK, os.R_OK | os.W_OK, os.R_OK | os.W_OK)  # by access mode
 _O_DIRECTORY, _O_NOFOLLOW = (getattr(os, name, 0) for name in ("O_DIRECTORY", "O_NOFOLLOW"))
@@ -283,6 +284,8 @@ def open_descriptor(path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | N
     text, flags, mode = parse(path), operator.index(flags), operator.index(mode)
     if flags & _O_DIRECT:
         refuse(f"open({text!r})", "O_DIRECT is not simulated")
+    if text in _STANDARD_STREAMS and (streams := current_kernel().state().standard_streams):
+        return descriptors.dup(streams[_STANDARD_STREAMS.index(text)])
     if flags & _O_PATH:
         flags &= _O_PATH | _O_DIRECTORY | _O_NOFOLLOW
     with naming(path):
@@ -298,7 +301,7 @@ def _open(system: FileSystem, path: str, flags: int, mode: int, dir_fd: int | No
     place = resolver.place(path, dir_fd)
     if place.directory is system.devices and place.name == "tty":  # a program has no controlling terminal
         raise os_error(errno.ENXIO)
-    if place.directory is system.devices and place.is_entry and place.name != "null":
+    if place.directory is system.devices and place.is_entry and place.name not in ("null", "shm"):
         refuse(f"open({path!r})", "devices are not simulated")
     if flags & os.O_CREAT:
         place = _follow_to_create(resolver, place, flags)

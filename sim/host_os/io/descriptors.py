@@ -171,7 +171,7 @@ def read_into(descriptor: int, buffers: Sequence[Any]) -> int:
 
 def write(descriptor: int, data: Any) -> int:
     """Stand in for ``os.write``."""
-    descriptor = resolve_standard(index(descriptor))
+    descriptor = index(descriptor)
     if descriptor < FIRST_DESCRIPTOR:
         require_standard_stream("os.write", descriptor)
         with harness():
@@ -285,6 +285,7 @@ def dup(descriptor: int) -> int:
 def dup2(fd: int, fd2: int, inheritable: bool = True) -> int:
     """Stand in for ``os.dup2``."""
     kernel = current_kernel()
+    fd2 = resolve_standard(fd2)
     if min(fd, fd2) < 0:
         raise os_error(errno.EBADF)
     if fd < FIRST_DESCRIPTOR:

@@ -11,6 +11,7 @@ from importlib import import_module
 from typing import Any, Final
 
 from ...engine.escape_guard import harness
+from ..fs.procfs import CPU_COUNT, RESIDENT_KIB
 from ..kernel import os_error
 from .signals import group_of
 
@@ -21,10 +22,8 @@ __all__ = [
     "interface_index", "interface_name", "of_process", "priority", "resource_usage",
 ]  # fmt: skip
 
-CPU_COUNT: Final = 4
 #: The indexes and names of a host's network interfaces.
 INTERFACES: Final = ((1, "lo"), (2, "eth0"))
-_RESIDENT_KIB: Final = 65_536
 _RUSAGE_CHILDREN: Final = -1
 _PRIO_PROCESS: Final = 0
 _real_sysconf: Final[Any] = getattr(os, "sysconf", None)
@@ -46,7 +45,7 @@ def resource_usage(who: int, /) -> Any:
     if who == _RUSAGE_CHILDREN:
         first_fields = (0.0, 0.0, 0)
     else:
-        first_fields = (time.process_time(), 0.0, _RESIDENT_KIB)
+        first_fields = (time.process_time(), 0.0, RESIDENT_KIB)
     return import_module("resource").struct_rusage((*first_fields, *[0] * 13))
 
 

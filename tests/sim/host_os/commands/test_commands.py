@@ -298,3 +298,64 @@ def test_calls_through_one_line_of_a_library_are_separate_sites_of_preemption(tm
         world.run(test)
         sites.update(preemption.site for preemption in world._kernel.preemptor.fired)
     assert any(site.startswith("app.py:3:orm.py:2:") for site in sites), sites
+
+
+def test_standard_descriptors_are_those_of_the_command(tmp_path: Path) -> None:
+    source = """
+        import fcntl, os, termios
+        try:
+            fcntl.ioctl(0, termios.TIOCGWINSZ, bytes(8))  # as Alembic does when it is imported
+        except OSError as error:
+            print(error.errno, os.read(0, 1), os.isatty(1))
+        with open("/dev/stdout", "a") as file:
+            file.write("log ")
+        os.dup2(1, 2)
+        os.write(2, b"error")
+    """
+    write(tmp_path, app=source)
+    assert run_side_by_side(tmp_path, "python app.py") == ["25 b'' False\nlog error"]
+
+
+def test_method_that_a_command_deletes_stays_for_the_others(tmp_path: Path) -> None:
+    write(tmp_path, backport="from importlib.machinery import PathFinder; del PathFinder.find_distributions")
+    write(
+        tmp_path,
+        user="import importlib.metadata, time; time.sleep(1); print(importlib.metadata.version('trio'))",
+    )
+    assert run_side_by_side(tmp_path, "python -m backport", "python -m user") == ["", trio.__version__]
+
+
+def test_psutil_describes_the_processes_of_the_host(tmp_path: Path) -> None:
+    pytest.importorskip("psutil")
+    source = """
+        import os, psutil, subprocess, sys
+        child = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(9)"])
+        own = psutil.Process()
+        print(own.cmdline(), own.memory_info().rss >> 20, own.cpu_affinity(), psutil.virtual_memory().percent)
+        [found] = own.children()
+        print(psutil.pids() == [os.getpid(), child.pid], found.ppid() == os.getpid(), psutil.cpu_count())
+        found.kill()
+        print(child.wait(), found.is_running())
+    """
+    write(tmp_path, app=source)
+    [output] = run_side_by_side(tmp_path, "python app.py")
+    assert output.splitlines() == ["['python', 'app.py'] 64 [0, 1, 2, 3] 50.0", "True True 4", "-9 False"]
+
+
+def test_power_cut_empties_shared_memory(tmp_path: Path) -> None:
+    source = """
+        import os, time
+        print(os.listdir("/dev/shm"))
+        open("/dev/shm/heartbeat", "w").close()
+        os.sync()
+        time.sleep(2)
+    """
+    write(tmp_path, app=source)
+
+    async def test(world: SimulatedWorld) -> str:
+        program = world.host("web", directory=tmp_path).start("python app.py")
+        await trio.sleep(1)
+        world.crash("web").heal()
+        return await program.wait()
+
+    assert SimulatedWorld(1).run(test) == "[]\n[]\n"
