@@ -92,6 +92,7 @@ nav:
           - v2 API: v2-api.md
   - For test engineers:
       - Choose a way to test: ways-to-test.md
+      - Test your web application: web-application.md
       - Find a bug in your own system: find-a-bug.md
       - Test your code in the simulator: testing.md
       - Run fault-injection campaigns: campaigns.md

@@ -58,6 +58,7 @@ MARKERS = {
             "tests/test_find_a_bug.py",
             "tests/test_runbooks.py",
             "tests/test_tutorial.py",
+            "tests/test_web_application.py",
             # These run long searches.
             "tests/e2e/test_fuzz.py",
             "tests/jepsen_like/test_branch_coverage.py::test_campaign_",

@@ -1,4 +1,4 @@
-"""Follow the tutorial "Find a bug in your own system", and run the README's summary of it.
+"""Follow the tutorial "Find a bug in your own system".
 
 Run this file as a program to write the tutorial's files after a number of its patches into a directory.
 """
@@ -24,9 +24,10 @@ hypothesis.settings.load_profile("short")
 """
 
 
-def write_files(directory: Path, patches: int) -> None:
-    files = dict(re.findall(r"```python\n# (\w+\.py)\n(.*?)```", GUIDE, re.DOTALL))
-    for patch in re.findall(r"```diff\n(.*?)```", GUIDE, re.DOTALL)[:patches]:
+def write_files(guide: str, directory: Path, patches: int) -> None:
+    """Write the Python files of a guide, with the first ``patches`` of its patches applied."""
+    files = dict(re.findall(r"```python\n# (\w+\.py)\n(.*?)```", guide, re.DOTALL))
+    for patch in re.findall(r"```diff\n(.*?)```", guide, re.DOTALL)[:patches]:
         parts = re.split(r"^--- (\S+)\n", patch, flags=re.MULTILINE)
         for name, hunk in zip(parts[1::2], parts[2::2], strict=True):
             old, new = (
@@ -39,7 +40,7 @@ def write_files(directory: Path, patches: int) -> None:
 
 
 def run_step(directory: Path, patches: int, examples: int) -> str:
-    write_files(directory, patches)
+    write_files(GUIDE, directory, patches)
     (directory / "conftest.py").write_text(SETTINGS.format(examples))
     return run_pytest(directory)
 
@@ -89,12 +90,5 @@ def test_fixed_store_passes(patches: int, tmp_path: Path) -> None:
     assert "1 passed" in output, output
 
 
-@pytest.mark.parametrize("readme", ["README.md", "README.zh.md"])
-def test_readme_shows_the_test_of_the_tutorial(readme: str) -> None:
-    blocks = re.findall(r"```python\n(.*?)```", (ROOT / readme).read_text(), re.DOTALL)
-    [shown] = [block for block in blocks if "test_store_is_linearizable" in block]
-    assert re.sub(r"  #.*", "", shown) in GUIDE
-
-
 if __name__ == "__main__":
-    write_files(Path(sys.argv[2]), int(sys.argv[1]))
+    write_files(GUIDE, Path(sys.argv[2]), int(sys.argv[1]))
