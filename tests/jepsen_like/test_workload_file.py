@@ -87,7 +87,7 @@ def test_mistake_in_a_hook_is_named(
 @pytest.mark.parametrize(("result", "message"), [
     ("[tercet.Fault(1, 'kill', 1, ('n9',))]", "unknown host 'n9'"),
     ("[tercet.Fault(1, 'kill', 1, ('Leader',))]", "did you mean leader"),
-    ("[tercet.Fault(1, 'kill', 1, 'n1')]", "Expected `array`"),
+    ("[tercet.Fault(1, 'kill', 1, 'n1')]", "such as ('n1',), not a string"),
     ("[tercet.Fault(1, 'kill', 1)]", "needs 1 target"),
     ("[tercet.Fault(1, 'one-way', 1, ('n1',))]", "it needs 2 targets"),
     ("[tercet.Fault(1, 'kil', 1, ('n1',))]", "'kil'"),

@@ -1,6 +1,7 @@
 """Do the real work of an import only once: finding a module, compiling it, and loading its shared library.
 
-Nothing here has a simulated effect, so a run does not depend on what is in the cache.
+The cache also keeps the hashes of passwords, which are slow by design. Nothing here has a simulated effect, so
+a run does not depend on what is in the cache.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import re
 import shutil
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.metadata import PathDistribution
@@ -25,6 +26,7 @@ from ...engine.escape_guard import harness
 __all__ = ["ImportCache", "WarmUp"]
 
 _PATTERNS_MAX: Final = 20_000
+_DERIVED_KEYS_MAX: Final = 1000
 _TEMPORARY_DIRECTORY: Final = os.environ.get("TMPDIR") or "/tmp"
 
 _find_spec = PathFinder.find_spec
@@ -52,6 +54,7 @@ class WarmUp(NamedTuple):
     sources: dict[str, str]  # the name of the module in each file
     metadata: dict[_MetadataFile, str | None]
     patterns: list[tuple[Any, int]]  # regular expressions with their flags
+    derived_keys: dict[Hashable, bytes]
     shared_modules: list[str]
     extensions: Counter[str]  # how many copies of each file the run has used
 
@@ -68,10 +71,12 @@ class ImportCache:
         self._metadata: dict[_MetadataFile, str | None] = {}
         #: Compiled regular expressions. The cache of ``re`` is too small for several applications.
         self._patterns: dict[tuple[Any, int], re.Pattern[Any]] = {}
+        #: The results of ``derive_key``, by the name of the function and its arguments.
+        self._derived_keys: dict[Hashable, bytes] = {}
         #: For each extension module's file, the names of loaded copies that no process has initialized.
         self._spare_copies: defaultdict[str, list[str]] = defaultdict(list)
         #: What has been added since the last ``preload``.
-        self.added = WarmUp({}, {}, {}, [], [], Counter())
+        self.added = WarmUp({}, {}, {}, [], {}, [], Counter())
 
     def find_spec(self, name: str, path: Sequence[str]) -> ModuleSpec | None:
         """Return what ``PathFinder`` finds for a module in these absolute directories."""
@@ -121,6 +126,21 @@ class ImportCache:
             self.added.patterns.append(key)
         return self._patterns[key]
 
+    def derive_key(self, function: Callable[..., bytes], /, *args: Any, **options: Any) -> bytes:
+        """Call a key derivation function of ``hashlib``, unless the result is known."""
+        values = (*args, *options.values())
+        is_immutable = all(type(value) in (str, bytes, int, type(None)) for value in values)
+        if not is_immutable:
+            return function(*args, **options)
+        call = function.__name__, args, tuple(options.items())
+        if call in self._derived_keys:
+            return self._derived_keys[call]
+        key = function(*args, **options)
+        if len(self._derived_keys) < _DERIVED_KEYS_MAX:
+            self._derived_keys[call] = key
+            self.added.derived_keys[call] = key
+        return key
+
     def take_copy(self, file: str) -> str:
         """Return the name of a loaded copy of an extension module, which has its own static variables.
 
@@ -137,6 +157,7 @@ class ImportCache:
         """Add what a forked run has needed, so that the next fork finds it. No run may be in progress."""
         self._locations |= warm_up.locations
         self._metadata |= warm_up.metadata
+        self._derived_keys |= warm_up.derived_keys
         for file, name in warm_up.sources.items():
             with suppress(OSError, SyntaxError):  # the file has changed since
                 self.get_code(SourceFileLoader(name, file), name)
@@ -148,7 +169,7 @@ class ImportCache:
         for file, count in warm_up.extensions.items():
             spare = self._spare_copies[file]
             spare += [_load_copy(file) for _ in range(count - len(spare))]
-        self.added = WarmUp({}, {}, {}, [], [], Counter())
+        self.added = WarmUp({}, {}, {}, [], {}, [], Counter())
 
 
 def _location_of(spec: ModuleSpec) -> _Location:

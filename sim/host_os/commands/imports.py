@@ -7,6 +7,7 @@ module is imported with the state of the test, so that it never refers to the mo
 from __future__ import annotations
 
 import _imp
+import hashlib
 import importlib._bootstrap
 import os
 import re
@@ -15,6 +16,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import copy
+from functools import partial
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.metadata import PathDistribution
 from types import CodeType, ModuleType
@@ -78,6 +80,11 @@ class Importer:
             Attribute(_imp, "create_dynamic"): self._create_extension,
             Attribute(_imp, "exec_dynamic"): self._execute_extension,
             Attribute(vars(re)["_compiler"], "compile"): self._cache.compile_pattern,
+            **{
+                Attribute(hashlib, name): partial(self._cache.derive_key, getattr(hashlib, name))
+                for name in ("pbkdf2_hmac", "scrypt")
+                if hasattr(hashlib, name)  # it depends on the build of OpenSSL
+            },
             Attribute(time, "tzset"): self._switcher.update_zone,
             **{Attribute(os, name): self._unless_in_command(name) for name in ("putenv", "unsetenv")},
             Attribute(os, "register_at_fork"): self._unless_in_command("register_at_fork"),

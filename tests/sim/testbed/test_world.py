@@ -221,7 +221,7 @@ def test_invalid_host_fault_and_function_are_rejected() -> None:
         with pytest.raises(ValueError, match=r"unknown fault 'explode'; choices: .*pause"):
             world.inflict("explode", "one")
         with pytest.raises(TypeError, match="expected a function and its arguments"):
-            await world.host("one").run("work")  # type: ignore[arg-type]
+            await world.host("one").run(42)  # type: ignore[arg-type]
 
     SimulatedWorld(1).run(test)
 

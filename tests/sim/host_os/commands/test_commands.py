@@ -359,3 +359,15 @@ def test_power_cut_empties_shared_memory(tmp_path: Path) -> None:
         return await program.wait()
 
     assert SimulatedWorld(1).run(test) == "[]\n[]\n"
+
+
+def test_cached_password_hashes_are_those_of_hashlib(tmp_path: Path) -> None:
+    source = """
+        import hashlib
+        for salt in (b"a", b"b", b"a", bytearray(b"b")):
+            print(hashlib.pbkdf2_hmac("sha256", b"secret", salt, 10).hex())
+            print(hashlib.scrypt(b"secret", salt=salt, n=4, r=1, p=1, dklen=8).hex())
+    """
+    write(tmp_path, app=source)
+    real = subprocess.check_output([sys.executable, "app.py"], cwd=tmp_path, text=True)
+    assert run_side_by_side(tmp_path, "python app.py") == [real.strip()]
