@@ -38,13 +38,14 @@ KUBERNETES := 1.34.3
 PUBLISHED := tests/sim/host_os/published
 SERVER_TESTS := tests/sim/host_os/servers
 PACKAGE_TESTS ?= servers clusters storage survey files locks
+APPLICATION_TESTS ?= web_applications task_queues django_bugs
 # What `make test-pythons` runs, and on which interpreters.
 PYTHONS ?= python3.11 python3.12 python3.13 python3.14
 QUICK_TESTS ?= tests/core tests/net
 CLUSTER_TESTS ?= tests/e2e/test_crash.py
 NIGHTLY_MINUTES ?= 30
 
-.PHONY: help install cluster fast test test-ecosystem simulate-packages simulate-servers simulate-current-servers basic-tests quiet-checks bytecode seeds lab-matrix lab-mutants lab-grading site dist test-wheel test-pythons nightly new-seeds campaign-coverage pins docs check lint types unit client-matrix discovery-acceptance fuzz-cost debian-basic debian tools etcd-tools bench zoo hypothesis-zoo simulate-zoo upstream kubernetes soak proto clean
+.PHONY: help install cluster fast test test-ecosystem simulate-packages simulate-applications simulate-servers simulate-current-servers basic-tests quiet-checks bytecode seeds lab-matrix lab-mutants lab-grading site dist test-wheel test-pythons nightly new-seeds campaign-coverage pins docs check lint types unit client-matrix discovery-acceptance fuzz-cost debian-basic debian tools etcd-tools bench zoo hypothesis-zoo simulate-zoo upstream kubernetes soak proto clean
 
 help:
 	@echo "make install        install into .venv; then run: . .venv/bin/activate"
@@ -53,11 +54,12 @@ help:
 	@echo "make test           lint, type-check, build the docs and test; installs Debian's etcd and etcdctl"
 	@echo "make test-ecosystem test with etcd 3.7, Patroni, Prometheus, a browser and other software; also guides and long searches"
 	@echo "make simulate-packages  run published Python servers, queues and clusters in the simulator, under faults"
+	@echo "make simulate-applications  run published applications from their commands in the simulator, under faults"
 	@echo "make simulate-servers   test the drivers of PostgreSQL and Redis in the simulator"
 	@echo "make simulate-current-servers  the same with the newest servers; needs micromamba"
 	@echo "make seeds          store the seeds that find planted bugs, after a change to simulated code"
 	@echo "make test-pythons   run the quick tests and a cluster on each of Python 3.11 to 3.14 that is on the path"
-	@echo "make nightly        run a campaign with new seeds, the zoo, the upstream suites and the soak; takes hours"
+	@echo "make nightly        run a campaign with new seeds, the zoo, published applications, the upstream suites and the soak; takes hours"
 	@echo "make dist           build the sdist, and the wheel from it, into dist"
 	@echo "make test-wheel     run the tests against that wheel instead of the checkout"
 	@echo "make pins           update constraints.txt to the newest versions that pyproject.toml allows"
@@ -109,10 +111,19 @@ simulate-packages: $(VENV)/published/.installed
 	PYTHONHASHSEED=0 PYTHONPATH=$(VENV)/published/site-packages $(BIN)/pytest -q -n 2 --timeout $(TEST_TIMEOUT) -W ignore \
 		$(PACKAGE_TESTS:%=$(PUBLISHED)/%.py) $(PYTEST_ARGS)
 
+simulate-applications: $(VENV)/applications/.installed
+	PYTHONHASHSEED=0 PYTHONPATH=$(abspath $(VENV))/applications/site-packages $(BIN)/pytest -q --timeout $(TEST_TIMEOUT) -W ignore \
+		$(APPLICATION_TESTS:%=$(PUBLISHED)/%.py) $(PYTEST_ARGS)
+
+$(VENV)/applications/.installed: $(PUBLISHED)/applications.txt | $(VENV)/.dev-installed
+	rm -rf $(@D)
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --no-warn-conflicts --target $(@D)/site-packages -r $<
+	@touch $@
+
 # The second command uses psycopg's Python implementation, and the system's libpq.
-simulate-servers: $(VENV)/published/.installed
-	PYTHONPATH=$(VENV)/published/site-packages $(BIN)/pytest -q --timeout $(TEST_TIMEOUT) $(SERVER_TESTS)/drivers.py $(PYTEST_ARGS)
-	PSYCOPG_IMPL=python PYTHONPATH=$(VENV)/published/site-packages $(BIN)/pytest -q --timeout $(TEST_TIMEOUT) \
+simulate-servers: $(VENV)/applications/.installed
+	PYTHONPATH=$(VENV)/applications/site-packages $(BIN)/pytest -q --timeout $(TEST_TIMEOUT) $(SERVER_TESTS)/drivers.py $(PYTEST_ARGS)
+	PSYCOPG_IMPL=python PYTHONPATH=$(VENV)/applications/site-packages $(BIN)/pytest -q --timeout $(TEST_TIMEOUT) \
 		$(SERVER_TESTS)/drivers.py -k 'not (psycopg2 or pg8000 or redis or faults)' $(PYTEST_ARGS)
 
 simulate-current-servers: export PATH := $(abspath $(TOOLS))/servers/bin:$(PATH)
@@ -156,7 +167,7 @@ test-pythons:
 
 # One part at a time, because several have deadlines. A failure does not stop the later parts.
 nightly:
-	@$(MAKE) --no-print-directory -j 1 --keep-going new-seeds zoo upstream soak
+	@$(MAKE) --no-print-directory -j 1 --keep-going new-seeds zoo simulate-applications upstream soak
 
 # The first seed is the current time, and the range is longer than the campaign can run.
 new-seeds: $(VENV)/.run-installed
@@ -291,7 +302,8 @@ endef
 
 # Third-party etcd clients, each in its own directory to isolate its dependencies.
 tools: $(TOOLS)/python-etcd3/.installed $(TOOLS)/patroni/.installed $(TOOLS)/node/.installed $(TOOLS)/browser/.installed \
-	$(TOOLS)/node-etcd/.installed $(TOOLS)/vip-manager/.installed $(VENV)/published/.installed etcd-tools
+	$(TOOLS)/node-etcd/.installed $(TOOLS)/vip-manager/.installed $(VENV)/published/.installed \
+	$(VENV)/applications/.installed etcd-tools
 
 etcd-tools: $(TOOLS)/bin/etcd37 $(TOOLS)/bin/etcdctl37 $(TOOLS)/bin/etcdutl37
 

@@ -19,7 +19,7 @@ GUIDE = (ROOT / "docs" / "web-application.md").read_text()
 [REPORT] = re.findall(r"```text\n(.*?)```", GUIDE, re.DOTALL)
 [PLAN] = re.findall(r"--tercet-replay '([^']+)'", REPORT)
 #: `make tools` installs psycopg and requests here.
-PACKAGES = Path(sys.prefix) / "published" / "site-packages"
+PACKAGES = Path(sys.prefix) / "applications" / "site-packages"
 DEFAULT_EXAMPLES = 100
 
 needs_postgresql = pytest.mark.needs("psql", "cc")

@@ -1,7 +1,7 @@
 """Do the real work of an import only once: finding a module, compiling it, and loading its shared library.
 
-The cache also keeps the hashes of passwords, which are slow by design. Nothing here has a simulated effect, so
-a run does not depend on what is in the cache.
+The cache also keeps the hashes of passwords, which are slow by design. Nothing here has a simulated effect,
+so a run does not depend on what is in the cache.
 """
 
 from __future__ import annotations

@@ -220,7 +220,7 @@ def test_invalid_host_fault_and_function_are_rejected() -> None:
             world.host("test")
         with pytest.raises(ValueError, match=r"unknown fault 'explode'; choices: .*pause"):
             world.inflict("explode", "one")
-        with pytest.raises(TypeError, match="expected a function and its arguments"):
+        with pytest.raises(TypeError, match="expected a command, or a function and its arguments"):
             await world.host("one").run(42)  # type: ignore[arg-type]
 
     SimulatedWorld(1).run(test)
