@@ -529,7 +529,7 @@ def _relevant_others(events: Sequence[TimelineEvent], limit: int) -> set[int]:
     """Return the positions of at most ``limit`` events.
 
     Suspect events and errors come first, then faults and their effects, and then the events closest to these
-    or to the end. Later events win ties.
+    or to the end. Preemptions, of which a run can have hundreds, lose ties. Otherwise later events win them.
     """
     distances = [
         len(events) if event.kind in _ORDINARY_KINDS and not event.is_suspect else 0 for event in events
@@ -541,9 +541,10 @@ def _relevant_others(events: Sequence[TimelineEvent], limit: int) -> set[int]:
         following = min(distances[position], following + 1)
         distances[position] = following
 
-    def rank(position: int) -> tuple[bool, int, int]:
+    def rank(position: int) -> tuple[bool, int, bool, int]:
         event = events[position]
-        return not (event.is_suspect or event.kind == "error"), distances[position], -position
+        is_essential = event.is_suspect or event.kind == "error"
+        return not is_essential, distances[position], isinstance(event, PreemptionEvent), -position
 
     return set(sorted(range(len(events)), key=rank)[:limit])
 

@@ -50,7 +50,7 @@ def format_failure(result: SimulationResult, commands: list[str], found: Simulat
     """
     faults = [event for event in result.timeline if isinstance(event, FaultEvent)]
     lines = ["", f"Fails {count_faults(result.timeline)}{':' if faults else '.'}"]
-    lines += [f"  {_span(event)}  {event.description}" for event in faults[:_TIMELINE_LINES_MAX]]
+    lines += _format_faults(faults)
     lines += describe_assumption(result)
     events = result.timeline_with_calls or result.timeline
     lines += _format_waits(events)
@@ -63,6 +63,16 @@ def format_failure(result: SimulationResult, commands: list[str], found: Simulat
             "Check for state shared between runs, set iteration order, or use of id().",
         ]
     return "\n".join([*lines, "To reproduce:", *(f"  {command}" for command in commands)])
+
+
+def _format_faults(faults: Sequence[FaultEvent]) -> list[str]:
+    """Return a line for each fault, in order. If there are too many, leave out preemptions first."""
+    ranked = sorted(range(len(faults)), key=lambda position: isinstance(faults[position], PreemptionEvent))
+    shown = [faults[position] for position in sorted(ranked[:_TIMELINE_LINES_MAX])]
+    lines = [f"  {_span(fault)}  {fault.description}" for fault in shown]
+    if len(shown) < len(faults):
+        lines.append(f"  and {len(faults) - len(shown):,} more")
+    return lines
 
 
 def format_failure_list(failures: Sequence[DistinctFailure], command: Callable[[TestPlan], str]) -> str:

@@ -30,6 +30,8 @@ from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple, NoReturn
 
+from tercet.net.common.portable import require_unix
+
 __tracebackhide__ = True  # pytest shows only the test's frames
 
 __all__ = ["ForkServer", "ForkServerFailed", "Response", "cpu_seconds", "serve"]
@@ -127,6 +129,7 @@ class ForkServer:
         self._resources.close()
 
     def _start(self) -> Connection:
+        require_unix("a simulated test with commands, servers or a set-up")
         resources = self._resources
         self._log = resources.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
         directory = tempfile.mkdtemp(prefix="tercet-")

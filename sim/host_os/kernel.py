@@ -241,6 +241,8 @@ class Kernel:
         self.trusted: set[str] = set()
         #: By host, the functions that start the faults which are due at the host's next call.
         self.due_faults: dict[str, list[Callable[[], object]]] = {}
+        #: The nemesis is injecting a fault, possibly in a program's thread, which must then keep its turn.
+        self.is_injecting_fault = False
         #: Called with the host and each record that a program logs at an enabled level.
         self.on_log: Callable[[str, logging.LogRecord], None] = lambda host, record: None
         #: Called with the host and the arguments of ``report_io``.
@@ -780,6 +782,8 @@ class HostThread:
 
     def can_be_preempted(self) -> bool:
         """Return whether the thread still runs its program, and no other one needs its lock urgently."""
+        if self.kernel.is_injecting_fault:  # if another fault killed the thread, this one would never end
+            return False
         return self.process.alive and not (self._killed or self._returned or self._is_hurried)
 
     def charge(self, free_calls: int = _FREE_CALLS) -> None:

@@ -107,7 +107,12 @@ class TestbedNemesis(SimNemesis):
     def _begin(self, fault: Fault) -> bool:
         if fault.kind in _DISK_FAULTS:
             self.kernel.hosts_with_disk_faults.update(fault.targets)
-        return super()._begin(fault)
+        was_injecting = self.kernel.is_injecting_fault
+        self.kernel.is_injecting_fault = True
+        try:
+            return super()._begin(fault)
+        finally:
+            self.kernel.is_injecting_fault = was_injecting
 
     def _extend(self, fault: Fault, begin: int) -> None:
         """Note when a fault ends, and when the last message that it delays is due."""

@@ -49,10 +49,11 @@ UNIX_MODULES = {
 }
 #: Names that Windows lacks although the stubs declare them, or that work differently there.
 NOT_ON_WINDOWS = {"trio.lowlevel.FdStream", "trio.open_unix_socket", "select.select", "os.open"}
-#: Modules that manage member processes. They run only after ``require_unix``, but Windows imports them.
+#: Modules that manage processes. They run only after ``require_unix``, but Windows imports them.
 UNIX_ONLY = (
     "net/cli/cluster/", "net/real/user_code.py", "net/real/watchdog.py",
-    "jepsen_like/real/", "jepsen_like/testing/local_cluster.py",
+    "jepsen_like/real/", "jepsen_like/testing/local_cluster.py", "jepsen_like/testing/fork_server.py",
+    "sim/host_os/commands/subprocesses.py",
 )  # fmt: skip
 #: These use ``os.open`` for text, where newline translation is harmless.
 ALLOWED = {
@@ -61,17 +62,39 @@ ALLOWED = {
     "net/telemetry/log_rotation.py: os.open",
     "net/tls/commands.py: os.open",
 }
-#: These simulate ``sendfile``, ``pathconf`` and ``pthread_sigmask``, which no program can call on Windows.
+#: These simulate calls that no program can make on Windows, such as ``sendfile`` and ``waitid``.
 ALLOWED |= {
+    "sim/host_os/patches.py: os.wait4",
+    "sim/host_os/process/family.py: os.getuid",
+    "sim/host_os/process/family.py: os.waitid_result",
     "sim/host_os/io/descriptors.py: os.pread",
     "sim/host_os/fs/metadata.py: os.pathconf_names",
     *(f"sim/host_os/process/signals.py: signal.SIG_{how}" for how in ("BLOCK", "UNBLOCK", "SETMASK")),
 }
-#: The seccomp barrier is installed only on Linux.
+#: These name a file of a simulated host, or tolerate its absence.
+ALLOWED |= {
+    "sim/host_os/commands/output.py: os.open",
+    "sim/host_os/fs/procfs.py: /proc",
+    "jepsen_like/testing/fork_server.py: /proc",
+}
+#: Simulated servers raise an error on other systems before these modules run.
+ALLOWED |= {
+    f"sim/host_os/servers/{module}.py: {name}"
+    for module, names in {
+        "import_table": "mmap.PROT_READ mmap.PROT_WRITE os.RTLD_NOLOAD",
+        "libpq": "os.O_NONBLOCK socket.SOCK_NONBLOCK",
+        "lockstep": "/proc os.open select.POLLIN select.poll",
+        "storage": "/proc os.chown os.geteuid os.open",
+    }.items()
+    for name in names.split()
+}
+#: The seccomp barrier is installed, and the scheduling policy is changed, only on Linux.
 ALLOWED |= {
     f"sim/host_os/isolation/{module}.py: {name}"
     for module, names in {
-        "barrier": "/proc os.open os.uname select.POLLIN select.poll",
+        "barrier": "/proc os.fork os.open os.sysconf os.uname select.POLLIN select.poll",
+        "loop_thread": "os.SCHED_BATCH os.SCHED_OTHER os.sched_getscheduler os.sched_param "
+        "os.sched_setscheduler",
         "supervisor": "/proc fcntl mmap.PROT_WRITE os.fork os.pread os.uname select.POLLIN select.poll "
         "socket.recv_fds",
     }.items()

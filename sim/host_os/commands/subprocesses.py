@@ -9,6 +9,8 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NoReturn
 
+from tercet.net.common.portable import require_unix
+
 from ...engine.escape_guard import is_importing, refuse
 from ..io import descriptors
 from ..kernel import FIRST_DESCRIPTOR, current_kernel, current_process, os_error
@@ -46,6 +48,7 @@ def execute_child(
     *rest: Any,
 ) -> None:
     """Stand in for ``Popen._execute_child``, which forks and executes the program."""
+    require_unix("a simulated child process")
     pipes = rest[:6]
     _, gid, _, uid, umask, starts_session, group = rest[6:]
     given = [args] if isinstance(args, str | bytes | os.PathLike) else args

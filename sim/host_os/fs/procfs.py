@@ -13,6 +13,8 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple, TypeAlias
 from zlib import crc32
 
+from tercet.net.common.portable import credentials
+
 from ...engine.engine import SECOND
 from ...world.host import Process
 from ..kernel import current_kernel, current_process, machine_of
@@ -105,13 +107,14 @@ def _files_of_process(process: Process) -> dict[str, str]:
         23: RESIDENT_KIB * 1024,
         24: pages,
     }
+    user, group, _ = credentials()
     status = {
         "Name": name,
         "State": "S (sleeping)",
         "Pid": process.pid,
         "PPid": parent,
-        "Uid": "\t".join([str(os.getuid())] * 4),
-        "Gid": "\t".join([str(os.getgid())] * 4),
+        "Uid": "\t".join([str(user)] * 4),
+        "Gid": "\t".join([str(group)] * 4),
         "VmRSS": f"{RESIDENT_KIB} kB",
         "Threads": threads,
     }

@@ -12,6 +12,7 @@ import time
 import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from os import urandom as _real_urandom
 from time import monotonic_ns as _real_monotonic_ns
 from typing import Any, Final
@@ -120,8 +121,13 @@ def add_log_handler(logger: logging.Logger, handler: logging.Handler) -> None:
     is_shared = isinstance(logger, logging.Logger)  # a command has its own copy of ``logging``
     if is_shared and handler not in logger.handlers and not is_importing():
         current_process().check()
-        current_process().on_end[logger, id(handler)] = lambda: logger.removeHandler(handler)
+        current_process().on_end[logger, id(handler)] = partial(_remove_log_handler, logger, handler)
     _add_log_handler(logger, handler)
+
+
+def _remove_log_handler(logger: logging.Logger, handler: logging.Handler) -> None:
+    """Remove a handler without the lock of ``logging``, which a stalled thread may hold during a kill."""
+    logger.handlers = [other for other in logger.handlers if other is not handler]
 
 
 @contextmanager

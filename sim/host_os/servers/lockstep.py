@@ -255,7 +255,7 @@ class RealServer:
             return bool(self._shared.processes[0].state != _EXITED)
         process = self._shared.processes[self._shared.running]
         with suppress(OSError):
-            status = Path(f"/proc/{process.real_pid}/stat").read_text()
+            status = Path(f"/proc/{process.real_pid}/stat").read_text(encoding="utf-8")
             return status.rpartition(") ")[2].startswith("Z") and process.state in (_WAITING, _RUNNABLE)
         return False
 
@@ -264,7 +264,7 @@ class RealServer:
             raise self._error("has exited")
 
     def _error(self, problem: str) -> ServerError:
-        output = self._data.log.read_text(errors="replace")[-_LOG_CHARACTERS:].strip()
+        output = self._data.log.read_text(encoding="utf-8", errors="replace")[-_LOG_CHARACTERS:].strip()
         message = f"{self.kind.title} on {self.name} {problem}"
         return ServerError(f"{message}. Its output:\n{output}" if output else message)
 

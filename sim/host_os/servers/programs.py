@@ -90,16 +90,16 @@ class _PostgreSQL(Kind):
         return [str(self.find_program().with_name("initdb")), *options.split(), directory]
 
     def configure(self, data: Path) -> None:
-        with (data / "postgresql.conf").open("a") as settings:
+        with (data / "postgresql.conf").open("a", encoding="utf-8") as settings:
             settings.write(_POSTGRESQL_SETTINGS)
-            if float((data / "PG_VERSION").read_text()) >= _POSTGRESQL_WITH_IO_WORKERS:
+            if float((data / "PG_VERSION").read_text(encoding="utf-8")) >= _POSTGRESQL_WITH_IO_WORKERS:
                 settings.write("io_method = sync\n")
 
     def command(self, directory: str) -> list[str]:
         return [str(self.find_program()), "-D", directory, "-k", directory]
 
     def is_ready(self, data: Path) -> bool:
-        return "ready" in (data / "postmaster.pid").read_text().split()
+        return "ready" in (data / "postmaster.pid").read_text(encoding="utf-8").split()
 
 
 class _Redis(Kind):

@@ -16,7 +16,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
 from hypothesis import settings
+from msgspec.structs import replace
 
 import tercet
 from tercet.jepsen_like.testing import search
@@ -24,7 +26,14 @@ from tercet.jepsen_like.testing.failure_report import format_failure
 from tercet.jepsen_like.testing.plan import read_plan
 from tercet.jepsen_like.testing.runs import Setup, SimulationResult, run_test
 from tercet.reports.run.simulated_test import render_test_page
-from tercet.sim.timeline import FaultEvent, ProgramCallEvent, TimelineEvent, relevant_events
+from tercet.sim.timeline import (
+    CrashEvent,
+    FaultEvent,
+    PreemptionEvent,
+    ProgramCallEvent,
+    TimelineEvent,
+    relevant_events,
+)
 
 
 def run(*programs: Callable[[], object], plan: str = "0") -> SimulationResult:
@@ -179,3 +188,46 @@ def test_long_search_lists_each_distinct_failure_with_a_plan_that_repeats_it(
     for message, plan in listed:
         result = run_test(body, test.tercet_simulation.setup, read_plan(plan))
         assert str(result.error).startswith(message)
+
+
+def test_preemptions_do_not_displace_other_faults_from_a_report() -> None:
+    power_cut = FaultEvent(at=1.0, fault="power-cut", targets=("db",))
+    preemptions = [
+        PreemptionEvent(at=number / 100, fault="preempt", targets=("app",), thread="work", location="a.py:1")
+        for number in range(200)
+    ]
+    events = [*preemptions[:100], power_cut, *preemptions[100:]]
+    result = replace(run(lambda: None), timeline=events, timeline_with_calls=None)
+    faults, _, timeline = format_failure(result, [], result).partition("Timeline")
+    assert power_cut.description in faults
+    assert "and 141 more" in faults
+    assert power_cut.description in timeline
+
+
+def test_fault_that_starts_in_a_thread_of_a_program_takes_no_time() -> None:
+    """The thread once waited in the middle of the injection, when it removed a killed host's log handlers."""
+
+    def log_and_wait() -> None:
+        for number in range(100):
+            logging.Logger(str(number)).addHandler(logging.NullHandler())
+        time.sleep(100)
+
+    def write() -> None:
+        time.sleep(1)
+        lock = threading.Lock()
+        for _ in range(19_950):  # nearly enough for the thread to count as busy, and to give way
+            lock.acquire()
+            lock.release()
+        Path("file").write_text("text")
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        world.host("a").start(log_and_wait)
+        world.host("b").start(write)
+        world.play([tercet.Fault(0, "power-cut-all", 500, event="write", host="b", is_before=True)])
+        await trio.sleep(1.2)
+
+    result = run_test(test, Setup(members=0, clients=0, limit=60), read_plan("0"))
+    assert result.error is None
+    (power_cut,) = [event for event in result.timeline if isinstance(event, FaultEvent)]
+    crashes = {event.host: event.at for event in result.timeline if isinstance(event, CrashEvent)}
+    assert crashes == {"a": power_cut.at, "b": power_cut.at}
