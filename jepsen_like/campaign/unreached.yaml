@@ -138,6 +138,7 @@ net/statemachine/activation.py:
   Activation._moved: No table that becomes a dict is larger than --max-request-bytes.
 net/statemachine/attempts.py:
   code_identity: All conversions and upgrades of the workloads are plain functions.
+  Attempts.decide: A second request must repeat a call whose leader stays down, which few runs draw.
   Attempts._store: An abandoned attempt expires only after ten minutes.
 net/statemachine/base.py:
   StateMachine.__init_subclass__: The classes of the workloads are valid.
@@ -156,8 +157,8 @@ net/statemachine/conversion.py:
 net/statemachine/errors.py:
   error_of: Simulated clients share a process with the members, so they have every error class.
 net/statemachine/evaluator.py:
-  Evaluator._fire_timers: A timer must end two leaders, or lack a thread right after an election, which few runs draw.
-  Evaluator._run_retry: A command must end two leaders before the faults heal, which few runs draw.
+  Evaluator._fire_timer: A timer must end two leaders, or lack a thread right after an election, which few runs draw.
+  Evaluator._run_single: A command must end two leaders before the faults heal, which few runs draw.
   Evaluator._needs_space: A command must clear a table while the database is full, which is rare.
 net/statemachine/idempotency.py:
   IdempotencyKeys._drop_outcome: It needs small ROW_BYTES_MAX and OUTCOME_BYTES_MAX and several large outcomes, which is rare.

@@ -9,6 +9,11 @@ An ordinary crash or election also leaves such a row. So the leader asks the mem
 whether its process ended inside the call (``UserCode.has_stopped_in``). Only then does the attempt count as a
 failure, or if that member does not respond (``server.machines.attempt_checks``). One attempt is replicated at
 a time, so that a member which stays down does not make other calls fail.
+
+Equal calls of one user share a row, so that a caller which repeats a harmful call gets the same rejection.
+But all calls of a method without arguments are equal. An attempt whose member does not respond therefore
+delays and fails only its own request. The next request with an equal call gets an attempt. If the member of
+that one does not respond either, all equal calls wait.
 """
 
 from __future__ import annotations
@@ -59,6 +64,7 @@ class Suspect(msgspec.Struct, frozen=True):
     group: str
     key: bytes
     is_upgrade: bool  # every attempt is counted, and a rejection lasts
+    request: bytes = b""  # distinguishes the requests with equal calls; b"": this is not a call
 
 
 class Attempt(msgspec.Struct, frozen=True, array_like=True):
@@ -69,12 +75,23 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True):
     member: int  # 0: the suspect was given up
     time: float  # a value of ``Time.elapsed``
     is_upgrade: bool
+    request: bytes  # the only request that is blamed if the member does not respond; b"": all are
 
 
-def suspect(machine: str, *identity: object, is_upgrade: bool = False) -> Suspect:
-    """Return the suspect that ``identity``, which msgpack can encode, distinguishes in a state machine."""
-    key = blake2b(msgspec.msgpack.encode(identity), digest_size=16).digest()
-    return Suspect(machine + ATTEMPTS, key, is_upgrade)
+def suspect(machine: str, *identity: object, is_upgrade: bool = False, request: object = None) -> Suspect:
+    """Return the suspect that ``identity`` distinguishes in a state machine.
+
+    Args:
+        identity: Values that msgpack can encode.
+        request: For a call, such a value that only the attempts of one request have in common.
+    """
+    return Suspect(
+        machine + ATTEMPTS, _hash(identity), is_upgrade, b"" if request is None else _hash(request)
+    )
+
+
+def _hash(value: object) -> bytes:
+    return blake2b(msgspec.msgpack.encode(value), digest_size=16).digest()
 
 
 def code_identity(function: object) -> tuple[object, ...]:
@@ -96,10 +113,12 @@ class Attempts:
         self.questions: dict[str, int] = {}
         #: Whether the member stopped in an attempt, by token.
         self.answers: dict[str, bool] = {}
+        #: The tokens whose members have not responded to the last question.
+        self.unanswered: set[str] = set()
         self._rows = rows
         self._member = member
         self._has_written = False
-        self._own: set[Suspect] = set()  # whose attempts this leader has written
+        self._own: set[tuple[str, bytes]] = set()  # the rows of the attempts that this leader has written
 
     def has(self, one: Suspect) -> bool:
         """Return whether a suspect has an attempt without an outcome."""
@@ -111,25 +130,38 @@ class Attempts:
 
     def decide(self, one: Suspect, now: float) -> Decision:
         """Return what to do with a suspect, and write its next attempt if it is its turn."""
-        if one in self._own and self.has(one):
+        if (one.group, one.key) in self._own and self.has(one):
             return Decision.AWAIT_ENTRY if self.token(one) == self.replicating else Decision.RUN
+        count = 0
         # The first attempt of a call or a timer is not in the log, and is what makes it a suspect.
-        count, failures = 0, 0 if one.is_upgrade else 1
-        if (last := self._load(one, now)) is not None:
-            if not last.member:
+        failures = 0 if one.is_upgrade else 1
+        request = one.request
+        blamed = b""  # the request that a rejection applies to; b"": all
+        last = self._load(one, now)
+        if last is not None:
+            token = self.token(one)
+            count = last.count
+            is_unproven = not last.member or token in self.unanswered
+            if is_unproven and last.request not in (b"", one.request):
+                # A leader has crashed for good during another request, which may have been harmless.
+                request = b""
+            elif not last.member:
                 return Decision.GIVE_UP
-            if (has_stopped := self.answers.get(self.token(one))) is None:
-                self.questions[self.token(one)] = last.member
+            elif token not in self.answers:
+                self.questions[token] = last.member
                 return Decision.AWAIT_MEMBER
-            count, failures = last.count, last.failures + has_stopped
+            else:
+                failures = last.failures + self.answers[token]
+                blamed = last.request if is_unproven else b""
         if failures >= FAILURES_MAX or count >= ATTEMPTS_MAX:
-            self._store(one, Attempt(count, failures, 0, now, one.is_upgrade))
+            self._store(one, Attempt(count, failures, 0, now, one.is_upgrade, blamed))
             return Decision.GIVE_UP
         if self.replicating:
             return Decision.AWAIT_TURN
-        self._store(one, Attempt(count + 1, failures, self._member, now, one.is_upgrade))
-        self._own.add(one)
-        self.replicating, self._has_written = self.token(one), True
+        self._store(one, Attempt(count + 1, failures, self._member, now, one.is_upgrade, request))
+        self._own.add((one.group, one.key))
+        self.replicating = self.token(one)
+        self._has_written = True
         return Decision.AWAIT_ENTRY
 
     def take_written(self) -> bool:
@@ -142,7 +174,7 @@ class Attempts:
 
     def forget(self, one: Suspect) -> None:
         """Delete the row of a suspect, in the entry that has its outcome."""
-        self._own.discard(one)
+        self._own.discard((one.group, one.key))
         self._rows.write(one.group, one.key, None)
 
     def _load(self, one: Suspect, now: float) -> Attempt | None:

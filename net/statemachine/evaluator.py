@@ -29,7 +29,7 @@ from .idempotency import IdempotencyKeys, KeyedCall
 from .layout import ATTEMPTS, EVENT_TYPES, EVENTS, TIME, TIMERS, PendingRows, Time, Timer, Write, stored_time
 from .lifecycle import Lifecycle
 from .requests import Action, Calls, Options, Request
-from .rewrite import OldTimer, Rewriter
+from .rewrite import Rewriter, TimerCall
 from .schema import stored_schemas
 from .sessions import Sessions
 from .subscriptions import change_subscription
@@ -194,22 +194,35 @@ class Evaluator:
     def _scope(self, machine: str) -> Scope:
         return Scope(self._served[machine], self._rows, self.time, self._writes_max)
 
+    def _attempt(
+        self, call: Transaction, suspected: Suspect | None
+    ) -> Generator[Transaction, Outcome | Interrupted, Outcome | Interrupted | Decision]:
+        """Run a call under the protocol of ``attempts``. Return its outcome, or why it has not run.
+
+        Args:
+            suspected: None if the call cannot have stopped an earlier leader, so that it runs uncounted.
+        """
+        if suspected is None:
+            return (yield call)
+        decision = self.attempts.decide(suspected, self.time.elapsed)
+        if decision is not Decision.RUN:
+            return decision
+        call.attempt = self.attempts.token(suspected)
+        outcome = yield call
+        self.attempts.forget(suspected)
+        return outcome
+
     def _activate(self, batch: Batch, definition: Definition) -> Job:
         stored = self.schemas.get(definition.name)
         call = Activation(Scope(definition, self._rows, self.time, self._writes_max), stored=stored)
         upgrade = _upgrade_suspect(definition) if stored is not None and definition.has_upgrade else None
-        if upgrade is not None:
-            decision = self.attempts.decide(upgrade, self.time.elapsed)
-            if decision is Decision.GIVE_UP:
-                batch.problems[definition.name] = f"{call.name} {GIVEN_UP}: change it, or raise the version"
-                return
-            if decision is not Decision.RUN:
-                batch.postponed.append(definition.name)
-                return
-            call.attempt = self.attempts.token(upgrade)
-        outcome = yield call
-        if upgrade is not None:
-            self.attempts.forget(upgrade)
+        outcome = yield from self._attempt(call, upgrade)
+        if outcome is Decision.GIVE_UP:
+            batch.problems[definition.name] = f"{call.name} {GIVEN_UP}: change it, or raise the version"
+            return
+        if isinstance(outcome, Decision):
+            batch.postponed.append(definition.name)
+            return
         # Exempt from the quota: in a full database, only the new class can run the commands that free space.
         if failure := self._commit(batch, call, outcome, freed=inf):
             batch.problems[definition.name] = failure.message
@@ -225,20 +238,17 @@ class Evaluator:
         rewriter, now = self._rewriters[machine], self.time.elapsed
         if (due := rewriter.next_due()) is None or due > now or batch.is_closed:
             return
-        call, one = rewriter.next_batch(self._scope(machine), self.attempts)
-        decision = Decision.RUN if one is None else self.attempts.decide(one, now)
-        if decision is Decision.GIVE_UP:
-            batch.log.log(call.name, rewriter.give_up(call))
-        elif decision is Decision.AWAIT_MEMBER:
-            rewriter.paused_until = now + _ANSWER_POLL_SECONDS
-        elif decision is not Decision.RUN:
-            self.waiting_timers.add(machine)
-        if decision is not Decision.RUN:
+        call, suspected = rewriter.next_batch(self._scope(machine), self.attempts)
+        began = self._clock()
+        outcome = yield from self._attempt(call, suspected)
+        if isinstance(outcome, Decision):
+            if outcome is Decision.GIVE_UP:
+                batch.log.log(call.name, rewriter.give_up(call))
+            elif outcome is Decision.AWAIT_MEMBER:
+                rewriter.paused_until = now + _ANSWER_POLL_SECONDS
+            else:
+                self.waiting_timers.add(machine)
             return
-        call.attempt, began = self.attempts.token(one) if one else "", self._clock()
-        outcome = yield call
-        if one is not None:
-            self.attempts.forget(one)
         has_failed = outcome.has_run if isinstance(outcome, Interrupted) else outcome.failure is not None
         if has_failed and call.values == 1 and (failure := batch.log.failure_in(call, outcome)):
             outcome = call.skip(failure.message)
@@ -249,49 +259,66 @@ class Evaluator:
 
     def _fire_timers(self, batch: Batch, machine: str) -> Job:
         """Run each due timer as a command. The same entry removes the timer, so it fires exactly once."""
-        scope, timers, now = self._scope(machine), TimerQueue(self._rows, machine), self.time.elapsed
+        now = self.time.elapsed
         if machine not in self._overdue:
             self._suspect_timers(machine)
-        for _ in range(TIMERS_PER_ENTRY if self._blocked_until.get(machine, 0.0) <= now else 0):
-            if (timer := timers.first_due(now)) is None:
+        if self._blocked_until.get(machine, 0.0) > now:
+            return
+        scope = self._scope(machine)
+        timers = TimerQueue(self._rows, machine)
+        for _ in range(TIMERS_PER_ENTRY):
+            timer = timers.first_due(now)
+            if timer is None:
                 return
-            one = self._as_suspect(machine, timer)
-            decision = Decision.RUN if one is None else self.attempts.decide(one, now)
-            if decision in (Decision.AWAIT_ENTRY, Decision.AWAIT_TURN):
-                self.waiting_timers.add(machine)
+            suspected = self._as_suspect(machine, timer)
+            is_handled = yield from self._fire_timer(batch, scope, timer, suspected)
+            if not is_handled:
                 return
-            if decision is Decision.AWAIT_MEMBER:
-                self._blocked_until[machine] = now + _ANSWER_POLL_SECONDS
-                return
-            function = scope.definition.methods.get(timer.method)
-            failure: Failure | None
-            if decision is Decision.GIVE_UP:
-                failure = unexpected(f"{machine}.{timer.method} {GIVEN_UP}")
-            elif function is None or function.is_query:
-                # During a deployment, a leader with newer code may have set it.
-                failure = unexpected(f"the leader's class has no command {timer.method}")
-            else:
-                call = Transaction(scope, function, timer.arguments, self.attempts.token(one) if one else "")
-                if TIMERS in scope.definition.active.stored:
-                    call = OldTimer(scope, function, attempt=call.attempt, timer=timer)
-                freed, began = timers.remove(timer), self._clock()
-                outcome = yield call
-                failure = self._commit(batch, call, outcome, freed)
-                batch.log.count(machine, function.name, 1, failure is not None, self._clock() - began)
-                if failure is _NO_SPACE or (isinstance(outcome, Interrupted) and not outcome.has_run):
-                    timers.put(timer)
-                    if one is not None:
-                        self.attempts.forget(one)
-                    self._blocked_until[machine] = now + _BLOCKED_SECONDS
-                    return
-            if one is not None:
-                self.attempts.forget(one)
+            if suspected is not None:
                 until, left = self._overdue[machine]
                 self._overdue[machine] = until, left - 1
-            if failure is not None:
-                self._handle_failed_timer(batch, machine, timer, failure, decision is Decision.GIVE_UP)
             if batch.is_closed:
                 return
+
+    def _fire_timer(
+        self, batch: Batch, scope: Scope, timer: Timer, suspected: Suspect | None
+    ) -> Generator[Transaction, Outcome | Interrupted, bool]:
+        """Run a due timer, or record its failure. Return False if it must wait, and the later ones too."""
+        machine = scope.definition.name
+        function = scope.definition.methods.get(timer.method)
+        if function is None or function.is_query:
+            # During a deployment, a leader with newer code may have set it.
+            missing = unexpected(f"the leader's class has no command {timer.method}")
+            self._handle_failed_timer(batch, machine, timer, missing)
+            return True
+
+        call = TimerCall(scope, function, timer.arguments, timer=timer)
+        began = self._clock()
+        outcome = yield from self._attempt(call, suspected)
+        if outcome is Decision.GIVE_UP:
+            assert suspected is not None
+            self.attempts.forget(suspected)  # after an operator's retry, the timer gets new attempts
+            given_up = unexpected(f"{call.name} {GIVEN_UP}")
+            self._handle_failed_timer(batch, machine, timer, given_up, is_given_up=True)
+            return True
+        if outcome is Decision.AWAIT_MEMBER:
+            self._blocked_until[machine] = self.time.elapsed + _ANSWER_POLL_SECONDS
+            return False
+        if isinstance(outcome, Decision):
+            self.waiting_timers.add(machine)
+            return False
+
+        timers = TimerQueue(self._rows, machine)
+        freed = timers.remove(timer)
+        failure = self._commit(batch, call, outcome, freed)
+        batch.log.count(machine, function.name, 1, failure is not None, self._clock() - began)
+        if failure is _NO_SPACE or (isinstance(outcome, Interrupted) and not outcome.has_run):
+            timers.put(timer)
+            self._blocked_until[machine] = self.time.elapsed + _BLOCKED_SECONDS
+            return False
+        if failure is not None:
+            self._handle_failed_timer(batch, machine, timer, failure)
+        return True
 
     def _suspect_timers(self, machine: str) -> None:
         """Count the attempts of the next timers, which an earlier leader may have run in lost entries."""
@@ -307,7 +334,7 @@ class Evaluator:
         return one if is_overdue or self.attempts.has(one) else None
 
     def _handle_failed_timer(
-        self, batch: Batch, machine: str, timer: Timer, failure: Failure, is_given_up: bool
+        self, batch: Batch, machine: str, timer: Timer, failure: Failure, *, is_given_up: bool = False
     ) -> None:
         if failure.is_declared:
             result = "has ended"
@@ -450,15 +477,22 @@ class Evaluator:
                 return stored
         if not self._require_lock(batch, progress, options):
             return NOT_HELD
-        call, found = Transaction(scope, function, calls.arguments[0]), None
-        if request.is_retry:
-            found = yield from self._run_retry(batch, progress, call)
-        else:
-            outcome = yield call
-            found = self._commit(batch, call, outcome) or outcome.result  # type: ignore[union-attr]
-        if keyed is not None and found is not None:
-            self._count(batch, keys.record(keyed, found, self.time.elapsed))
-        return found
+
+        call = Transaction(scope, function, calls.arguments[0])
+        outcome = yield from self._attempt(call, _call_suspect(request) if request.is_retry else None)
+        if outcome is Decision.GIVE_UP:
+            batch.log.log(call.name, GIVEN_UP)
+            return unexpected(f"{call.name} {GIVEN_UP}")
+        if isinstance(outcome, Decision):
+            progress.waits = outcome
+            return None
+        if request.is_retry and isinstance(outcome, Outcome) and outcome.timers:
+            # The earlier leader may have stopped in a timer that this call set, and lost both entries.
+            self._suspect_timers(calls.machine)
+        result = self._commit(batch, call, outcome) or outcome.result  # type: ignore[union-attr]
+        if keyed is not None:
+            self._count(batch, keys.record(keyed, result, self.time.elapsed))
+        return result
 
     def _change_subscription(self, batch: Batch, progress: Progress, options: Options) -> bytes | Failure:
         assert options.subscription is not None
@@ -479,27 +513,6 @@ class Evaluator:
         batch.size += size
         if batch.size >= ENTRY_BYTES:
             batch.is_closed = True
-
-    def _run_retry(
-        self, batch: Batch, progress: Progress, call: Transaction
-    ) -> Generator[Transaction, Outcome | Interrupted, bytes | Failure | None]:
-        """Run a call that an earlier leader may have run, and return its outcome; None if it must wait."""
-        machine = call.scope.definition.name
-        one = suspect(machine, "call", progress.request.user.name, call.name, call.arguments)
-        decision = self.attempts.decide(one, self.time.elapsed)
-        if decision is Decision.GIVE_UP:
-            batch.log.log(call.name, GIVEN_UP)
-            return unexpected(f"{call.name} {GIVEN_UP}")
-        if decision is not Decision.RUN:
-            progress.waits = decision
-            return None
-        call.attempt = self.attempts.token(one)
-        outcome = yield call
-        self.attempts.forget(one)
-        if isinstance(outcome, Outcome) and outcome.timers:
-            # The earlier leader may have stopped in a timer that this call set, and lost both entries.
-            self._suspect_timers(machine)
-        return self._commit(batch, call, outcome) or outcome.result  # type: ignore[union-attr]
 
     def _commit(
         self, batch: Batch, call: Transaction, outcome: Outcome | Interrupted, freed: float = 0
@@ -549,6 +562,14 @@ class Evaluator:
                 (events + growth, state) if name.endswith((EVENTS, EVENT_TYPES)) else (events, state + growth)
             )
         return state >= 0 and state + events > max(room, 0)
+
+
+def _call_suspect(request: Request) -> Suspect:
+    """Identify a retried call by its arguments, and note which request has sent them."""
+    calls = request.groups[0]
+    key = request.options.idempotency_key if request.options else ""
+    identity = ("call", request.user.name, calls.method, calls.arguments[0])
+    return suspect(calls.machine, *identity, request=key or (calls.session, calls.sequences))
 
 
 def _upgrade_suspect(definition: Definition) -> Suspect:

@@ -27,7 +27,7 @@ from .shape import TABLE, Outer, Shape, children, resolve
 from .table_keys import decode_key
 from .transaction import Outcome, Scope, Transaction, event_readers
 
-__all__ = ["OldTimer", "Position", "Rewriter", "converted_events", "position_of", "rows_of"]
+__all__ = ["Position", "Rewriter", "TimerCall", "converted_events", "position_of", "rows_of"]
 
 #: A batch ends after this many values, this many bytes, or about this many seconds.
 VALUES_MAX: Final = 1000
@@ -286,16 +286,24 @@ class Rewrite(Transaction):
         )
 
 
-class OldTimer(Transaction):
-    """The command of a timer that is due before the rewrite has reached it."""
+class TimerCall(Transaction):
+    """The command of a due timer. The leader removes the timer's row after the call."""
 
     timer: Timer | None = None
 
     def execute(self) -> Outcome:
-        """Convert the arguments, and run the command."""
+        """Convert the arguments if the rewrite has not reached them yet, and run the command."""
         assert self.timer is not None
-        self.arguments = _arguments(self.scope.definition, self.timer)
+        if TIMERS in self.scope.definition.active.stored:
+            self.arguments = _arguments(self.scope.definition, self.timer)
         return super().execute()
+
+    def cancel_timer(self, name: str) -> bool:
+        """Implement ``StateMachine.cancel_timer``. The timer that is firing no longer counts as set."""
+        assert self.timer is not None
+        if name == self.timer.name:
+            self.timers.setdefault(name, None)
+        return super().cancel_timer(name)
 
 
 def _read_converted_parts(definition: Definition, shape: Shape, data: Any, outer: Outer) -> None:

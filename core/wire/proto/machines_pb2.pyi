@@ -44,7 +44,9 @@ class CallRequest(_message.Message):
     inline_failure: _builtins.bool
     """Report a failure of the method in CallResponse.failure, with details, instead of as a gRPC status."""
     is_retry: _builtins.bool
-    """An earlier attempt got no response. The leader counts this attempt, in case the call stops members."""
+    """An earlier attempt got no response. The leader counts this attempt, in case the call stops members.
+    It tells requests with equal calls apart by the idempotency key, or else by session, whose id may be 0.
+    """
     idempotency_key: _builtins.str
     """For commands: at most 256 bytes. A later call of this user with the same key gets the stored outcome."""
     @_builtins.property

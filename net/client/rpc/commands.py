@@ -67,6 +67,7 @@ class CommandSender:
         self._session = ClientSession()
         self._opening = trio.Lock()
         self._suspects: set[tuple[str, str]] = set()  # methods whose last call got no response
+        self._queries = 0  # how many this client has started
 
     async def query(
         self, method: tuple[str, str], arguments: str, options: rpc.CallRequest | None = None
@@ -74,13 +75,17 @@ class CommandSender:
         """Call a query, and return its result as JSON or its failure. It is retried within the timeout."""
         client = self._client
         deadline = client.world.clock.monotonic() + client.request_timeout
+        self._queries += 1
+        sequence = self._queries
         try:
-            return await self._attempt(method, arguments, options)
+            return await self._attempt(method, arguments, options, sequence=sequence)
         except TercetError as error:
             left = deadline - client.world.clock.monotonic()
             if left <= 0 or not (isinstance(error, OutcomeUnknown) or error == LEADER_CHANGED):
                 raise
-        return await self._attempt(method, arguments, options, timeout=left, idempotent=True)
+        return await self._attempt(
+            method, arguments, options, sequence=sequence, timeout=left, idempotent=True
+        )
 
     async def _attempt(
         self, method: tuple[str, str], arguments: str, options: rpc.CallRequest | None, number: int = 0,
@@ -93,7 +98,10 @@ class CommandSender:
         )  # fmt: skip
         if options is not None:
             request.MergeFrom(options)
-        self._session.identify(request.session, number, [sequence])
+        if number:
+            self._session.identify(request.session, number, [sequence])
+        elif request.is_retry:  # the leader must not mistake it for an earlier query with equal arguments
+            request.session.sequences.append(sequence)
         try:
             response = await self._client.call(
                 CALL, request, rpc.CallResponse.FromString, timeout, idempotent=idempotent

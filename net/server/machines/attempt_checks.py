@@ -49,7 +49,12 @@ class AttemptChecks:
         clock = self._world.clock
         deadline = clock.monotonic() + ANSWER_SECONDS
         while self._current() is attempts:
-            answer = _ANSWERS.get(await self._request(token.encode(), member))
+            response = await self._request(token.encode(), member)
+            if response:
+                attempts.unanswered.discard(token)
+            else:
+                attempts.unanswered.add(token)
+            answer = _ANSWERS.get(response)
             if answer is not None or clock.monotonic() >= deadline:
                 attempts.answers[token] = answer is not False
                 break

@@ -6,7 +6,7 @@ import decimal
 import json
 from collections.abc import Callable
 from decimal import Decimal
-from itertools import pairwise
+from itertools import count, pairwise
 from typing import Any
 
 import msgspec
@@ -275,3 +275,92 @@ def test_timer_is_blamed_for_the_crash_of_a_leader_only_if_that_member_stays_dow
     first: list[object] = [None]
     monkeypatch.setattr(attempts.Attempts, "decide", stop_before_running)
     scenario()
+
+
+class Ticker(tercet.StateMachine):
+    count: int = 0
+
+    @tercet.command
+    def tick(self) -> int:
+        self.count += 1
+        return self.count
+
+    @tercet.query
+    def read(self) -> int:
+        return self.count
+
+
+@pytest.mark.parametrize("method", [Ticker.tick, Ticker.read], ids=["command", "query"])
+def test_attempt_of_a_dead_leader_does_not_block_later_calls_without_arguments(
+    monkeypatch: pytest.MonkeyPatch, method: Any
+) -> None:
+    """The next calls used to wait for the dead member for 60 s, and were then rejected for another 60 s."""
+    decide = attempts.Attempts.decide
+    doomed: list[attempts.Attempts] = []  # of the leader that crashes before it runs its attempt
+    committed: list[trio.Event] = []
+
+    def stop_before_running(self: attempts.Attempts, call: attempts.Suspect, now: float) -> attempts.Decision:
+        decision = decide(self, call, now)
+        if decision is attempts.Decision.RUN and doomed in ([], [self]):
+            doomed[:] = [self]
+            committed[0].set()
+            return attempts.Decision.AWAIT_MEMBER
+        return decision
+
+    @tercet.simulate(members=3, machines=[Ticker], faults="none", seeds=1)
+    async def scenario(world: tercet.SimulatedWorld) -> None:
+        async def crash_leader() -> None:
+            await committed[0].wait()
+            assert world.leader is not None
+            world.crash(world.leader)
+
+        doomed.clear()
+        committed[:] = [trio.Event()]
+        async with tercet.connect(timeout=8) as db, trio.open_nursery() as nursery:
+            await db.call(Ticker.tick)
+            db._client.commands._suspects.add(("ticker", method.name))  # as after a lost response
+            nursery.start_soon(crash_leader)
+            with pytest.raises(tercet.OutcomeUnknown):
+                await db.call(method)
+            assert await db.call(method) == (1 if method.is_query else 2)
+
+    monkeypatch.setattr(attempts.Attempts, "decide", stop_before_running)
+    scenario()
+
+
+@pytest.mark.parametrize(("responds", "leaders"), [(True, 1), (False, 2)])
+def test_new_requests_with_a_harmful_call_stop_a_bounded_number_of_leaders(
+    monkeypatch: pytest.MonkeyPatch, responds: bool, leaders: int
+) -> None:
+    harness = Harness(Jobs)
+    sequences = count(1)
+
+    def step() -> None:
+        calls = Calls("jobs", "work", ['["harm"]'], sequences=[next(sequences)])
+        request = Request(Identity("", 0), [calls], 0, is_retry=True)
+        harness.run(Progress(request))
+        harness.run(Progress(request))
+        if not responds:
+            harness.evaluator.attempts.unanswered.update(harness.evaluator.attempts.questions)
+            harness.evaluator.attempts.questions.clear()
+
+    assert lead_until_stable(harness, monkeypatch, lambda call: True, step) == leaders
+
+
+def test_firing_timer_does_not_count_as_set() -> None:
+    class Alarm(tercet.StateMachine):
+        was_set: list[bool]
+
+        @tercet.command
+        def start(self) -> None:
+            self.set_timer("ring", 1, self.ring)
+
+        @tercet.command
+        def ring(self) -> list[bool]:
+            self.was_set.append(self.cancel_timer("ring"))
+            return self.was_set
+
+    harness = Harness(Alarm)
+    harness.call("start")
+    harness.time += 1
+    assert harness.call("ring") == [False, False]
