@@ -14,7 +14,12 @@ import trio
 from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
 from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
-from tercet.net.statemachine.arguments import arguments_to_json, encode_arguments, json_reader
+from tercet.net.statemachine.arguments import (
+    arguments_to_json,
+    arguments_to_stable_json,
+    encode_arguments,
+    json_reader,
+)
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import Method
 from tercet.net.statemachine.errors import NOT_ANNOUNCED, NOT_HELD, error_of
@@ -55,7 +60,7 @@ async def call_machine(
     try:
         if isinstance(method, Method):
             function = method.function
-            arguments = encode_arguments(function, args, named)
+            arguments = encode_arguments(function, args, named, is_stable=idempotency_key is not None)
             if method.is_query:
                 outcome = await client.commands.query((method.machine, method.name), arguments, options)
             else:
@@ -70,7 +75,8 @@ async def call_machine(
             name, _, method_name = method.partition(".")
             if args and named:
                 raise TypeError(f"{method}: pass the arguments either all by name or all by position")
-            arguments = arguments_to_json(named or args).decode()
+            encode = arguments_to_json if idempotency_key is None else arguments_to_stable_json
+            arguments = encode(named or args).decode()
             if serializable:  # the cluster rejects a command with this option, so a retry needs no session
                 outcome = await client.commands.query((name, method_name), arguments, options)
             else:

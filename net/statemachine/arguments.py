@@ -3,18 +3,49 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from copy import copy
+from dataclasses import is_dataclass
+from enum import Enum
 from functools import cache
 from inspect import signature
 from typing import Any, Final, get_type_hints
 
 import msgspec
 
-from .codec import EXACT_IN_JSON, check_round_trip, to_json, type_parts
-from .models import model_as_given, reader
+from .codec import EXACT_IN_JSON, check_round_trip, field_names, to_json, type_parts
+from .models import is_model, model_as_given, reader
 
-__all__ = ["arguments_to_json", "encode_arguments", "json_reader"]
+__all__ = ["arguments_to_json", "arguments_to_stable_json", "encode_arguments", "json_reader"]
 
 arguments_to_json: Final = msgspec.json.Encoder(enc_hook=model_as_given).encode
+
+
+def arguments_to_stable_json(arguments: Any) -> bytes:
+    """Like ``arguments_to_json``, but sort each set, whose order depends on the hash seed of the process."""
+    return arguments_to_json(_with_sorted_sets(arguments))
+
+
+def _with_sorted_sets(value: Any) -> Any:
+    """Return a copy that has the same JSON, except for the order of sets. Dicts keep their order."""
+    if isinstance(value, Enum):
+        return value
+    if isinstance(value, set | frozenset):
+        return sorted(map(_with_sorted_sets, value), key=arguments_to_json)
+    if isinstance(value, list | tuple):
+        return [_with_sorted_sets(item) for item in value]
+    if isinstance(value, dict):
+        return {key: _with_sorted_sets(item) for key, item in value.items()}
+    if is_model(type(value)) and not is_dataclass(value):
+        return _with_sorted_sets(model_as_given(value))
+    names = field_names(value)
+    if not names:
+        return value
+    record = copy(value)
+    assign: Any = msgspec.structs.force_setattr if isinstance(value, msgspec.Struct) else object.__setattr__
+    for name in names:
+        if hasattr(value, name):
+            assign(record, name, _with_sorted_sets(getattr(value, name)))
+    return record
 
 
 @cache
@@ -24,14 +55,16 @@ def json_reader(function: Callable[..., Any], name: str) -> Callable[[str | byte
 
 
 def encode_arguments(
-    function: Callable[..., Any], args: Sequence[Any], named: Mapping[str, Any], *, is_stored: bool = False
-) -> str:
+    function: Callable[..., Any], args: Sequence[Any], named: Mapping[str, Any], *, is_stored: bool = False,
+    is_stable: bool = False,
+) -> str:  # fmt: skip
     """Return the arguments of a method as JSON. Arguments of the wrong type are left to the member.
 
     A built-in value is converted to the declared type of its parameter, such as a tuple to ``list[int]``.
 
     Args:
         is_stored: Include the unset fields of models, because a later class may have other defaults.
+        is_stable: Return the same text in every process, as the retry of an idempotency key needs.
 
     Raises:
         TypeError: the names do not match the signature, or the method would receive another value.
@@ -41,7 +74,7 @@ def encode_arguments(
         is_exact = is_exact and type(value) in EXACT_IN_JSON
     if is_exact:
         return arguments_to_json(args).decode()
-    encode = to_json if is_stored else arguments_to_json
+    encode: Callable[[Any], bytes] = to_json if is_stored else arguments_to_json
     given = dict(zip(_parameters(function), args, strict=False))
     if named:
         try:
@@ -56,6 +89,8 @@ def encode_arguments(
                 continue
             what = f"the argument {name} of {function.__qualname__}"
             check_round_trip(value, decoded, what, convert=_is_fully_typed(function, name))
+    if is_stable:
+        encode = arguments_to_stable_json
     return encode(given if named else args).decode()
 
 

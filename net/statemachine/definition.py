@@ -61,14 +61,6 @@ class Function:
             kind = hints.get(one.name, Any)
             fields.append((one.name, kind) if one.default is one.empty else (one.name, kind, one.default))
         self.parameters = [one.name for one in names]
-        self.parameters_with_sets = {
-            one.name: shape_of(hints[one.name])
-            for one in names
-            if any(
-                isinstance(part, types.SetType | types.FrozenSetType)
-                for part in type_parts(hints.get(one.name, Any))
-            )
-        }
         self.parameter_types = {one.name: hints.get(one.name, Any) for one in names}
         self._by_position = all(one.kind is not Parameter.KEYWORD_ONLY for one in names)
         in_order, by_name = (

@@ -30,7 +30,10 @@ __all__ = [
 #: Part of the rejection of a call that may succeed once more members have started.
 NOT_ANNOUNCED: Final = "is not available until a majority of the voters has announced it"
 #: The failure of a batched call that was not run.
-RESPONSE_FULL: Final = "the earlier results of this request are too large: send this call again"
+RESPONSE_FULL: Final = (
+    "the earlier results of this request are too large: send this call again, with the same sequence number "
+    "if it is a retry"
+)
 #: Longer messages are cut, because a gRPC status travels in a header.
 MESSAGE_CHARACTERS_MAX: Final = 2048
 #: The size of a declared error as JSON.

@@ -26,7 +26,7 @@ from .codec import encode
 from .definition import RESULT_BYTES_MAX, Definition, Function
 from .errors import NOT_HELD, RESPONSE_FULL, Failure, size_of, unexpected
 from .idempotency import IdempotencyKeys, KeyedCall
-from .layout import ATTEMPTS, EVENT_TYPES, EVENTS, TIME, TIMERS, PendingRows, Time, Timer, Write, stored_time
+from .layout import ATTEMPTS, EVENT_TYPES, EVENTS, TIME, PendingRows, Time, Timer, Write, stored_time
 from .lifecycle import Lifecycle
 from .requests import Action, Calls, Options, Request
 from .rewrite import Rewriter, TimerCall
@@ -427,14 +427,14 @@ class Evaluator:
                 if isinstance(found, bytes):
                     found, decoded = sessions.outcome(found, calls.sequences[position])
                 self._count(batch, max(decoded, size_of(found)))
-            elif function is None:
-                found = unknown_method(scope.definition, calls.method)
             elif progress.request.options is not None or progress.request.is_retry:  # it has only one call
                 single = yield from self._run_single(batch, progress, scope, function)
                 if single is None:
                     return
                 found = single
                 errors += type(found) is Failure
+            elif function is None:
+                found = unknown_method(scope.definition, calls.method)
             else:
                 call = Transaction(scope, function, calls.arguments[position])
                 outcome = yield call
@@ -457,24 +457,30 @@ class Evaluator:
             batch.log.count(calls.machine, function.name, len(fresh), errors, self._clock() - began)
 
     def _run_single(
-        self, batch: Batch, progress: Progress, scope: Scope, function: Function
+        self, batch: Batch, progress: Progress, scope: Scope, function: Function | None
     ) -> Generator[Transaction, Outcome | Interrupted, bytes | Failure | None]:
         """Run a call that has options or is a retry, and return its outcome; None if it must wait."""
         request, calls = progress.request, progress.request.groups[0]
         options = request.options or Options()
+        keys = IdempotencyKeys(self._rows, calls.machine)
+        keyed = None
+        if options.idempotency_key:
+            keyed = KeyedCall(request.user.name, options.idempotency_key, calls)
+            # Before every check: the command may have been applied by another release, or while its lock
+            # was still held.
+            stored = keys.find(keyed)
+            if stored is not None:
+                self._count(batch, size_of(stored))
+                return stored
+
+        if function is None:
+            return unknown_method(scope.definition, calls.method)
         if options.serializable and not function.is_query:
             text = f"{calls.method} is a command: only a query can be serializable"
             return Failure(Status.INVALID_ARGUMENT, text)
         if function.is_query and (options.held or options.idempotency_key):
             text = f"{calls.method} is a query: only a command takes a lock or an idempotency key"
             return Failure(Status.INVALID_ARGUMENT, text)
-        keys, keyed = IdempotencyKeys(self._rows, calls.machine), None
-        if options.idempotency_key:
-            keyed = KeyedCall(request.user.name, options.idempotency_key, function, calls)
-            # Before the lock is checked: the command may have been applied while the lock was still held.
-            if (stored := keys.find(keyed)) is not None:
-                self._count(batch, size_of(stored))
-                return stored
         if not self._require_lock(batch, progress, options):
             return NOT_HELD
 

@@ -10,25 +10,26 @@ of their first use, and the oldest expires first.
 | `NAME/keys`      | USER and a number          | ``_Record``   |
 | `NAME/key-index` | the hash of USER and a key | USER, number  |
 
+A record identifies its call by the request alone, never by the class. Every release therefore recognizes a
+retry, even one that lacks the command.
+
 The leader keeps no index of its own, so a new leader does no work that grows with the number of keys.
 """
 
 from __future__ import annotations
 
 from hashlib import blake2b
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from tercet.core.rpc_errors import Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 
-from .definition import Function
 from .errors import Failure, size_of
 from .layout import PendingRows
 from .requests import Calls
 from .sessions import DROPPED, ROW_BYTES_MAX
-from .shape import Outer, Shape, children, resolve
 
 __all__ = ["KEYS_MAX", "OUTCOME_BYTES_MAX", "RETENTION_SECONDS", "IdempotencyKeys", "KeyedCall"]
 
@@ -63,14 +64,14 @@ class _Record(msgspec.Struct, array_like=True):
 
 
 class KeyedCall:
-    """The hashes that identify a call of ``function`` with an idempotency key."""
+    """The hashes that identify a call with an idempotency key."""
 
-    def __init__(self, user: str, key: str, function: Function, calls: Calls) -> None:
+    def __init__(self, user: str, key: str, calls: Calls) -> None:
         self.user = _hash(user.encode())
         self.index = _hash(self.user + key.encode())
         self.key = key
-        self.method = function.name
-        self.arguments = _hash(_canonical(function, calls.arguments[0]))
+        self.method = calls.method
+        self.arguments = _hash(_canonical(calls.arguments[0]))
 
 
 class IdempotencyKeys:
@@ -87,9 +88,7 @@ class IdempotencyKeys:
             return None
         record = self._load(row)
         if (record.method, record.arguments) != (call.method, call.arguments):
-            other = "other arguments" if record.method == call.method else f"the command {record.method}"
-            text = f"the idempotency key {call.key!r} was already used with {other}: use a new key"
-            return Failure(Status.INVALID_ARGUMENT, text)
+            return _mismatch(call, record)
         return DROPPED if record.outcome is None else record.outcome
 
     def record(self, call: KeyedCall, outcome: bytes | Failure, now: float) -> int:
@@ -190,28 +189,29 @@ def _row(user: bytes, number: int) -> bytes:
     return user + number.to_bytes(8)
 
 
-def _canonical(function: Function, arguments: str) -> bytes:
-    """Return the arguments by name, without whitespace, and with sorted objects. This runs no user code."""
+def _canonical(arguments: str) -> bytes:
+    """Return JSON arguments without whitespace, and with sorted objects."""
     try:
         given = msgspec.json.decode(arguments or "[]")
-        if isinstance(given, list) and len(given) <= len(function.parameters):
-            given = dict(zip(function.parameters, given, strict=False))
-        if isinstance(given, dict):
-            # A restarted caller has another hash seed, and sends the items of a set in another order.
-            for name in given.keys() & function.parameters_with_sets:
-                _sort_sets(function.parameters_with_sets[name], given[name], ())
-        return _sorted_json(given)
+        return msgspec.json.encode([] if given == {} else given, order="sorted")
     except (msgspec.MsgspecError, RecursionError):
         return arguments.encode()
 
 
-def _sorted_json(value: Any) -> bytes:
-    return msgspec.json.encode(value, order="sorted")
+def _mismatch(call: KeyedCall, record: _Record) -> Failure:
+    """Return the failure of a call whose key belongs to another request.
 
-
-def _sort_sets(shape: Shape, data: Any, outer: Outer) -> None:
-    shape, outer = resolve(shape, data, outer)
-    for key, part in children(shape, data):
-        _sort_sets(part, data[key], (*outer, shape) if shape.is_record else outer)
-    if isinstance(data, list) and shape.kind.startswith(("set", "frozenset")):
-        data.sort(key=_sorted_json)
+    The caller may be a retry from a changed program, so the message must not suggest another key.
+    """
+    other = "other arguments" if record.method == call.method else f"the command {record.method}"
+    if record.outcome is None:
+        fate = "may have been applied"
+    elif isinstance(record.outcome, Failure):
+        fate = "was rejected"
+    else:
+        fate = "was applied"
+    return Failure(
+        Status.INVALID_ARGUMENT,
+        f"the idempotency key {call.key!r} was already used with {other}, and that first call {fate}. "
+        "This call was not run. To get the first outcome, repeat the first call exactly",
+    )

@@ -79,6 +79,11 @@ class Request(msgspec.Struct, frozen=True, array_like=True, gc=False):
     message: bytes = b""
     options: Options | None = None
 
+    @property
+    def has_idempotency_key(self) -> bool:
+        """Whether its call has such a key, or it opens a session for a call that has one."""
+        return self.options is not None and bool(self.options.idempotency_key)
+
 
 class Response(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The outcomes of each group of a request, and the revision of the keys when its entry was applied."""

@@ -38,8 +38,9 @@ class Table(MutableMapping[K, V]):
     that needs one.
 
     A key is an int (64 bits), str, bytes, float, bool, UUID, date, datetime or enum, or a tuple of these, of
-    at most 200 bytes. Enums are ordered by value, and an aware datetime is read back in UTC. Storing another
-    key raises ``TypeError`` or ``ValueError``.
+    at most 200 bytes. Enums are ordered by value. A datetime must have a time zone, and is read back in UTC;
+    naive ones need the type ``Annotated[datetime, msgspec.Meta(tz=False)]``. Storing another key, or using it
+    as a bound, raises ``TypeError`` or ``ValueError``.
 
     A loop may change the table. It visits the keys that existed when it began and that still exist.
 

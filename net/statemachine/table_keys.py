@@ -16,6 +16,9 @@ Each part starts with a tag, so a key can be decoded without its type, as in Fou
 | `(` | tuple                 | the parts, and then 0                                         |
 
 An enum is encoded as its value. All numbers are big-endian.
+
+Each position of a key has one tag, so a range never mixes values that Python cannot compare. In particular, a
+``datetime`` is aware, unless it is declared as ``Annotated[datetime, msgspec.Meta(tz=False)]``.
 """
 
 from __future__ import annotations
@@ -123,6 +126,8 @@ def _encoder(info: Any, outer: tuple[object, ...]) -> _Encoder:
     if isinstance(info, types.TupleType | types.NamedTupleType):
         parts = info.item_types if isinstance(info, types.TupleType) else [one.type for one in info.fields]
         return _tuple_encoder([_encoder(one, outer) for one in parts], len(parts))
+    if isinstance(info, types.DateTimeType):
+        return _naive_datetime if info.tz is False else _aware_datetime
     if type(info) not in _ENCODERS:
         raise TypeError(_UNSUPPORTED)
     return _ENCODERS[type(info)]
@@ -199,15 +204,28 @@ def _date(key: Any) -> bytes:
     return b"d%b" % _require(key, date).toordinal().to_bytes(4)
 
 
-def _datetime(key: Any) -> bytes:
-    is_aware = _require(key, datetime).utcoffset() is not None
-    naive = (key.astimezone(UTC) if is_aware else key).replace(tzinfo=None)
-    return b"%b%b" % (b"t" if is_aware else b"n", ((naive - datetime.min) // _MICROSECOND).to_bytes(8))
+def _aware_datetime(key: Any) -> bytes:
+    if _require(key, datetime).utcoffset() is None:
+        raise TypeError(
+            "it has no time zone: add one, or declare naive keys as "
+            "Annotated[datetime, msgspec.Meta(tz=False)]"
+        )
+    return b"t" + _microseconds(key.astimezone(UTC))
+
+
+def _naive_datetime(key: Any) -> bytes:
+    if _require(key, datetime).utcoffset() is not None:
+        raise TypeError("it has a time zone, but the keys are declared as naive")
+    return b"n" + _microseconds(key)
+
+
+def _microseconds(key: datetime) -> bytes:
+    return ((key.replace(tzinfo=None) - datetime.min) // _MICROSECOND).to_bytes(8)
 
 
 _ENCODERS: Final[dict[type, _Encoder]] = {
     types.BoolType: _bool, types.IntType: _int, types.FloatType: _float, types.StrType: _str,
-    types.BytesType: _bytes, types.UUIDType: _uuid, types.DateType: _date, types.DateTimeType: _datetime,
+    types.BytesType: _bytes, types.UUIDType: _uuid, types.DateType: _date,
 }  # fmt: skip
 
 

@@ -139,7 +139,7 @@ class CommandSender:
         deadline = client.world.clock.monotonic() + left
         while True:
             if not session.id:
-                await self._open(command, deadline)
+                await self._open(command, deadline, options.idempotency_key if options else "")
                 left = deadline - client.world.clock.monotonic()
             number, sequence = session.id, session.begin()
             try:
@@ -184,8 +184,8 @@ class CommandSender:
         elif failure.cause != rpc.CallFailure.RESULT_DROPPED:
             return True
         raise SessionExpired(
-            f"a retried command may have been applied: {failure.message}. Read the state before "
-            "you call it again; later commands are not affected"
+            f"a retried command may have been applied: {failure.message}. Calling it again can apply it "
+            "twice: read the state to learn its outcome. Later commands are not affected"
         ) from unknown_outcome
 
     async def _send(
@@ -222,10 +222,10 @@ class CommandSender:
             share = 1.0
             await clock.sleep(min(RETRY_SECONDS, max(0.0, deadline - clock.monotonic())))
 
-    async def _open(self, command: tuple[str, str], deadline: float) -> None:
+    async def _open(self, command: tuple[str, str], deadline: float, idempotency_key: str) -> None:
         """Open a session, unless the method is a query. Raises only ``Rejected``: no command was sent yet."""
         clock = self._client.world.clock
-        request = rpc.CallRequest(machine=command[0], method=command[1])
+        request = rpc.CallRequest(machine=command[0], method=command[1], idempotency_key=idempotency_key)
         read = rpc.OpenSessionResponse.FromString
         async with self._opening:
             for share in (ATTEMPT_SHARE * 1.25, 1.0):  # longer than a member waits for announcements

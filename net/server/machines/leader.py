@@ -391,6 +391,7 @@ class Leader:
                 return False
             if (
                 request.action == Action.OPEN_SESSION
+                and not request.has_idempotency_key
                 and calls.method not in self._definitions[calls.machine].methods
             ):
                 text = unknown_method(self._definitions[calls.machine], calls.method).message
@@ -434,7 +435,13 @@ class Leader:
         for calls in request.groups:
             definition = self._definitions.get(calls.machine)
             function = definition.methods.get(calls.method) if definition else None
-            kinds = (READ, WRITE) if function is None else (READ,) if function.is_query else (WRITE,)
+            kinds: tuple[int, ...] = (WRITE,)
+            # A key can belong to a command that a later release has removed, or has made a query.
+            if not request.has_idempotency_key:
+                if function is None:
+                    kinds = (READ, WRITE)
+                elif function.is_query:
+                    kinds = (READ,)
             errors = [check_call(auth, user, calls.machine, calls.method, kind) for kind in kinds]
             if all(errors):
                 return errors[0]

@@ -155,10 +155,13 @@ class MachineService:
     @unary("/tercetpb.Machines/OpenSession", access=Access.USER)
     async def open_session(self, request: rpc.CallRequest, caller: Caller) -> rpc.OpenSessionResponse:
         """Open a client session, if the caller may call the command that the request names."""
-        if self._is_query(request):
+        # The retry of a call with an idempotency key may name a command that this release no longer has.
+        options = _options(request) if request.idempotency_key else None
+        if options is None and self._is_query(request):
             return rpc.OpenSessionResponse()
         number = self._rng.stream("secret/sessions").getrandbits(64) | 1
-        await self._submit(caller, Action.OPEN_SESSION, [Calls(request.machine, request.method, [], number)])
+        groups = [Calls(request.machine, request.method, [], number)]
+        await self._submit(caller, Action.OPEN_SESSION, groups, options)
         return rpc.OpenSessionResponse(id=number)
 
     @unary("/tercetpb.Machines/ResetTime", access=Access.ADMIN)

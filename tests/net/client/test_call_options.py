@@ -80,7 +80,7 @@ def test_call_after_the_loss_of_its_lock_is_a_conflict_unless_its_key_was_applie
             async with db.lock("writer") as held:
                 assert assert_type(await db.call(Till.add, held=held), int) == 1
                 assert assert_type(await db.call(Till.add, n=2, held=held, idempotency_key="a"), int) == 3
-            assert assert_type(await db.call(Till.add, 2, held=held, idempotency_key="a"), int) == 3
+            assert assert_type(await db.call(Till.add, n=2, held=held, idempotency_key="a"), int) == 3
             with pytest.raises(tercet.Conflict, match="is no longer held"):
                 await db.call("till.add", held=held, idempotency_key="b")
             async with db.lock("writer") as held:
@@ -89,6 +89,42 @@ def test_call_after_the_loss_of_its_lock_is_a_conflict_unless_its_key_was_applie
                 await db.call(Till.add, "1", idempotency_key="c")  # type: ignore[arg-type]
 
     with_cluster(test, members=3, options=OPTIONS)
+
+
+class KeyedPayment(tercet.StateMachine, name="bank"):
+    paid: int = 0
+
+    @tercet.command
+    def pay(self, payers: set[int]) -> int:
+        self.paid += len(payers)
+        return self.paid
+
+
+class WithoutPayment(KeyedPayment, name="bank", version=2):
+    pay = None  # type: ignore[assignment]
+
+
+class PaymentAsQuery(KeyedPayment, name="bank", version=2):
+    @tercet.query
+    def pay(self, payers: set[int]) -> int:  # type: ignore[override]
+        return 0
+
+
+@pytest.mark.parametrize("release", [WithoutPayment, PaymentAsQuery])
+def test_restarted_caller_gets_the_result_of_its_key_from_a_release_without_the_command(release: Any) -> None:
+    async def test(world: tercet.SimulatedWorld) -> None:
+        async with tercet.connect(timeout=30) as db:
+            assert await db.call(KeyedPayment.pay, {0, 8}, idempotency_key="a") == 2
+        await world.deploy(release)
+        for method in (KeyedPayment.pay, "bank.pay"):
+            async with tercet.connect(timeout=30) as db:
+                payers = {8}
+                payers.add(0)  # an equal set with another order
+                assert await db.call(method, payers, idempotency_key="a") == 2
+                with pytest.raises(tercet.Rejected, match=r"has no command|is a query"):
+                    await db.call(method, payers, idempotency_key="b")
+
+    tercet.SimulatedWorld(1, members=1, machines=[KeyedPayment]).run(test)
 
 
 def test_lock_lost_between_evaluation_and_apply_fails_only_its_command(

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import json
+from dataclasses import dataclass
 from typing import Any
 
+import msgspec
+import pydantic
 import pytest
 
 import tercet
 from tercet.core.auth.values import Identity
 from tercet.net.statemachine import evaluator, idempotency
+from tercet.net.statemachine.arguments import arguments_to_stable_json
 from tercet.net.statemachine.errors import RESPONSE_FULL, Failure
 from tercet.net.statemachine.evaluator import Progress
 from tercet.net.statemachine.requests import Action, Calls, Options, Request
@@ -51,10 +55,12 @@ def keyed(harness: Harness, key: str, method: str = "add", arguments: str = "", 
 
 def test_key_returns_its_outcome_under_a_new_leader_and_only_for_the_same_call() -> None:
     harness = Harness(Desk)
-    assert keyed(harness, "a", "tag", '[["x","y"],[1,2]]') == 1
+    assert keyed(harness, "a", "tag", '{"tags":["x"],"order":[1,2]}') == 1
     harness.restart()
-    assert keyed(harness, "a", "tag", '{"order": [1, 2], "tags": ["y", "x"]}') == 1
-    assert "used with other arguments" in keyed(harness, "a", "tag", '[["x","y"],[2,1]]').message
+    assert keyed(harness, "a", "tag", '{"order": [1, 2], "tags": ["x"]}') == 1
+    message = keyed(harness, "a", "tag", '{"tags":["x"],"order":[2,1]}').message
+    assert "used with other arguments, and that first call was applied" in message
+    assert "new key" not in message
     assert "used with the command tag" in keyed(harness, "a").message
     assert keyed(harness, "a", user="ann") == 2
 
@@ -65,6 +71,7 @@ def test_key_stores_a_declared_rejection_but_not_a_bug() -> None:
     assert "KeyError" in keyed(harness, "b", "need", "[false]").message
     harness.call("add")
     assert keyed(harness, "a", "need", "[true]") == rejected
+    assert "first call was rejected" in keyed(harness, "a").message
     assert keyed(harness, "b", "need", "[false]") == 1
 
 
@@ -106,13 +113,44 @@ def test_repeated_retries_count_toward_the_result_limit_of_a_request(monkeypatch
     assert [harness.request(one)[0].strip() for one in (first, second)] == ["1", "2"]
 
 
-def test_key_ignores_the_order_of_a_set_but_not_of_a_list_next_to_it() -> None:
-    class Routes(Desk, name="desk"):
-        @tercet.command
-        def route(self, trip: tuple[set[str], list[int]] | None) -> int:
-            return self.add()
+def renamed(self: Desk, labels: set[str], ranks: list[int]) -> None: ...
+def reordered(self: Desk, order: list[int], tags: set[str]) -> None: ...
+def extended(self: Desk, tags: set[str], order: list[int], note: str) -> None: ...
+def shortened(self: Desk, tags: set[str]) -> None: ...
+def retyped(self: Desk, tags: list[str], order: frozenset[int] = frozenset()) -> None: ...
 
-    harness = Harness(Routes)
-    assert keyed(harness, "k", "route", '[[["a", "b"], [1, 2]]]') == 1
-    assert keyed(harness, "k", "route", '[[["b", "a"], [1, 2]]]') == 1
-    assert "other arguments" in keyed(harness, "k", "route", '[[["a", "b"], [2, 1]]]').message
+
+@pytest.mark.parametrize("arguments", ['[["y", "x"], [2, 1]]', '{"tags": ["y", "x"], "order": [2, 1]}'])
+@pytest.mark.parametrize("function", [renamed, reordered, extended, shortened, retyped, None])
+def test_key_returns_its_result_under_a_release_that_changes_the_command(
+    function: Any, arguments: str
+) -> None:
+    harness = Harness(Desk)
+    assert keyed(harness, "k", "tag", arguments) == 1
+    command = None
+    if function is not None:
+        function.__name__ = "tag"
+        command = tercet.command(function)
+    assert not harness.deploy(type("Desk", (Desk,), {"tag": command}, version=2))
+    assert keyed(harness, "k", "tag", arguments) == 1
+
+
+@dataclass(frozen=True, slots=True)
+class Trip:
+    stops: frozenset[int]
+
+
+class Tour(msgspec.Struct, frozen=True, rename="upper"):
+    trips: set[Trip]
+
+
+class Booking(pydantic.BaseModel):
+    tour: Any
+    note: str = ""
+
+
+def test_arguments_of_a_key_have_sorted_sets_and_keep_all_other_orders() -> None:
+    tour = Tour({Trip(frozenset([8, 0])), Trip(frozenset([9, 1]))})
+    data = arguments_to_stable_json([{"b": [2, 1], "a": Booking(tour=tour)}])
+    assert data == b'[{"b":[2,1],"a":{"tour":{"TRIPS":[{"stops":[0,8]},{"stops":[1,9]}]}}}]'
+    assert tour.trips == {Trip(frozenset([0, 8])), Trip(frozenset([1, 9]))}

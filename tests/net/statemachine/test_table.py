@@ -134,6 +134,7 @@ class Seat(NamedTuple):
     rank: Rank
 
 
+Naive = Annotated[datetime, msgspec.Meta(tz=False)]
 INTEGERS = st.integers(-(2**63), 2**64 - 1)
 TEXT, BYTES = st.text("\0a\xff😀", max_size=3), st.lists(st.sampled_from([0, 1, 255]), max_size=3).map(bytes)
 ZONES = st.sampled_from([UTC, timezone(timedelta(hours=-7))])
@@ -146,7 +147,7 @@ KINDS: list[tuple[Any, st.SearchStrategy[Any]]] = [
     (bool, st.booleans()),
     (UUID, st.uuids()),
     (date, st.dates()),
-    (datetime, st.datetimes()),
+    (Naive, st.datetimes()),
     (datetime, INSTANTS),
     (Rank, st.sampled_from(Rank)),
     (Literal["a", "b"], st.sampled_from("ab")),
@@ -171,6 +172,34 @@ def holder(kind: Any) -> Any:
 
 
 NOON = datetime(2020, 1, 1, 12, tzinfo=UTC)
+NAIVE_NOON = NOON.replace(tzinfo=None)
+
+
+class Slot(NamedTuple):
+    room: int
+    start: Naive
+
+
+@pytest.mark.parametrize(("kind", "key", "other"), [
+    (datetime, NOON, NAIVE_NOON),
+    (Naive, NAIVE_NOON, NOON),
+    (tuple[int, datetime], (1, NOON), (1, NAIVE_NOON)),
+    (tuple[tuple[datetime, ...], int], ((NOON,), 1), ((NAIVE_NOON,), 1)),
+    (Slot, Slot(1, NAIVE_NOON), Slot(1, NOON)),
+    (datetime, NOON, NOON.date()),
+    (date, NOON.date(), NOON),
+    (str, "a", b"a"),
+], ids=range(8))  # fmt: skip
+def test_table_rejects_a_key_or_bound_that_cannot_be_compared(kind: Any, key: Any, other: Any) -> None:
+    items = holder(tercet.Table[kind, int])().items
+    items[key] = 1
+    with pytest.raises(TypeError, match="cannot be a key"):
+        items[other] = 2
+    for bound in ("start", "stop"):
+        with pytest.raises(TypeError, match="cannot be a key"):
+            items.keys(**{bound: other})
+    assert list(items.keys(start=key)) == [key]
+    assert other not in items
 
 
 @pytest.mark.parametrize(("kind", "stored", "equal", "other"), [

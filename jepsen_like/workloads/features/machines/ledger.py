@@ -167,7 +167,7 @@ class Ledger(StateMachine):
     pairs: Table[tuple[bytes, bool, Side], int]
     paths: Table[tuple[str, ...], int]
     times: Table[datetime, int]
-    days: Table[tuple[date, UUID, datetime], int]
+    days: Table[tuple[date, UUID, Annotated[datetime, Meta(tz=False)]], int]
     levels: Table[tuple[Literal["high", "low"], Annotated[int, Meta(description="a rank")]], int]
     marks: set[int]
     instants: set[float]

@@ -179,8 +179,8 @@ async def check_keys(feature: FeatureClient) -> None:
     async def attempt(token: int) -> None:
         size = sizes[token]
         send = rng.choice((
-            partial(feature.db.call, Gate.enter, token, size, ({1, 2},)),
-            partial(feature.db.call, "gate.enter", tags=[[2, 1]], size=size, token=token),
+            partial(feature.db.call, Gate.enter, token=token, size=size, tags=({8, 0},)),
+            partial(feature.db.call, "gate.enter", tags=[{0, 8}], size=size, token=token),
         ))  # fmt: skip
 
         async def enter() -> Any:
