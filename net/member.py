@@ -57,6 +57,7 @@ from .startup.migrate import adopt_etcd_directory
 from .startup.publish import log_soft_state, publish, publish_cluster_version
 from .startup.recovery import RecoveredState, recover
 from .startup.restore import check_restored
+from .startup.vote_promise import lower_promise
 from .storage.data_format import check_directory
 from .telemetry.flight_recorder import FlightRecorder
 from .telemetry.trace_writer import TraceWriter
@@ -170,7 +171,6 @@ class _Member:
             snapshots=self._snapshots,
             flush=flusher.flush,
             limits=_limits(config),
-            tick_seconds=config.heartbeat_interval_ms / 1000,
             incarnation=recovered.incarnation,
         )
         self._committer.attach(self.node)
@@ -350,6 +350,7 @@ class _Member:
                     nursery.start_soon(self._v2.run)
                     nursery.start_soon(self._versions.run)
                     nursery.start_soon(self._apply_version.run)
+                    nursery.start_soon(lower_promise, self._world, self._config.data_dir, self.node)
                     peers, evict = self._peer_server.serve, self._peer_server.drop_unadmitted
                     for listener in listeners.peer:
                         nursery.start_soon(listeners.peer_limiter.accept_loop, listener, peers, evict)

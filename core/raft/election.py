@@ -48,7 +48,9 @@ def tick(state: RaftState, event: Tick, out: EffectsBuilder) -> RaftState:
     if state.leadership is not None:
         return _leader_tick(state, state.leadership, out)
     elapsed = state.election_elapsed + 1
-    if elapsed >= state.election_timeout:
+    # Node 2 promises leader 1 not to vote for 10 s, and restarts with a timeout of 1 s. A candidate votes for
+    # itself, so with the vote of 3 it would be elected while 1 still serves reads.
+    if elapsed >= state.election_timeout and not leader_lease.guard_active(state):
         return campaign(state, out)
     return replace(state, election_elapsed=elapsed)
 
@@ -79,7 +81,7 @@ def _leader_tick(state: RaftState, leadership: Leadership, out: EffectsBuilder) 
         leadership = replace(leadership, heartbeat_elapsed=heartbeat_elapsed)
         return replace(state, election_elapsed=elapsed, leadership=leadership)
     if leadership.lease is not None:
-        leadership = leader_lease.with_round(leadership, leadership.lease)
+        leadership = leader_lease.with_round(state.config, leadership, leadership.lease)
     else:
         leadership = read_index.with_new_round(leadership)
     leadership = replace(leadership, heartbeat_elapsed=0)

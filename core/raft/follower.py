@@ -12,6 +12,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from ..errors import Corruption
+from . import leader_lease
 from .log import Log
 from .state import EffectsBuilder, RaftState
 from .types import AppendReply, AppendRequest, Entry, HeartbeatReply, HeartbeatRequest
@@ -200,6 +201,7 @@ def on_heartbeat_request(state: RaftState, request: HeartbeatRequest, out: Effec
                 context=request.context,
                 lacks=commit if lacks else 0,
                 session=request.session if lacks else 0,
+                promise_ms=leader_lease.promise_ms(state.config),
             ),
         )
     if lacks:

@@ -10,7 +10,7 @@ Source: Ongaro and Ousterhout 2014, figure 2 ("Persistent state") and section 7;
 
 from __future__ import annotations
 
-from . import membership
+from . import leader_lease, membership
 from .log import Log, empty_log, log_of
 from .quorum import Configuration, configuration_of
 from .state import Config, RaftState, election_timeout
@@ -76,8 +76,7 @@ def restart(
         applied_index=applied,
         election_timeout=election_timeout(config, hard_state.current_term, 0),
         snapshot=snapshot,
-        # A leader's lease may still depend on the previous incarnation (see ``leader_lease``).
-        lease_guard=config.election_ticks if config.read_only_lease else 0,
+        lease_guard=leader_lease.guard_at_start(config),
     )
 
 

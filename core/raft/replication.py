@@ -381,7 +381,7 @@ def on_heartbeat_reply(state: RaftState, reply: HeartbeatReply, out: EffectsBuil
         return state
     after = state.leadership
     if after is not None and after.lease is not None:
-        state = leader_lease.confirmed(state, after, after.lease)
+        state = leader_lease.confirmed(state, after, after.lease, reply)
     return read_index.confirm(state, out) if leadership.reads else state
 
 

@@ -59,11 +59,12 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     max_inflight_appends: int = 256  # in-flight AppendEntries per member; >= 1
     max_inflight_bytes: int = 0  # their total data; the last one may exceed it; 0: no limit
     max_uncommitted_bytes: int = 0  # of the leader's proposals; a single one may be larger; 0: no limit
-    #: Serve reads without a quorum round trip while the leader's lease is valid. Safe only if no member's
-    #: clock runs more than (election_ticks - 1) / lease_ticks times as fast as the leader's, and the leader's
-    #: clock never stops during a pause. See ``leader_lease``.
+    #: As a follower, promise not to vote. As the leader, serve reads without a quorum round trip while the
+    #: promises of a quorum last. Safe only if clock drift is bounded, and the leader's clock never stops
+    #: during a pause. See ``leader_lease``.
     read_only_lease: bool = False
-    lease_ticks: int = 0  # the lease duration; 0: half of election_ticks
+    tick_ms: int = 100  # the length of this node's ticks, in which it converts promises; >= 1
+    earlier_promise_ms: int = 0  # the longest promise of an earlier incarnation that may be in force
 
     def __post_init__(self) -> None:
         if self.node_id <= 0:
@@ -73,19 +74,15 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
                 "need 1 <= heartbeat_ticks < election_ticks, got "
                 f"{self.heartbeat_ticks} and {self.election_ticks}"
             )
-        for name in ("max_append_bytes", "max_append_entries", "max_inflight_appends"):
+        for name in ("max_append_bytes", "max_append_entries", "max_inflight_appends", "tick_ms"):
             if getattr(self, name) < 1:
                 raise ValueError(f"need {name} >= 1, got {getattr(self, name)}")
-        for name in ("max_inflight_bytes", "max_uncommitted_bytes"):
+        for name in ("max_inflight_bytes", "max_uncommitted_bytes", "earlier_promise_ms"):
             if getattr(self, name) < 0:
                 raise ValueError(f"need {name} >= 0, got {getattr(self, name)}")
         if self.read_only_lease and not self.check_quorum:
             raise ValueError(
                 "need check_quorum with read_only_lease: otherwise voters do not honor the lease"
-            )
-        if not 0 <= self.lease_ticks < self.election_ticks:
-            raise ValueError(
-                f"need 0 <= lease_ticks < election_ticks, got {self.lease_ticks} and {self.election_ticks}"
             )
         configuration_of(self.voters, (), self.learners)
 
@@ -106,8 +103,10 @@ class Lease(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The leader's read lease (see ``leader_lease``). Times are in ticks since its election."""
 
     now: int = 0
-    rounds: tuple[tuple[int, int], ...] = ()  # unconfirmed rounds and their send times
-    start: int = -1  # send time of the newest confirmed round; -1 if there is none
+    rounds: tuple[tuple[int, int], ...] = ()  # the recent rounds and their send times
+    #: Until when the leader relies on each member's promise. Aligned with ``progress``; () before the first.
+    member_ends: tuple[int, ...] = ()
+    end: int = 0  # until when it relies on a quorum; the lease is valid before this time
     broken: bool = False  # a transfer was started, so its target may campaign despite the lease
 
 
@@ -156,7 +155,7 @@ class RaftState(msgspec.Struct, frozen=True, gc=False):
         0,
         0,
     )  # session and index of the entry reported missing to the leader
-    lease_guard: int = 0  # remaining ticks in which this node rejects votes to protect a lease
+    lease_guard: int = 0  # remaining ticks in which this node has promised not to vote, even for itself
 
 
 class Transition(NamedTuple):

@@ -15,7 +15,17 @@ from typing import Any
 from msgspec.structs import replace
 
 from ..errors import Corruption
-from . import confchange, election, follower, proposals, read_index, replication, snapshot, transfer
+from . import (
+    confchange,
+    election,
+    follower,
+    leader_lease,
+    proposals,
+    read_index,
+    replication,
+    snapshot,
+    transfer,
+)
 from .state import EffectsBuilder, RaftState, Transition
 from .types import (
     AppendReply,
@@ -151,7 +161,7 @@ def _receive(state: RaftState, event: Receive, out: EffectsBuilder) -> RaftState
                 )
             state = election.become_follower(state, state.current_term, message.sender, out)
         if state.config.read_only_lease:
-            state = replace(state, lease_guard=state.config.election_ticks)
+            state = leader_lease.promised(state)
     after: RaftState = _MESSAGES[kind](state, message, out)
     return after
 

@@ -47,7 +47,7 @@ def _single_node_early_read() -> AbstractContextManager[None]:
     return replaced(read_index, "leader_is_ready", _ready_if_single_node)
 
 
-def _long_lease(config: Config) -> int:
+def _long_lease(config: Config, promised_ms: int) -> int:
     return 4 * config.election_ticks
 
 
@@ -62,6 +62,18 @@ def _leader_lease_too_long() -> Iterator[None]:
         replaced(leader_lease, "guard_active", _no_promise),
     ):
         yield
+
+
+def _half_of_own_timeout(config: Config, promised_ms: int) -> int:
+    return config.election_ticks // 2
+
+
+def _lease_from_own_timeout() -> AbstractContextManager[None]:
+    return replaced(leader_lease, "lease_ticks", _half_of_own_timeout)
+
+
+def _promise_forgotten_at_restart() -> AbstractContextManager[None]:
+    return replaced(leader_lease, "guard_at_start", leader_lease.promise_ticks)
 
 
 def _confirm_immediately(
@@ -110,6 +122,23 @@ MUTATIONS = (
         "lease reads enabled, and a read at a partitioned leader",
         _leader_lease_too_long,
         outside="clocks",
+    ),
+    Mutation(
+        "lease-from-own-timeout",
+        "outside test",
+        "A leader derives its lease from its own election timeout, and ignores what its followers promise.",
+        "lease reads, followers with a shorter timeout than the leader, and a read at a partitioned leader",
+        _lease_from_own_timeout,
+        nodes=3,
+        outside="clocks",
+    ),
+    Mutation(
+        "promise-forgotten-at-restart",
+        "Raft 6.4.1",
+        "A restarted member rejects votes for as long as its new flags say, not for as long as it promised.",
+        "lease reads, and a follower that restarts without them or with a shorter election timeout",
+        _promise_forgotten_at_restart,
+        world="simulated",
     ),
     Mutation(
         "read-without-quorum",

@@ -112,7 +112,6 @@ class Node:
         snapshots: Snapshots,
         flush: Callable[[], None],
         limits: Limits,
-        tick_seconds: float,
         incarnation: int,
     ) -> None:
         self.member_id = member_id
@@ -147,7 +146,7 @@ class Node:
         self._outbox = outbox
         self._snapshots = snapshots
         self._flush = flush
-        self._tick_seconds = tick_seconds
+        self._tick_seconds = state.config.tick_ms / 1000
         self._fast_start = True  # at startup, a sole voter skips the election timeout
         self._members_version = -1
         self._pending = PendingProposals(incarnation << 40)
@@ -158,7 +157,7 @@ class Node:
         self._reads = ReadIndexQueue(incarnation << 40)
         self._proposals = ProposalQueue(member_id, self._pending, limits.propose_bytes)
         self._persister = Persister(storage, self._on_durable)
-        self.disk_monitor = DiskMonitor(world.probe, self._persister, tick_seconds)
+        self.disk_monitor = DiskMonitor(world.probe, self._persister, self._tick_seconds)
         self._installer = SnapshotInstaller(world.clock, self._persister)
         self._now = world.clock.monotonic()
         self._default_deadline = self._now + limits.request_timeout  # deadline for requests that arrive now
@@ -424,7 +423,11 @@ class Node:
         state = self._state
         if state.leader_id or state.configuration.voters != (self.member_id,):
             return False
-        for _ in range(2 * state.config.election_ticks):
+        # The last leader has removed itself, and has yet to apply that. Its lease may still depend on this
+        # member's promise, which the ticks below would cut short.
+        if state.lease_guard and self.machine.members.removed:
+            return False
+        for _ in range(state.lease_guard + 2 * state.config.election_ticks):
             self._step(Tick())
             if self._state.role != Role.FOLLOWER:
                 return True

@@ -19,6 +19,7 @@ from tercet.core.backend_schema import Meta
 from tercet.core.errors import Corruption
 from tercet.core.force_new_cluster import force_new_cluster
 from tercet.core.members import initial_voters
+from tercet.core.raft import leader_lease
 from tercet.core.raft.types import Entry, HardState
 from tercet.core.wal import Recovery
 
@@ -29,6 +30,7 @@ from ..storage.wal import Recovered, Storage
 from ..world import World
 from .bootstrap import BootstrapResult, save_token
 from .state_machine_loader import check_classes
+from .vote_promise import read_promise, write_promise
 
 __all__ = ["RecoveredState", "is_obsolete", "match_log", "recover"]
 
@@ -91,10 +93,10 @@ async def recover(
     )
     if recovered.fresh:
         save_token(world, config)
-    state = raft.restart(
-        _raft_config(config, member_id, entries), hard_state, entries, committer.meta.index, applied,
-        base_term=base_term,
-    )  # fmt: skip
+    raft_config = _raft_config(config, member_id, entries, read_promise(world, config.data_dir))
+    if leader_lease.promise_ms(raft_config) > raft_config.earlier_promise_ms:
+        write_promise(world, config.data_dir, leader_lease.promise_ms(raft_config))
+    state = raft.restart(raft_config, hard_state, entries, committer.meta.index, applied, base_term=base_term)
     incarnation = _next_incarnation(world, config.data_dir)
     world.probe.point("start.counted")
     return RecoveredState(storage, committer, state, incarnation)
@@ -114,7 +116,9 @@ async def _defragment(world: World, committer: Committer, megabytes: int) -> Non
         world.probe.log("info", "Skipping defragmentation: below the threshold", free_bytes=free_bytes)
 
 
-def _raft_config(config: MemberConfig, member_id: int, entries: tuple[Entry, ...]) -> raft.Config:
+def _raft_config(
+    config: MemberConfig, member_id: int, entries: tuple[Entry, ...], earlier_promise_ms: int
+) -> raft.Config:
     return raft.Config(
         node_id=member_id,
         voters=initial_voters(entries),
@@ -123,6 +127,8 @@ def _raft_config(config: MemberConfig, member_id: int, entries: tuple[Entry, ...
         max_inflight_bytes=config.max_inflight_bytes,
         max_uncommitted_bytes=config.max_uncommitted_bytes,
         read_only_lease=config.read_only_lease,
+        tick_ms=config.heartbeat_interval_ms,
+        earlier_promise_ms=earlier_promise_ms,
         seed=config.seed,
         **config.limits_of(raft.Config),
     )

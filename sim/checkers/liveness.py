@@ -9,7 +9,7 @@ Healing would hide a member that had been waiting forever, so four bounds are ch
 
 The second bound does not apply while the voter installs a snapshot or has yet to apply a configuration
 change, and the fourth not while a snapshot is in flight. These depend on the drivers, so ``pending_work`` has
-their deadlines.
+their deadlines. The second bound also waits for a longer promise not to vote from before a restart.
 """
 
 from __future__ import annotations
@@ -175,5 +175,7 @@ class LivenessChecker:
 def _may_campaign(state: RaftState) -> bool:
     configuration = state.configuration
     if state.config.node_id not in (*configuration.voters, *configuration.outgoing) or state.installing:
+        return False
+    if state.lease_guard > state.config.election_ticks:  # a longer promise of an earlier incarnation
         return False
     return not state.log.changes(state.applied_index + 1, state.commit_index)

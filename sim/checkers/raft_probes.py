@@ -34,6 +34,7 @@ _PROBES_MAX: Final = 50  # per run; the k-th probe comes k steps after the previ
 _PROBE_MOVES: Final = 40  # a move is one event, or a burst of similar ones
 _OTHER_CONFIG_RATE: Final = 0.15  # of the probes
 _IDLE_HEARTBEATS: Final = 4  # one to note a stall, one to probe, one to request a snapshot, and one spare
+_PROMISES_MS: Final = (0, 300, 1_000, 1_000, 10_000)  # that the followers in a probe make
 _NEW_MEMBERS: Final = (1, 2, 3)  # IDs that a probe may add
 
 
@@ -54,7 +55,10 @@ class RuleChecker:
 
     def __call__(self, name: str, event: object, effects: object, state: RaftState) -> None:
         before, self._states[name] = self._states.get(name, state), state
-        if event is None or self.violation:
+        if self.violation:
+            return
+        if event is None:
+            self._check_restart(name, before, state)
             return
         assert isinstance(effects, Effects)
         self._steps += 1
@@ -65,6 +69,14 @@ class RuleChecker:
                 probe(state, self._rng)
         except RuleViolation as violation:
             self.violation = Violation(Checker.INVARIANTS, violation.rule, violation.text, name)
+
+    def _check_restart(self, name: str, before: RaftState, after: RaftState) -> None:
+        """Check that a member keeps its promise not to vote, as if no time had passed while it was down."""
+        remaining_ms = (before.lease_guard - 2) * before.config.tick_ms  # without the margins for rounding
+        guard_ms = after.lease_guard * after.config.tick_ms
+        if before.config.node_id == after.config.node_id and guard_ms < remaining_ms:
+            detail = f"it has promised not to vote for {remaining_ms} ms, but restarts with {guard_ms} ms"
+            self.violation = Violation(Checker.INVARIANTS, "leader lease (thesis 6.4.1)", detail, name)
 
 
 def probe(state: RaftState, rng: random.Random) -> None:
@@ -290,7 +302,12 @@ class _Moves:
         for sender in self._some_peers():
             lacks, session = self._index() * self._rarely(), sessions.get(sender, 0)
             yield self._message(
-                types.HeartbeatReply, sender=sender, context=context, lacks=lacks, session=session
+                types.HeartbeatReply,
+                sender=sender,
+                context=context,
+                lacks=lacks,
+                session=session,
+                promise_ms=self._rng.choice(_PROMISES_MS),
             )
 
     def _requests(self) -> Iterator[Event]:

@@ -39,6 +39,8 @@ def check_progress(before: RaftState, event: object, effects: Effects, after: Ra
         raise RuleViolation("apply (figure 2)", "a committed and durable entry is released immediately")
     if kind is Tick and before.lease_guard and after.lease_guard >= before.lease_guard:
         raise RuleViolation("leader lease (thesis 6.4.1)", "every tick shortens the promise not to vote")
+    if after.lease_guard < before.lease_guard - (kind is Tick):
+        raise RuleViolation("leader lease (thesis 6.4.1)", "only time shortens the promise not to vote")
     old = before.leadership
     new = after.leadership
     if old is None or new is None:

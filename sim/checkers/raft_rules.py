@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from tercet.core.raft.membership import meta_of
-from tercet.core.raft.state import Leadership, RaftState
+from tercet.core.raft.state import Leadership, Lease, RaftState
 from tercet.core.raft.types import (
     AppendReply,
     AppendRequest,
@@ -196,8 +196,13 @@ def _check_vote(step: _Step, request: VoteRequest) -> None:
 def _check_follower(step: _Step) -> None:
     before, _, effects, after, request, _ = step
     _require(after.election_elapsed == 0, "election (5.2)", "a leader's message resets the election timer")
+    rule = "leader lease (thesis 6.4.1)"
     guards = not after.config.read_only_lease or after.lease_guard >= after.config.election_ticks
-    _require(guards, "leader lease (thesis 6.4.1)", "a leader's message renews the promise not to vote")
+    _require(guards, rule, "a leader's message renews the promise not to vote")
+    for reply in step.sent:
+        if type(reply) is HeartbeatReply:
+            is_kept = reply.promise_ms <= after.lease_guard * after.config.tick_ms
+            _require(is_kept, rule, "a follower promises only the time for which it rejects votes")
     if type(request) is HeartbeatRequest:
         commit = (after.commit_index, after.log.term_at(after.commit_index))
         known = after.commit_index == before.commit_index or commit == (
@@ -244,11 +249,12 @@ def _check_election(step: _Step) -> None:
     before, event, _, after, reply, _ = step
     node_id, configuration = before.config.node_id, before.configuration
     began, forced = after.campaigns != before.campaigns, type(reply) is TimeoutNow
-    due = forced or (type(event) is Tick and before.election_elapsed + 1 >= before.election_timeout)
+    has_timed_out = type(event) is Tick and before.election_elapsed + 1 >= before.election_timeout
+    due = forced or (has_timed_out and not after.lease_guard)
     if began or due:
         may = node_id in (*configuration.voters, *configuration.outgoing) and before.installing is None
         may = may and not before.log.changes(before.applied_index + 1, before.commit_index)
-        text = "a voter campaigns exactly when its timeout elapses with no committed change unapplied"
+        text = "a voter campaigns exactly when its timeout and its promise end with no change unapplied"
         _require(began == (due and may), "election (5.2)", text)
     if after.role == Role.FOLLOWER:
         return
@@ -335,23 +341,41 @@ def _confirmers(state: RaftState, leadership: Leadership, number: int) -> list[i
 def _check_lease(step: _Step, old: Leadership, new: Leadership) -> None:
     if old.lease is None or new.lease is None:
         return
-    after, rule = step.after, "leader lease (thesis 6.4.1)"
+    rule = "leader lease (thesis 6.4.1)"
     _require(new.lease.now == old.lease.now + (type(step.event) is Tick), rule, "every tick ages the lease")
     _require(
         new.lease.broken >= (old.lease.broken or new.transfer_target > 0), rule, "a transfer ends the lease"
     )
     if step.effects.configuration is not None:
-        _require(new.lease.start < 0, rule, "a configuration change ends the lease")
-    elif new.lease.start > old.lease.start:
-        rounds = [number for number, sent_at in old.lease.rounds if sent_at >= new.lease.start]
-        backed = rounds and is_quorum(after.configuration, _confirmers(after, new, rounds[0]))
-        _require(backed, rule, "the lease starts when a round was sent that a quorum has confirmed")
+        is_reset = not new.lease.end and not any(new.lease.member_ends)
+        _require(is_reset, rule, "a configuration change ends the lease")
+    elif (new.lease.end, new.lease.member_ends) != (old.lease.end, old.lease.member_ends):
+        _check_promises(step, old.lease, new.lease)
 
 
-def _has_lease(state: RaftState, leadership: Leadership) -> bool:
-    lease, config = leadership.lease, state.config
-    ticks = config.lease_ticks or max(1, config.election_ticks // 2)
-    return lease is not None and not lease.broken and lease.start >= 0 and lease.now - lease.start < ticks
+def _check_promises(step: _Step, old: Lease, new: Lease) -> None:
+    """Check that a leader extends its lease only as far as the responses of its followers allow."""
+    reply = step.message
+    config = step.after.config
+    members = step.after.configuration.members
+    rule = "leader lease (thesis 6.4.1)"
+    allowed = dict(zip(members, old.member_ends, strict=False))  # it is empty before the first promise
+    if type(reply) is HeartbeatReply:
+        ticks = min(reply.promise_ms // config.tick_ms, config.election_ticks) // 2
+        promised = [sent_at + ticks for number, sent_at in old.rounds if number <= reply.context]
+        allowed[reply.sender] = max([allowed.get(reply.sender, 0), *promised])
+    backers = [config.node_id]
+    for member, end in zip(members, new.member_ends, strict=True):
+        is_promised = member == config.node_id or end <= allowed.get(member, 0)
+        _require(is_promised, rule, "a leader relies on a follower for at most half of what it has promised")
+        if end >= new.end:
+            backers.append(member)
+    _require(is_quorum(step.after.configuration, backers), rule, "a lease rests on the promises of a quorum")
+
+
+def _has_lease(leadership: Leadership) -> bool:
+    lease = leadership.lease
+    return lease is not None and not lease.broken and lease.now < lease.end
 
 
 def _check_reads(step: _Step) -> None:
@@ -379,5 +403,5 @@ def _check_reads(step: _Step) -> None:
         )
         current = _has_committed_own_term(after) and index >= floor
         _require(current, rule, "a read waits for the leader's commit index, and for a commit in its term")
-        backed = _has_lease(after, new) or is_quorum(after.configuration, _confirmers(after, new, number))
+        backed = _has_lease(new) or is_quorum(after.configuration, _confirmers(after, new, number))
         _require(backed, rule, "a read needs a valid lease, or a quorum round that began after its request")

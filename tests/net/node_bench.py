@@ -133,7 +133,6 @@ class Bench:
             snapshots=cast("Any", None),  # no test sends or receives one
             flush=lambda: None,
             limits=Limits(max_request_bytes=max_request_bytes, request_timeout=TIMEOUT),
-            tick_seconds=0.1,
             incarnation=3,
         )
         self.outcomes: list[ApplyResult | RpcError] = []

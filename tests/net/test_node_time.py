@@ -32,20 +32,21 @@ def test_ticks_missed_during_pause_are_not_replayed() -> None:
     on_bench(test)
 
 
-async def lead_with_a_lease(bench: Bench) -> None:
+async def lead_with_a_lease(bench: Bench, promise_ms: int = 1000) -> None:
     """Become leader and have a quorum acknowledge a heartbeat."""
     await bench.lead()
     await bench.world.clock.sleep(0.15)
     for beat in bench.sent.take(HeartbeatRequest):
-        bench.receive(HeartbeatReply(sender=2, to=1, term=1, context=beat.context))
+        bench.receive(HeartbeatReply(sender=2, to=1, term=1, context=beat.context, promise_ms=promise_ms))
     await bench.settle()
 
 
-def test_leader_lease_expires_after_pause_before_next_read() -> None:
+@pytest.mark.parametrize("promise_ms", [1000, 50_000])
+def test_leader_lease_expires_after_pause_before_next_read(promise_ms: int) -> None:
     """The other members may have elected a new leader during the pause."""
 
     async def test(bench: Bench) -> None:
-        await lead_with_a_lease(bench)
+        await lead_with_a_lease(bench, promise_ms)
         reads: list[RpcError | None] = []
         bench.node.read_index(reads.append)
         await bench.settle()

@@ -114,6 +114,8 @@ def _with_features(plain: Settings, rng: random.Random) -> Settings:
     if rng.random() < 0.15:  # an entry's data is one to three bytes
         changes["max_inflight_bytes"] = rng.choice((0, 1, 4, 16))
         changes["max_uncommitted_bytes"] = rng.choice((0, 3, 12))
+    if "lease" in changes and rng.random() < 0.5:
+        changes["mixed_timing"] = True
     return replace(plain, **changes)
 
 

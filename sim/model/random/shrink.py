@@ -21,6 +21,7 @@ __all__ = ["shrink"]
 _RESETTABLE = (
     "voters",
     "lease",
+    "mixed_timing",
     "snapshot_every",
     "snapshot_keep",
     "drift_permille",

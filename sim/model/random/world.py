@@ -10,10 +10,13 @@ event, and removing one does not reorder the rest.
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Sequence
 from heapq import heapify, heappop, heappush
 from itertools import count
 from typing import Any, Protocol
+
+from msgspec.structs import replace
 
 from tercet.core import raft
 from tercet.core.errors import Corruption
@@ -44,6 +47,7 @@ from tercet.core.raft import (
     Unreachable,
     VoteReply,
     VoteRequest,
+    leader_lease,
     snapshot_meta,
 )
 from tercet.sim.checkers.invariants import Invariants, RuleViolation, voted_for
@@ -92,6 +96,7 @@ class Node:
         "incarnation",
         "node_id",
         "paused_until",
+        "promise_ms",
         "state",
         "tick_us",
     )
@@ -104,6 +109,7 @@ class Node:
         self.applied = 0
         self.apply_end = 0  # when the last apply in flight completes
         self.paused_until = 0
+        self.promise_ms = 0  # the longest promise not to vote of all incarnations; it is durable
         self.tick_us = TICK_US
         self.digest_mixed = self.digest_added = 0  # the node's contribution to the digest
 
@@ -521,6 +527,9 @@ class World:
             max_uncommitted_bytes=settings.max_uncommitted_bytes,
             read_only_lease=settings.lease,
         )
+        if settings.lease and settings.mixed_timing:
+            config = _with_own_timing(config, node)
+            node.promise_ms = max(node.promise_ms, leader_lease.promise_ms(config))
         disk = node.disk
         try:
             node.state = raft.restart(
@@ -604,3 +613,15 @@ class Links:
         """Remove all cuts and delays."""
         self.cut_until = [0] * len(self.cut_until)
         self.extra_delay = [0] * len(self.extra_delay)
+
+
+def _with_own_timing(config: Config, node: Node) -> Config:
+    """Give node 1 a long election timeout and the others a short one. A restart may change either."""
+    rng = random.Random(f"{config.seed}/timing/{node.node_id}/{node.incarnation}")
+    is_long = rng.random() < 0.3 if node.incarnation else node.node_id == 1
+    return replace(
+        config,
+        election_ticks=2 * config.election_ticks if is_long else 3,
+        read_only_lease=rng.random() < 0.9,
+        earlier_promise_ms=node.promise_ms,
+    )

@@ -7,6 +7,7 @@ from heapq import heappop, heappush
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from tercet.core.raft import (
     Applied,
@@ -27,13 +28,16 @@ from tercet.core.raft import (
     Role,
     Tick,
     TransferLeader,
+    VoteReply,
+    VoteRequest,
     restart,
     step,
 )
-from tercet.core.raft.leader_lease import lease_ticks, valid
+from tercet.core.raft.leader_lease import promise_ms, valid
+from tercet.jepsen_like.mutations import MUTATIONS
 from tercet.sim.model.disk import Disk
 
-from .nodes import Node, leader
+from .nodes import Node, leader, sent
 
 IDS = (1, 2, 3)
 _TICK, _DELIVER, _FAULT = range(3)
@@ -87,9 +91,12 @@ class DriftingCluster:
         elif rng < 0.8:
             self.cut = set()
         elif rng < 0.95:
-            self.states[node_id] = self.disks[node_id].restart(self.configs[node_id])
+            self._restart(node_id)
         else:
             self._step(node_id, TransferLeader(0))
+
+    def _restart(self, node_id: int) -> None:
+        self.states[node_id] = self.disks[node_id].restart(self.configs[node_id])
 
     def _step(self, node_id: int, event: Event) -> None:
         self.states[node_id], effects = step(self.states[node_id], event)
@@ -117,7 +124,7 @@ class DriftingCluster:
 
 @pytest.mark.parametrize("block", range(2))
 def test_lease_is_safe_within_the_drift_bound(block: int) -> None:
-    """With election_ticks 10 and lease_ticks 5, clocks may run 9/5 times as fast as the leader's."""
+    """With promises of 10 ticks and leases of 5, clocks may run 9/5 times as fast as the leader's."""
     lease_reads = 0
     for seed in range(block * 25, block * 25 + 25):
         world = DriftingCluster(seed, slowest=18)
@@ -133,19 +140,58 @@ def test_lease_is_unsafe_beyond_the_drift_bound() -> None:
     assert next(violations, None) is not None
 
 
+class MixedCluster(DriftingCluster):
+    """Every incarnation has its own tick length and election timeout, and some have no leases."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed, slowest=10)
+        for node_id in IDS:
+            self._restart(node_id)
+
+    def _restart(self, node_id: int) -> None:
+        before = self.states[node_id]
+        self.length[node_id] = self.rng.choice((5, 10, 20))
+        config = replace(
+            before.config,
+            tick_ms=10 * self.length[node_id],
+            election_ticks=self.rng.choice((5, 5, 40)),
+            read_only_lease=self.rng.random() < 0.8,
+            earlier_promise_ms=max(promise_ms(before.config), before.lease_guard * before.config.tick_ms),
+        )
+        self.states[node_id] = self.disks[node_id].restart(config)
+
+
+def stale_reads_with_mixed_settings() -> Iterator[str]:
+    lease_reads = 0
+    for seed in range(20):
+        world = MixedCluster(seed)
+        yield from world.run(20_000)
+        lease_reads += world.lease_reads
+    assert lease_reads > 5_000
+
+
+def test_lease_is_safe_when_settings_differ_and_change_at_restarts() -> None:
+    assert list(stale_reads_with_mixed_settings()) == []
+
+
+def test_lease_from_the_own_timeout_is_unsafe_when_settings_differ() -> None:
+    with MUTATIONS["lease-from-own-timeout"].apply():
+        assert next(stale_reads_with_mixed_settings(), None) is not None
+
+
 def confirmed() -> RaftState:
     """Return a leader whose lease has just started."""
     node = leader(voters=(1, 2), check_quorum=True, read_only_lease=True)
     node.persist()
     node.receive(node.ack(2, 1))
     (beat,) = [each for each in node.tick(1) if isinstance(each, HeartbeatRequest)]
-    node.receive(HeartbeatReply(sender=2, to=1, term=1, context=beat.context))
+    node.receive(HeartbeatReply(sender=2, to=1, term=1, context=beat.context, promise_ms=1000))
     return node.state
 
 
-def test_lease_expires_after_lease_ticks() -> None:
+def test_lease_expires_after_half_of_the_promise() -> None:
     state = confirmed()
-    for _ in range(lease_ticks(state.config)):
+    for _ in range(5):
         assert step(state, ReadIndex(1)).effects.reads
         state = step(state, Tick()).state
     assert not step(state, ReadIndex(1)).effects.reads
@@ -162,15 +208,19 @@ def beat(node: Node) -> int:
     return context
 
 
-def acknowledge(node: Node, member: int, context: int) -> bool:
+def acknowledge(node: Node, member: int, context: int, promised_ms: int = 1000) -> bool:
     """Deliver a member's response to a round and return whether the lease is valid."""
-    node.receive(HeartbeatReply(sender=member, to=1, term=node.state.current_term, context=context))
+    node.receive(
+        HeartbeatReply(
+            sender=member, to=1, term=node.state.current_term, context=context, promise_ms=promised_ms
+        )
+    )
     return valid(node.state)
 
 
-def leasing(*voters: int, ticks: int = 0) -> Node:
+def leasing(*voters: int, tick_ms: int = 100) -> Node:
     """Return leader 1 with its first entry applied and no heartbeat acknowledged yet."""
-    node = leader(voters=voters, check_quorum=True, read_only_lease=True, lease_ticks=ticks)
+    node = leader(voters=voters, check_quorum=True, read_only_lease=True, tick_ms=tick_ms)
     node.persist()
     for member in voters[1 : len(voters) // 2 + 1]:
         node.receive(node.ack(member, 1))
@@ -178,14 +228,61 @@ def leasing(*voters: int, ticks: int = 0) -> Node:
     return node
 
 
-@pytest.mark.parametrize(("ticks", "lasts"), [(0, 5), (3, 3)])  # 0 means half of election_ticks
-def test_lease_duration_is_configurable(ticks: int, lasts: int) -> None:
-    node = leasing(1, 2, ticks=ticks)
-    assert acknowledge(node, 2, beat(node))
-    node.tick(lasts - 1)
-    assert valid(node.state)
-    node.tick(1)
-    assert not valid(node.state)
+def remaining_ticks(node: Node) -> int:
+    """Tick until the lease has expired, and return the number of ticks."""
+    ticks = 0
+    while valid(node.state):
+        node.tick(1)
+        ticks += 1
+    return ticks
+
+
+@pytest.mark.parametrize(
+    ("tick_ms", "promised_ms", "lasts"),
+    [(100, 1000, 5), (100, 600, 3), (250, 1000, 2), (1000, 1000, 0), (100, 0, 0), (100, 50_000, 5)],
+)
+def test_lease_lasts_half_of_the_promise_and_of_the_own_timeout(
+    tick_ms: int, promised_ms: int, lasts: int
+) -> None:
+    node = leasing(1, 2, tick_ms=tick_ms)
+    acknowledge(node, 2, beat(node), promised_ms)
+    assert remaining_ticks(node) == lasts
+
+
+def test_lease_lasts_as_long_as_the_promises_of_a_quorum() -> None:
+    node = leasing(1, 2, 3, 4, 5)
+    context = beat(node)
+    for member, promised_ms in {2: 0, 3: 1000, 4: 400, 5: 600}.items():
+        acknowledge(node, member, context, promised_ms)
+    assert remaining_ticks(node) == 3
+
+
+@pytest.mark.parametrize(("lease", "promised_ms"), [(True, 350), (False, 0)])
+def test_follower_states_its_promise_in_milliseconds(lease: bool, promised_ms: int) -> None:
+    config = Config(node_id=1, voters=IDS, election_ticks=7, tick_ms=50, read_only_lease=lease)
+    node = Node(restart(config, HardState(1)))
+    (reply,) = sent(node.receive(node.heartbeat(1)), HeartbeatReply)
+    assert reply.promise_ms == promised_ms
+
+
+@pytest.mark.parametrize("lease", [True, False])
+@pytest.mark.parametrize(("tick_ms", "ticks"), [(100, 51), (400, 14)])
+def test_restarted_node_keeps_a_longer_promise(lease: bool, tick_ms: int, ticks: int) -> None:
+    """It neither votes nor campaigns, and a heartbeat does not shorten the promise."""
+    config = Config(
+        node_id=1,
+        voters=IDS,
+        election_ticks=5,
+        tick_ms=tick_ms,
+        read_only_lease=lease,
+        earlier_promise_ms=5000,
+    )
+    node = Node(restart(config, HardState(1)))
+    node.receive(node.heartbeat(1))
+    assert not node.tick(ticks - 1)
+    (reply,) = sent(node.receive(node.vote_request(2, 0, 0)), VoteReply)
+    assert reply.rejection == "vote/leader-alive"
+    assert {type(message) for message in node.tick(1)} == {VoteRequest}
 
 
 def test_lease_needs_a_quorum() -> None:
@@ -198,7 +295,7 @@ def test_lease_starts_when_the_newest_acknowledged_round_was_sent() -> None:
     node = leasing(1, 2, 3)
     rounds = [beat(node) for _ in range(3)]
     assert acknowledge(node, 2, rounds[1])
-    left = lease_ticks(node.state.config) - 1  # one tick has passed since that round was sent
+    left = 4  # one tick has passed since that round was sent
     node.tick(left - 1)
     assert valid(node.state)
     node.tick(1)
@@ -230,8 +327,8 @@ def test_voter_change_resets_the_lease_and_in_flight_rounds() -> None:
     "settings",
     [
         {"check_quorum": False, "read_only_lease": True},
-        {"lease_ticks": 10},
-        {"lease_ticks": -1},
+        {"tick_ms": 0},
+        {"earlier_promise_ms": -1},
         {"max_inflight_bytes": -1},
         {"max_uncommitted_bytes": -1},
     ],

@@ -139,5 +139,5 @@ def _response_from_3(message: raft.Message) -> raft.Message | None:
         case raft.VoteRequest(to=3, term=term, pre_vote=pre_vote):
             return raft.VoteReply(sender=3, to=1, term=term, vote_granted=True, pre_vote=pre_vote)
         case raft.HeartbeatRequest(to=3, term=term, context=context):
-            return raft.HeartbeatReply(sender=3, to=1, term=term, context=context)
+            return raft.HeartbeatReply(sender=3, to=1, term=term, context=context, promise_ms=400)
     return None

@@ -26,7 +26,8 @@ NEAR: Final[Mapping[str, int]] = {
     "outgoing-voter-no-campaign": 550,
     "ack-from-old-session": 6100,
     "heartbeat-commit-unchecked": 60,
-    "leader-lease-too-long": 650,
+    "leader-lease-too-long": 800,
+    "lease-from-own-timeout": 3450,
     "overlapping-snapshots": 820,
 }
 
