@@ -22,6 +22,7 @@ __all__ = [
     "UNBOUNDED_STREAMS",
     "MemberConfig",
     "ProxyMode",
+    "SharedLimits",
     "cluster_id",
     "default_wal_dir",
     "member_id",
@@ -60,6 +61,22 @@ class ProxyMode:
     dial_timeout: float = 1.0
     write_timeout: float = 5.0
     read_timeout: float = 0.0  # between response chunks, including watches; 0: no limit
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SharedLimits:
+    """Limits that the clients of one member share. Each is at least 1, and members may differ in them."""
+
+    #: Calls of one method that are in flight to one peer; further ones queue. At most the protocol's limit.
+    peer_calls: int = 256
+    #: Lease renewals that wait for the leader; then the connections that have the most are rejected.
+    pending_renewals: int = 500_000
+    #: Events in a watcher's queue; then it reads the store instead.
+    watcher_events: int = 1000
+    #: How long a physical compaction waits for a watch stream that is waiting for its client.
+    watch_stall_ms: int = 2000
+    #: How long it waits for any watch stream.
+    watch_retention_ms: int = 30_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -158,7 +175,8 @@ class MemberConfig:
     #: peer's send queue. 0: no limit.
     max_inflight_bytes: int = 16_777_216
     #: Overrides for limits that have no flag, keyed by field name of ``core.raft.Config``,
-    #: ``core.wire.http2.limits.Http2Limits``, ``net.node.node.Limits`` and ``ServerLimits``.
+    #: ``core.wire.http2.limits.Http2Limits``, ``net.node.node.Limits``, ``ServerLimits`` and
+    #: ``SharedLimits``.
     limits: Mapping[str, int] = field(default_factory=dict)
     #: Seed for hash-derived randomness (election timeouts). Chosen randomly at startup in production.
     seed: int = 0
@@ -167,6 +185,11 @@ class MemberConfig:
     def behavior(self) -> Behavior:
         """The API behaviors of the reported version."""
         return behavior_of(self.reported_version)
+
+    @property
+    def shared_limits(self) -> SharedLimits:
+        """The limits that clients share, with the overrides in ``limits``."""
+        return SharedLimits(**self.limits_of(SharedLimits))
 
     @property
     def wal_directory(self) -> str:

@@ -156,7 +156,9 @@ class _Member:
         self._failed = False
         identity, flusher = Identity(start.identity.cluster_id, start.identity.member_id), Flusher()
         dialer = Dialer(world, peer_client_tls(config.peer_tls))
-        self._peers = Peers(world, identity, start.peer_urls, config.initial_advertise_peer_urls, dialer)
+        own_urls = config.initial_advertise_peer_urls
+        calls_max = config.shared_limits.peer_calls
+        self._peers = Peers(world, identity, start.peer_urls, own_urls, dialer, calls_max)
         self._snapshots = SnapshotDriver(
             world, identity.member_id, lambda event: self.node.post_event(event), self._peers, self._committer
         )

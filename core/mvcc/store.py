@@ -189,7 +189,7 @@ class Store:
 
         A caller without a pin must check this and read the value without yielding in between.
         """
-        return record.data is None and record.mod_revision < self.compacted
+        return record.data is None and record.mod_revision < self.intact_from
 
     def data_of_all(self, records: Sequence[Record]) -> list[bytes]:
         """Return the encoded values of ``records``. Values read from disk are not cached."""
@@ -308,12 +308,20 @@ class Store:
                     record = history[index_of_record(history, revision, sub)]
                 yield record
 
+    @property
+    def intact_from(self) -> int:
+        """The newest compaction that ``purge`` has begun, or -1. All that is visible from there on remains.
+
+        It is at most ``compacted``, and differs between members.
+        """
+        return max(self.purged, self._purge_progress[0])
+
     def pin(self, revision: int) -> None:
         """Protect everything visible at ``revision`` or later from physical compaction until ``unpin``.
 
-        ``revision`` must be at least ``compacted``.
+        ``revision`` must be at least ``intact_from``.
         """
-        assert revision >= self.compacted
+        assert revision >= self.intact_from
         self._pins.append(revision)
 
     def unpin(self, revision: int) -> None:
@@ -350,7 +358,7 @@ class Store:
         """Return events in [start, end) from ``revision`` on, in whole revisions and with bounded work.
 
         Args:
-            revision: The first revision to return; at least ``compacted`` and at least 2.
+            revision: The first revision to return; at least ``intact_from`` and at least 2.
             end: Exclusive; None for all keys from ``start`` on. For one key, pass ``start + b"\\0"``.
             limit: The approximate number of events to examine, matching or not. At least one revision is
                 read.

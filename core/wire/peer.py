@@ -23,6 +23,7 @@ from ..errors import Rejected
 from ..raft.types import Message, Natural, SnapshotRequest
 
 __all__ = [
+    "CALLS_MAX",
     "FORMAT_VERSION",
     "FRAME_BYTES_MAX",
     "HELLO_BYTES_MAX",
@@ -57,6 +58,8 @@ FORMAT_VERSION: Final = 3
 FRAME_BYTES_MAX: Final = 72 << 20
 #: Maximum payload from a peer that has not identified itself yet.
 HELLO_BYTES_MAX: Final = 1024
+#: Maximum calls of one method without a response on one connection. The dialer queues further ones.
+CALLS_MAX: Final = 256
 #: A batch is split into several frames above approximately this many bytes of entries.
 BATCH_BYTES: Final = 4 << 20
 

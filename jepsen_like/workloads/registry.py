@@ -99,7 +99,7 @@ _MAIN: Final = (
         watchers=5, gateway=True
     ), knobs={
         "net.server.services.watcher.CHUNK_BYTES": (50, 500, 100_000),
-        "net.server.services.watcher._MAX_PENDING": (1, 1, 5, 1000),
+        "limits.watcher_events": (1, 1, 5, 1000),
         "net.server.services.watcher._READ_EVENTS": (1, 5),
         "core.wire.http2.send._BURST_BYTES": (100, 100, 256 << 10),  # so that events wait in the send queue
     },

@@ -11,6 +11,7 @@ times out, or is displaced by too many more recently active connections.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -23,6 +24,7 @@ from tercet.core.machine import is_known_command
 from tercet.core.raft.types import AppendRequest, Message, ProposeRequest, SnapshotRequest, decode_conf_change
 from tercet.core.rpc_errors import RpcError, RpcRejected
 from tercet.core.wire.peer import (
+    CALLS_MAX,
     FORMAT_VERSION,
     FRAME_BYTES_MAX,
     HELLO_BYTES_MAX,
@@ -47,7 +49,6 @@ from .v2_stats import Traffic
 
 __all__ = ["PeerServer"]
 
-CALLS_MAX: Final = 256  # in flight per peer
 MEMBER_CONNECTIONS_MAX: Final = 4  # active connections per member
 HELLO_SECONDS: Final = 5.0
 IDLE_SECONDS: Final = 10.0  # close a connection that is idle for this long
@@ -284,19 +285,23 @@ class _Activity:
 
 
 class _Calls:
-    """Handles the calls of one connection, each in a task, with bounded concurrency."""
+    """Handles the calls of one connection, each in a task.
+
+    The dialer queues its calls beyond ``CALLS_MAX``, so only a faulty peer is rejected. It counts a call
+    until the response arrives. Every call therefore gets a response, or the connection is closed.
+    """
 
     def __init__(self, handler: CallHandler, channel: Channel, nursery: trio.Nursery) -> None:
         self._handler = handler
         self._channel = channel
         self._nursery = nursery
-        self._running = 0
+        self._running: Counter[str] = Counter()  # by method; no entry is 0
 
     def start(self, call: Call) -> None:
-        if self._running >= CALLS_MAX:
-            self._channel.send(encode(_error_response(call.number, rpc_errors.TOO_MANY_REQUESTS)))
+        if self._running[call.method] >= CALLS_MAX:
+            self._respond(_error_response(call.number, rpc_errors.TOO_MANY_REQUESTS))
             return
-        self._running += 1
+        self._running[call.method] += 1
         self._nursery.start_soon(self._run, call)
 
     async def _run(self, call: Call) -> None:
@@ -309,8 +314,17 @@ class _Calls:
         except DecodeError:
             response = _error_response(call.number, rpc_errors.undecodable(f"request of {call.method}"))
         finally:
-            self._running -= 1
-        self._channel.send(encode(response))
+            self._running[call.method] -= 1
+            if not self._running[call.method]:
+                del self._running[call.method]
+        self._respond(response)
+
+    def _respond(self, response: CallResponse) -> None:
+        if self._channel.send(encode(response)):
+            return
+        # The send buffer is full. A short response may still fit, and reports an unknown outcome.
+        if not self._channel.send(encode(_error_response(response.number, rpc_errors.TIMEOUT))):
+            self._nursery.cancel_scope.cancel()
 
 
 def _has_append(frame: Frame) -> bool:

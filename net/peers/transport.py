@@ -5,6 +5,9 @@ responds to calls and pings (``net.peers.server``). Sending never blocks: if the
 buffer is full, messages are dropped and Raft retransmits. Both sides close idle connections, so half-open
 ones do not linger.
 
+Each method has its own window of calls per peer, and further calls queue here. So a peer never rejects a call
+for its load, and calls that wait for the log do not delay those of another method, such as lease renewals.
+
 The set of peers tracks the cluster membership (``set_members``). An unknown peer may be a member whose
 addition is not yet applied locally, so it is dialed back at its advertised URLs (``add_unknown``). Otherwise
 a lagging member could never catch up from a newly added leader.
@@ -21,6 +24,7 @@ from tercet.core import rpc_errors
 from tercet.core.raft.types import AppendRequest, Message
 from tercet.core.rpc_errors import RpcRejected, RpcUnknown, Status
 from tercet.core.wire.peer import (
+    CALLS_MAX,
     FORMAT_VERSION,
     FRAME_BYTES_MAX,
     MAGIC,
@@ -37,6 +41,7 @@ from tercet.core.wire.peer import (
 )
 
 from ..channel import PENDING_BYTES_MAX, Channel, Identity, read_frames, until_error
+from ..common.fairness import Slots
 from ..dial import Dialer
 from ..telemetry.metrics import Sample
 from ..world import Clock, Connection, World
@@ -62,7 +67,7 @@ NO_HANDSHAKE: Final = (
 class Peer:
     """A dialed member: its connection, if any, and the calls in flight on it."""
 
-    def __init__(self, member_id: int, urls: tuple[str, ...]) -> None:
+    def __init__(self, member_id: int, urls: tuple[str, ...], calls_max: int) -> None:
         self.member_id = member_id
         self.urls = urls
         self.channel: Channel | None = None
@@ -74,7 +79,8 @@ class Peer:
         self.sent_appends = 0  # batches that end with an append
         self.lost_appends = 0  # append batches that could not be sent
         self.latency = Latency()
-        self.calls: dict[int, _PendingCall] = {}
+        self.calls: dict[int, _PendingCall] = {}  # by number: sent, and without a response
+        self.windows = Slots(calls_max)  # by method; each of ``calls`` holds a slot
         self._attempt = 0
 
     def next_url(self) -> str:
@@ -95,23 +101,27 @@ class Peer:
 
     def fail_calls(self) -> None:
         """Fail the in-flight calls after a disconnect. Their outcome is unknown."""
-        calls, self.calls = self.calls, {}
-        for call in calls.values():
-            call.finish(None)
+        for number in list(self.calls):
+            self.finish_call(number, None)
+
+    def finish_call(self, number: int, response: CallResponse | None) -> None:
+        """Pass the response to the caller, and let the next call of its method start."""
+        call = self.calls.pop(number, None)
+        if call is not None:
+            call.response = response
+            call.finished.set()
+            self.windows.release(call.method)
 
 
 class _PendingCall:
     """A call in flight. ``response`` stays None if the connection is lost."""
 
-    __slots__ = ("finished", "response")
+    __slots__ = ("finished", "method", "response")
 
-    def __init__(self) -> None:
+    def __init__(self, method: str) -> None:
+        self.method = method
         self.finished = trio.Event()
         self.response: CallResponse | None = None
-
-    def finish(self, response: CallResponse | None) -> None:
-        self.response = response
-        self.finished.set()
 
 
 def _ignore_lost(member_id: int) -> None:
@@ -129,6 +139,7 @@ class Peers:
         peer_urls: The initial peers by member ID. The local member is skipped.
         own_urls: The URLs to advertise in the handshake.
         dialer: Connects to a URL. The default presents no client certificate.
+        calls_max: The calls of one method that may be in flight to one peer; capped at ``CALLS_MAX``.
     """
 
     def __init__(
@@ -138,7 +149,9 @@ class Peers:
         peer_urls: Mapping[int, tuple[str, ...]],
         own_urls: tuple[str, ...] = (),
         dialer: Dialer | None = None,
+        calls_max: int = CALLS_MAX,
     ) -> None:
+        self._calls_max = min(calls_max, CALLS_MAX)
         self._world = world
         self._dialer = dialer or Dialer(world)
         self._identity = identity
@@ -192,7 +205,7 @@ class Peers:
         return None if peer is None else peer.connected_since
 
     def _add(self, member_id: int, urls: tuple[str, ...]) -> Peer:
-        peer = self.peers[member_id] = Peer(member_id, urls)
+        peer = self.peers[member_id] = Peer(member_id, urls, self._calls_max)
         if self._nursery is not None:
             self._nursery.start_soon(self._dial_until_removed, peer)
         return peer
@@ -225,27 +238,39 @@ class Peers:
         return unsent
 
     async def call(self, member_id: int, method: str, payload: bytes, timeout: float) -> bytes:
-        """Call a member and return its response, with ``timeout`` in seconds. Raises ``RpcError``."""
+        """Call a member and return its response. ``timeout`` is in seconds, and includes the queue.
+
+        Raises:
+            RpcError: The member's error; NO_LEADER or NOT_PROPOSED if the call was not sent, because there is
+                no connection or the time ran out in the queue; TIMEOUT if its outcome is unknown.
+        """
         peer = self.peers.get(member_id)
         if peer is None or peer.channel is None:
             raise rpc_errors.NO_LEADER.with_traceback(None)
-        self._call_number += 1
-        number = self._call_number
-        pending = peer.calls[number] = _PendingCall()
-        if not peer.channel.send(encode(Call(number, method, payload))):
-            del peer.calls[number]
-            raise rpc_errors.NO_LEADER.with_traceback(None)
-        try:
-            with self._world.clock.timeout(timeout):
-                await pending.finished.wait()
-        finally:
-            peer.calls.pop(number, None)
+        pending = None
+        with self._world.clock.timeout(timeout):
+            await peer.windows.acquire(method)
+            pending = self._send_call(peer, method, payload)
+            # If the caller gives up, the call keeps its slot, because the peer is still running it.
+            await pending.finished.wait()
+        if pending is None:
+            raise rpc_errors.NOT_PROPOSED.with_traceback(None)
         response = pending.response
         if response is None:
             raise rpc_errors.TIMEOUT.with_traceback(None)
         if response.code:
             raise (RpcRejected if response.definite else RpcUnknown)(Status(response.code), response.text)
         return response.payload
+
+    def _send_call(self, peer: Peer, method: str, payload: bytes) -> _PendingCall:
+        """Send a call that has a slot. Raises NO_LEADER and releases the slot if that is impossible."""
+        self._call_number += 1
+        number = self._call_number
+        if peer.channel is None or not peer.channel.send(encode(Call(number, method, payload))):
+            peer.windows.release(method)
+            raise rpc_errors.NO_LEADER.with_traceback(None)
+        pending = peer.calls[number] = _PendingCall(method)
+        return pending
 
     # Dialing.
 
@@ -380,9 +405,7 @@ class Peers:
             for frame in frames:
                 if isinstance(frame, CallResponse):
                     pings.alive_at = self._world.clock.monotonic()
-                    call = peer.calls.pop(frame.number, None)
-                    if call is not None:
-                        call.finish(frame)
+                    peer.finish_call(frame.number, frame)
                 elif isinstance(frame, Pong):
                     if (seconds := pings.on_pong(frame)) is not None:
                         self._record_round_trip(peer, seconds)

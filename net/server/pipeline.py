@@ -16,7 +16,7 @@ import trio
 from tercet.core.rpc_errors import RpcError, Status
 from tercet.net.common.tasks import in_background
 
-from ..call import Client, StreamCall
+from ..call import StreamCall
 from ..node.future import Future
 
 __all__ = ["PipelinedStream", "RequestBatch", "StreamClient"]
@@ -26,11 +26,23 @@ _UNANSWERED_MAX: Final = 10_000
 
 
 class StreamClient:
-    """The ``Client`` of one stream, so that it never waits for the reads or responses of its connection."""
+    """The ``Client`` of one stream, so that it never waits for the reads or responses of its connection.
 
-    __slots__ = ()
+    Args:
+        connection: Identifies the streams that count as one client at a shared limit. None: only this one.
+    """
+
+    __slots__ = ("_connection",)
 
     is_behind = False  # the stream applies backpressure itself
+
+    def __init__(self, connection: object = None) -> None:
+        self._connection = connection
+
+    @property
+    def party(self) -> object:
+        """The key under which shared limits count this stream."""
+        return self if self._connection is None else self._connection
 
     def when_drained(self, callback: Callable[[], None]) -> None:
         """See ``net.call.Client``."""
@@ -47,7 +59,7 @@ class RequestBatch(msgspec.Struct, eq=False):
     messages: Sequence[bytes]
     metadata: Mapping[str, str]
     client_common_name: str
-    client: Client
+    client: StreamClient
     deadline: float | None
     done: Callable[[], None]
     responses: Sequence[bytes] = ()

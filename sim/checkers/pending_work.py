@@ -44,6 +44,7 @@ from tercet.net.server.services import renewals
 from tercet.net.server.services.leader_forwarding import LeaderCalls
 from tercet.net.server.services.maintenance import MaintenanceService
 from tercet.net.server.services.watch import WatchService
+from tercet.net.server.services.watch_retention import WatchRetention
 from tercet.net.server.v2.watch import Watchers
 from tercet.net.storage.committer import Committer
 
@@ -64,7 +65,7 @@ BACKGROUND_TASKS: Final = frozenset({
     "ResponseMemory._close_stalled", "ResponseMemory.run", "Rollout.run", "Router.run", "Services.run",
     "SnapshotDriver.run", "SnapshotInstaller.run", "V2Router.run", "VersionMonitor.run",
     "WatchService._monitor_leader", "WatchService._monitor_permissions", "WatchService.run",
-    "_Member._run_tasks",
+    "WatchRetention.run", "_Member._run_tasks",
 })  # fmt: skip
 #: Likewise, but they return immediately if their feature is disabled.
 OPTIONAL_TASKS: Final = frozenset({"ClientServer._keep_alive", "Compactor.run", "CorruptionCheck._repeat"})
@@ -174,6 +175,7 @@ class _Member:
         self._server = components[ClientServer]
         self._reads = components[ReadScheduler]
         self._renewals = components[renewals.Renewals]
+        self._retention = components[WatchRetention]
         self._router = components[Router]
         self._leader = components[Leader]
         self._maintenance = components[MaintenanceService]
@@ -221,9 +223,11 @@ class _Member:
         if self._reads._order and self._reads._waker.task is not None:
             yield "ReadScheduler sleeps although reads are queued"
         queued = self._renewals
-        if queued._queue or (queued._singles and queued._single_calls < renewals._SINGLE_CALLS_MAX):
+        if queued._can_forward_batch() or queued._can_forward_single():
             if queued._waker.task is not None:
                 yield "Renewals sleeps although renewals are queued"
+        if self._retention._pin is not None and self._retention._waker.task is not None:
+            yield "WatchRetention sleeps although it delays a compaction"
         if self._router._queue and self._router._waker.task is not None:
             yield "Router sleeps although calls are queued"
         if self._leader._queue and self._leader._waker.task is not None and self._can_serve_calls():
@@ -356,11 +360,10 @@ class _Member:
         router = self._router
         yield "Router._queued_bytes", router._queued_bytes, sum(call[0].size for call in router._queue)
         queued = self._renewals
-        calls = queued._calls + queued._single_calls
-        yield "Renewals._calls + _single_calls", calls, self._components[LeaderCalls]._waiting
-        if not queued._calls:
-            held = sum(len(part[1]) for part in queued._queue) + len(queued._singles) + queued._single_calls
-            yield "Renewals._pending", queued._pending, held
+        if not queued._calls.total():
+            singles = len(queued._singles) + queued._single_calls.total()
+            held = sum(len(part[1]) for part in queued._queue) + singles
+            yield "Renewals._pending", queued._pending.total, held
         leader = self._leader
         if leader._waker.task is not None and not pending:  # no call is being evaluated or replicated
             waiting = [call for call in (*leader._queue, *leader._held, *leader._suspects) if call.done]
@@ -410,7 +413,8 @@ class _Member:
             if task not in self._background
         }
         tasks = Counter(map(id, self._owners.values()))
-        yield "LeaderCalls._waiting", components[LeaderCalls]._waiting, tasks[id(components[LeaderCalls])]
+        calls = self._renewals._calls.total() + self._renewals._single_calls.total()
+        yield "Renewals._calls + _single_calls", calls, tasks[id(components[LeaderCalls])]
         yield "Router._forwards", self._router._forwards, tasks[id(self._router)]
         sender = components[snapshot_send.SnapshotSender]
         yield "len(SnapshotSender._sending)", len(sender._sending), tasks[id(sender)]
@@ -423,7 +427,7 @@ class _Member:
             if owner is server
         }
         slots = chain.from_iterable(self._peer_calls.values())
-        for running, held in sorted((calls._running, tasks[id(calls)]) for calls in slots):
+        for running, held in sorted((calls._running.total(), tasks[id(calls)]) for calls in slots):
             yield "_Calls._running", running, held
 
 

@@ -62,10 +62,13 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     "Storage": "_appending",
     # Connections and memory.
     "ClientServer": "_connections _awaiting_bytes _draining",
+    "FairQueue": "_queues _length",
     "Flusher": "dirty _requested",
     "PeerServer": "_unadmitted",
     "RequestMemory": "total waiting _holders _turns",
     "ResponseMemory": "total counted is_full holders _exempt _waiters",
+    "Shares": "total _held",
+    "Slots": "_used _waiting",
     "WorkBudget": "_competitors",
     "_Member": "_failed",
     # Services.
@@ -76,7 +79,7 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     "HealthService": "_pauses _stopped",
     "KeyWaiters": "_waiting _index _unsubscribe _stopped",
     "KeysHandler": "_compute_lock",
-    "LeaderCalls": "_waiting",
+    "LeaderCalls": "_windows",
     "LeaseExpirer": "_untracked _checkpoint_queue _expiring _renewing _blocking",
     "MaintenanceService": "_defragmented",
     "MetricsHandler": "_scrapes",
@@ -88,6 +91,7 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     "SnapshotService": "_views",
     "V2Expiry": "_proposed",
     "WatchHub": "streams _watchers _index",
+    "WatchRetention": "_pin",
     "WatchService": "_streams _need_leader long_read",
     "Watchers": "_by_path count",
     # User state machines.
@@ -316,4 +320,4 @@ def _tasks(member: Components) -> Iterator[tuple[str, object]]:
         for task in tasks
         if name_of(task).startswith("PeerServer.") and owner_of(task) is member[PeerServer]
     ]
-    yield "_Calls._running", sum(calls._running for task in servers for calls in peer_calls_of(task))
+    yield "_Calls._running", sum(calls._running.total() for task in servers for calls in peer_calls_of(task))

@@ -124,7 +124,7 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "net.server.services.watch._RESPONSES_PER_YIELD": (1, 3),
     "net.server.services.watch_hub._MANY_EVENTS": (1, 10),
     "net.server.services.watcher.CHUNK_BYTES": (50, 500),
-    "net.server.services.watcher._MAX_PENDING": (1, 5),
+    "limits.watcher_events": (1, 5),
     "net.server.services.watcher._MAX_PENDING_BYTES": (100, 1_000),
     "net.server.services.watcher._READ_EVENTS": (1, 5),
     "net.server.read_scheduler.ITERATION_BYTES": (100, 4_000),
@@ -147,7 +147,7 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "core.mvcc.store._CHANGES_PER_KEY": (0,),
     "net.background.lease_expiry.RENEWALS_PER_BATCH": (1, 2),
     "net.server.grpc.streams._BATCH_REQUESTS": (1, 2),
-    "net.server.services.renewals._SINGLE_CALLS_MAX": (8,),
+    "limits.peer_calls": (8,),
     "net.server.services.renewals._FEW_KEYS": (0, 1),
     "sim.world.backend.THREAD_DELAY_MS": (5, 20),
     # Runs with the fault stalled-readers have much smaller values: ``slow_work.SMALL_RESPONSE_MEMORY``.
@@ -200,7 +200,7 @@ _MIN_PROBABILITY: Final[Mapping[str, float]] = MappingProxyType({
     "net.peers.snapshot_send.CHUNK_BYTES": 0.8,
     "net.peers.snapshot_send.PROGRESS_SECONDS": 1.0,  # do not wait for a crashed receiver beyond the run
     "net.peers.snapshot_send.WINDOW_CHUNKS": 0.5,
-    "net.server.services.watcher._MAX_PENDING": 0.3,
+    "limits.watcher_events": 0.3,
     "net.server.v2.keys.LONG_NODES": 0.4,
     "net.statemachine.evaluator.ENTRY_BYTES": 0.5,
     "net.work_budget.STEPS_MAX": 0.7,

@@ -66,7 +66,7 @@ class _Watcher(msgspec.Struct):
         "net.client.rpc.framing.STREAM_WINDOW": (300,),
         "net.client.rpc.watch.PROGRESS_SECONDS": (1,),
         "net.server.services.watch_hub._MANY_EVENTS": (2, 10000),
-        "net.server.services.watcher._MAX_PENDING": (1, 5),
+        "limits.watcher_events": (1, 5),
     },
     explanation="A watch must deliver every change in its range exactly once, complete and in order.",
 )

@@ -194,7 +194,7 @@ class GrpcPipelinedCall(_OpenStream):
     ) -> None:
         super().__init__(connection, stream)
         self._handler = handler
-        self._client = StreamClient()
+        self._client = StreamClient(connection)
         self._arrived: list[bytes] = []  # in the current read
         self._batches: deque[RequestBatch] = deque()  # whose responses are not written yet
 

@@ -31,7 +31,7 @@ __all__ = ["Router"]
 _METHOD: Final = "machine_calls"
 _RETRY_SECONDS: Final = 0.02
 _SEND_AGAIN: Final = (rpc_errors.NOT_LEADER, rpc_errors.NO_LEADER, BACKLOG)
-_FORWARDS_MAX: Final = 128  # in flight; the leader accepts 256 calls per peer
+_FORWARDS_MAX: Final = 128  # in flight, or queued by the transport
 _FORWARD_BYTES: Final = 1 << 20
 #: The leader starts no forwarded request while it holds more results for followers. One entry can add one
 #: result of the maximum size, and a response still fits into a frame.

@@ -58,7 +58,10 @@ class Services:
         self.leases = LeaseExpirer(
             world, node, peer_calls, election_timeout=election_timeout, checkpoint_interval=checkpoints
         )
-        self._leader = leader = LeaderCalls(world, peer_calls, timeout=5 + 2 * election_timeout)
+        limits = config.shared_limits
+        self._leader = leader = LeaderCalls(
+            world, peer_calls, timeout=5 + 2 * election_timeout, window=limits.peer_calls
+        )
         tokens = open_tokens(world, lambda: node.machine.auth, config.auth_token, config.auth_token_ttl)
         self._authenticator = authenticator = Authenticator(
             node, tokens, world.clock, config.behavior, client_cert_auth=config.client_tls.client_cert_auth
@@ -71,14 +74,14 @@ class Services:
         self.watch = WatchService(
             world, node, responses, authenticator,
             election_timeout=election_timeout, fragment_bytes=config.max_request_bytes,
-            progress_needs_watch=config.behavior.progress_needs_watch,
+            progress_needs_watch=config.behavior.progress_needs_watch, limits=limits,
         )  # fmt: skip
         self._progress_interval = config.watch_progress_notify_interval
         self._key_waiters = KeyWaiters(node)
         self._health = HealthService()
         self._lease = LeaseService(
             world, node, responses, authenticator, self.leases, leader, quota, reads,
-            election_timeout_ms=config.election_timeout_ms,
+            election_timeout_ms=config.election_timeout_ms, limits=limits,
         )  # fmt: skip
         self._machines = MachineService(world, parts, config, responses, authenticator, quota)
         self._machine_events = MachineEventService(world.clock, node, [one.name for one in config.machines])

@@ -97,10 +97,10 @@ class ClusterService:
         if not request.ID:  # no member has ID 0, and Raft rejects it in a change
             raise rpc_errors.MEMBER_NOT_FOUND.with_traceback(None)
         self._check_removing(request.ID)
-        payload, deadline = caller.call.message, caller.call.deadline
+        payload = caller.call.message
         if self._node.leader_id == request.ID and self._others(request.ID):
             with suppress(RpcError):  # without the transfer, the failover is only slower
-                await self._leader.wait("member/step-aside", payload, deadline, final=(STEPPED_DOWN,))
+                await self._leader.wait("member/step-aside", payload, caller.call, final=(STEPPED_DOWN,))
         applied = await caller.propose_change(MemberCommand.REMOVE, payload)
         if len(self._node.machine.members.voters()) == 1:
             await self._wait_until_last_voter_has_saved()
@@ -135,9 +135,7 @@ class ClusterService:
         if not request.ID:
             raise rpc_errors.MEMBER_NOT_FOUND.with_traceback(None)
         try:
-            body = await self._leader.wait(
-                "member/promote", caller.call.message, caller.call.deadline, _FINAL
-            )
+            body = await self._leader.wait("member/promote", caller.call.message, caller.call, _FINAL)
         except RpcError as error:
             self._probe.count("etcd_server_learner_promote_failures", Reason=error.message)
             raise

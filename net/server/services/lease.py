@@ -23,6 +23,7 @@ from tercet.net.background.lease_expiry import LeaseExpirer
 from tercet.net.node.node import Node
 
 from ...call import UnaryCall
+from ...config import SharedLimits
 from ...storage.quota import LEASE_COST, Quota
 from ...world import World
 from ..pipeline import RequestBatch
@@ -51,6 +52,7 @@ class LeaseService:
         read_scheduler: ReadScheduler,
         *,
         election_timeout_ms: int,
+        limits: SharedLimits,
     ) -> None:
         self._node = node
         self._read_scheduler = read_scheduler
@@ -61,7 +63,7 @@ class LeaseService:
         self._quota = quota
         self._ids = world.rng.stream("lease-ids")
         self._minimum = minimum_ttl(election_timeout_ms)
-        self._renewals = Renewals(world, node, responses, authenticator, leader, read_scheduler)
+        self._renewals = Renewals(world, node, responses, authenticator, leader, read_scheduler, limits)
 
     @callback("/etcdserverpb.Lease/LeaseGrant", access=Access.USER)
     def grant(self, call: UnaryCall) -> None:
@@ -130,7 +132,7 @@ class LeaseService:
 
         # The keys are read here, so that a call holds none of them while it waits for its client.
         without_keys = rpc.LeaseTimeToLiveRequest(ID=request.ID).SerializeToString()
-        body = await self._leader.wait("lease/time-to-live", without_keys, caller.call.deadline)
+        body = await self._leader.wait("lease/time-to-live", without_keys, caller.call)
         if request.keys:
             await caller.read_index()
             return await caller.read(add_keys)

@@ -1,13 +1,16 @@
 """Authorize lease renewals and forward them to the leader.
 
-A renewal never waits for the response to another one. The renewals of one scheduler iteration share a call to
-the leader and a ReadIndex round, and many such calls are in flight. The leader protects a lease from the
-arrival of that call (``net.background.lease_expiry``). A renewal that needs the log is then repeated alone.
+The renewals of one scheduler iteration share a call to the leader and a ReadIndex round, and many such calls
+are in flight. The leader protects a lease from the arrival of that call (``net.background.lease_expiry``). A
+renewal that needs the log is then repeated alone.
+
+The two kinds of calls have separate windows, so a renewal never waits behind one that needs the log. While a
+window is full, renewals queue here and their connections take turns.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter
 from collections.abc import Sequence
 from functools import partial
 from typing import Final, TypeAlias
@@ -24,7 +27,9 @@ from tercet.core.rpc_errors import RpcError, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.auth.authenticator import Authenticator
 from tercet.net.background import lease_expiry
+from tercet.net.common.fairness import FairQueue, Shares
 from tercet.net.common.wakeup import Waker
+from tercet.net.config import SharedLimits
 from tercet.net.handler_errors import status_of
 from tercet.net.node.node import Node
 from tercet.net.world import World
@@ -37,8 +42,6 @@ from .leader_forwarding import LeaderCalls
 
 __all__ = ["Renewals"]
 
-_PENDING_MAX: Final = 500_000
-_SINGLE_CALLS_MAX: Final = 256
 #: With this many calls in flight, renewals are collected for ``_COLLECT_SECONDS`` unless they fill a call.
 #: Otherwise a client that sends them one by one would start thousands of calls during an election.
 _CALLS_BEFORE_COLLECTING: Final = 32
@@ -59,6 +62,10 @@ class _Progress(msgspec.Struct):
     failed_at: int  # the position of the first request that failed; their number if none did
     error: RpcError | None  # of that request
 
+    @property
+    def party(self) -> object:
+        return self.batch.client.party
+
     def record_error(self, position: int, error: RpcError) -> None:
         if position < self.failed_at:
             self.failed_at, self.error = position, error
@@ -73,7 +80,7 @@ class Renewals:
 
     def __init__(
         self, world: World, node: Node, responses: ResponseWriter, authenticator: Authenticator,
-        leader: LeaderCalls, read_scheduler: ReadScheduler,
+        leader: LeaderCalls, read_scheduler: ReadScheduler, limits: SharedLimits,
     ) -> None:  # fmt: skip
         self._world = world
         self._node = node
@@ -81,12 +88,16 @@ class Renewals:
         self._authenticator = authenticator
         self._leader = leader
         self._read_scheduler = read_scheduler
-        self._queue: deque[_Part] = deque()  # authorized, but not forwarded yet
-        self._singles: deque[tuple[_Progress, int]] = deque()  # to be repeated alone
-        self._pending = 0  # renewals in either queue or in a call
-        self._calls = 0  # batched calls in flight
-        self._single_calls = 0
+        self._window = limits.peer_calls
+        self._queue = FairQueue[_Part]()  # authorized, but not forwarded yet
+        self._singles = FairQueue[tuple[_Progress, int]]()  # to be repeated alone
+        self._pending = Shares(limits.pending_renewals)  # renewals in either queue or in a call
+        # The calls in flight, by the leader at their start. Calls to a leader that has become unreachable
+        # take seconds to fail, and must not fill the window of its successor.
+        self._calls: Counter[int] = Counter()
+        self._single_calls: Counter[int] = Counter()
         self._waker = Waker()
+        node.on_soft_state.append(lambda _: self._wake_if_ready())
         self._response = rpc.LeaseKeepAliveResponse()  # reused, which is faster than a new message
 
     def start(self, batch: RequestBatch) -> None:
@@ -148,24 +159,34 @@ class Renewals:
             self._enqueue(progress, permitted)
 
     def _enqueue(self, progress: _Progress, positions: Sequence[int]) -> None:
-        if self._pending >= _PENDING_MAX:
+        if not self._pending.admits(progress.party):
             self._fail(progress, positions, rpc_errors.TOO_MANY_REQUESTS)
             return
-        self._pending += len(positions)
-        self._queue.append((progress, positions))
-        self._waker.wake()
+        self._pending.add(progress.party, len(positions))
+        self._queue.append(progress.party, (progress, positions))
+        self._wake_if_ready()
+
+    def _can_forward_batch(self) -> bool:
+        return bool(self._queue) and self._calls[self._node.leader_id] < self._window
+
+    def _can_forward_single(self) -> bool:
+        return bool(self._singles) and self._single_calls[self._node.leader_id] < self._window
+
+    def _wake_if_ready(self) -> None:
+        if self._can_forward_batch() or self._can_forward_single():
+            self._waker.wake()
 
     async def run(self) -> None:
         """Forward the queued renewals, with one batched call per scheduler iteration, until cancelled."""
         while True:
-            if self._queue or (self._singles and self._single_calls < _SINGLE_CALLS_MAX):
+            if self._can_forward_batch() or self._can_forward_single():
                 await trio.lowlevel.checkpoint()
             else:
                 await self._waker.sleep()
             self._forward_singles()
-            if self._queue:
+            if self._can_forward_batch():
                 self._forward_batch()
-                if self._calls >= _CALLS_BEFORE_COLLECTING and not self._queue:
+                if self._calls.total() >= _CALLS_BEFORE_COLLECTING and not self._queue:
                     await self._world.clock.sleep(_COLLECT_SECONDS)
 
     def _forward_batch(self) -> None:
@@ -174,61 +195,65 @@ class Renewals:
         while self._queue and (room := lease_expiry.RENEWALS_PER_BATCH - len(ids)):
             progress, positions = self._queue.popleft()
             if len(positions) > room:
-                self._queue.appendleft((progress, positions[room:]))
+                self._queue.appendleft(progress.party, (progress, positions[room:]))
                 positions = positions[:room]
             parts.append((progress, positions))
             for position in positions:
                 ids.append(progress.ids[position])
-        self._calls += 1
-        done = partial(self._on_batch, parts, len(ids))
-        self._leader.forward("lease/renew-batch", msgspec.msgpack.encode(ids), done, None)
+        leader_id = self._node.leader_id
+        self._calls[leader_id] += 1
+        done = partial(self._on_batch, leader_id, parts, len(ids))
+        self._leader.forward("lease/renew-batch", msgspec.msgpack.encode(ids), done)
 
-    def _on_batch(self, parts: list[_Part], count: int, response: bytes | RpcError) -> None:
+    def _on_batch(self, leader_id: int, parts: list[_Part], count: int, response: bytes | RpcError) -> None:
         """Record the leader's results. Repeat a renewal if it needs the log, or if the leader is too old."""
-        self._calls -= 1
+        self._calls[leader_id] -= 1
         if isinstance(response, bytes):
-            ttls = iter(msgspec.msgpack.decode(response, type=list[int | None]))
+            self._record_ttls(parts, msgspec.msgpack.decode(response, type=list[int | None]))
         elif response.code == Status.UNIMPLEMENTED:
-            ttls = iter([None] * count)
+            self._record_ttls(parts, [None] * count)
         else:
-            self._pending -= count
             for progress, positions in parts:
+                self._pending.add(progress.party, -len(positions))
                 self._fail(progress, positions, response)
-            return
+        self._wake_if_ready()
+
+    def _record_ttls(self, parts: list[_Part], results: list[int | None]) -> None:
+        ttls = iter(results)
         for progress, positions in parts:
             renewed = len(positions)
             for position in positions:
                 if (ttl := next(ttls)) is None:
-                    self._singles.append((progress, position))
+                    self._singles.append(progress.party, (progress, position))
                     renewed -= 1
                 else:
                     progress.ttls[position] = ttl
-            self._pending -= renewed
+            self._pending.add(progress.party, -renewed)
             self._settle(progress, renewed)
-        if self._singles:
-            self._waker.wake()
 
     def _forward_singles(self) -> None:
-        for _ in range(min(len(self._singles), _SINGLE_CALLS_MAX - self._single_calls)):
+        leader_id = self._node.leader_id
+        for _ in range(min(len(self._singles), self._window - self._single_calls[leader_id])):
             progress, position = self._singles.popleft()
             if progress.batch.responded or position > progress.failed_at:  # the client gets no response
-                self._pending -= 1
+                self._pending.add(progress.party, -1)
                 self._settle(progress, 1)
                 continue
-            self._single_calls += 1
-            done = partial(self._on_single, progress, position)
-            self._leader.forward("lease/renew", progress.batch.messages[position], done, None)
+            self._single_calls[leader_id] += 1
+            done = partial(self._on_single, leader_id, progress, position)
+            self._leader.forward("lease/renew", progress.batch.messages[position], done)
 
-    def _on_single(self, progress: _Progress, position: int, response: bytes | RpcError) -> None:
-        self._single_calls -= 1
-        self._pending -= 1
+    def _on_single(
+        self, leader_id: int, progress: _Progress, position: int, response: bytes | RpcError
+    ) -> None:
+        self._single_calls[leader_id] -= 1
+        self._pending.add(progress.party, -1)
         if isinstance(response, RpcError):
             progress.record_error(position, response)
         else:
             progress.ttls[position] = rpc.LeaseKeepAliveResponse.FromString(response).TTL
         self._settle(progress, 1)
-        if self._singles:
-            self._waker.wake()
+        self._wake_if_ready()
 
     def _fail(self, progress: _Progress, positions: Sequence[int], error: RpcError) -> None:
         progress.record_error(positions[0], error)

@@ -38,12 +38,14 @@ from tercet.net.node.cooperative import restarting
 from tercet.net.node.node import Node
 
 from ...call import StreamCall
+from ...config import SharedLimits
 from ...response_memory import SMALL_BYTES, account_of
 from ...world import World
 from ..fanout import Fanout
 from .base import ResponseWriter
 from .declare import Access, bidirectional
 from .watch_hub import WatchHub
+from .watch_retention import WatchRetention
 from .watcher import CHUNK_BYTES, EventEncoder, Watcher
 
 __all__ = ["PROGRESS_SECONDS", "WatchService"]
@@ -88,7 +90,9 @@ class WatchService:
         election_timeout: float,
         fragment_bytes: int,
         progress_needs_watch: bool,
+        limits: SharedLimits,
     ) -> None:
+        self.limits = limits
         self.world = world
         self.member = member
         self.responses = responses
@@ -104,11 +108,13 @@ class WatchService:
         self._need_leader: dict[_Stream, None] = {}  # streams opened with hasleader
         self.hub = WatchHub(lambda: member.machine.store, member.subscribe)
         self.fanout = Fanout(_Stream.wake_sender)
+        self._retention = WatchRetention(world, self.hub, limits, member.on_applied)
 
     async def run(self, interval: float = PROGRESS_SECONDS) -> None:
         """Run the fan-out and send progress notifications every ``interval`` seconds, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.fanout.run)
+            nursery.start_soon(self._retention.run)
             nursery.start_soon(self._monitor_leader)
             nursery.start_soon(self._monitor_permissions)
             self._nursery = nursery
@@ -190,10 +196,13 @@ class _Stream:
         self._next_id = 0
         self._control: deque[bytes] = deque()
         self._ready: OrderedDict[int, Watcher] = OrderedDict()  # watchers with output, in round-robin order
+        self._replaying: Watcher | None = None  # its history is being read in several steps
+        self._is_sending = False  # the sender waits until the transport accepts its responses
         self._progress_requested = False
         self._scope = trio.CancelScope()
         self._waker = Waker()  # of the sender
         self._room = trio.Event()
+        self._is_closed = False
 
     async def serve(self) -> None:
         self._hub.streams[self] = None
@@ -205,6 +214,7 @@ class _Stream:
                     await trio.Event().wait()  # a half-closed client still receives events
         finally:
             self._service.release(list(self._watchers.values()))
+            self._is_closed = True
             del self._hub.streams[self]
 
     # ---- callbacks from the hub
@@ -221,6 +231,18 @@ class _Stream:
     @property
     def watch_count(self) -> int:
         return len(self._watchers)
+
+    @property
+    def waits_for_client(self) -> bool:
+        return self._is_sending or self._account.unread > 0
+
+    def busy_watchers(self) -> list[Watcher]:
+        if self._is_closed:
+            return []
+        watchers = list(self._ready.values())
+        if self._replaying is not None:
+            watchers.append(self._replaying)
+        return watchers
 
     def notify_idle(self) -> None:
         for watcher in self._watchers.values():
@@ -323,6 +345,8 @@ class _Stream:
             end,
             request.start_revision or store.revision + 1,
             start_revision=request.start_revision,
+            compacted=store.compacted,
+            pending_max=self._service.limits.watcher_events,
             no_put=rpc.WatchCreateRequest.NOPUT in request.filters,
             no_delete=rpc.WatchCreateRequest.NODELETE in request.filters,
             prev_kv=request.prev_kv,
@@ -374,7 +398,7 @@ class _Stream:
     async def _send_all(self) -> None:
         while True:
             if self._control:
-                await self._call.send(*self._take_control())
+                await self._send(self._take_control())
             elif self._ready:
                 await self._send_events()
             elif self._progress_requested:
@@ -383,6 +407,11 @@ class _Stream:
                 await trio.lowlevel.checkpoint()
             else:
                 await self._waker.sleep()
+
+    async def _send(self, messages: list[bytes]) -> None:
+        self._is_sending = True
+        await self._call.send(*messages)
+        self._is_sending = False
 
     def _take_control(self) -> list[bytes]:
         self._room.set()
@@ -404,7 +433,7 @@ class _Stream:
         with await self._account.reserve(limit) as reservation:
             if messages := await self._take_events(limit):
                 reservation.resize(sum(map(len, messages)))
-                await self._call.send(*messages)
+                await self._send(messages)
 
     async def _take_events(self, limit: int) -> list[bytes]:
         """Return about ``limit`` bytes: the next response of several ready watchers.
@@ -434,10 +463,12 @@ class _Stream:
                     if watcher.has_output or budget.is_spent:
                         break
                     continue
+                self._replaying = watcher
                 with closing(steps):
                     if (replay := await budget.run(_first_steps(steps))) is None:
                         async with self._service.long_read:
                             replay = await budget.run(steps)
+                self._replaying = None
                 return messages + replay
             if watcher.is_compacted(store):
                 self._cancel_compacted(watcher, store)
@@ -446,10 +477,11 @@ class _Stream:
             if watcher.needed:
                 self._postpone(watcher)
                 break
-            if (events, watcher.prev_kv) != previous:  # the watchers of a stream often get the same events
+            prev_kv_from = watcher.prev_kv_from(store)
+            if (events, prev_kv_from) != previous:  # the watchers of a stream often get the same events
                 # Encode the events now, because compacted values may be evicted later.
-                header, fields = self._writer.header(revision), encoder.encode(events, store, watcher.prev_kv)
-                previous = events, watcher.prev_kv
+                header, fields = self._writer.header(revision), encoder.encode(events, store, prev_kv_from)
+                previous = events, prev_kv_from
             for response in self._responses(watcher, fields, revision, header):
                 messages.append(response)
                 encoded += len(response)
@@ -488,7 +520,8 @@ class _Stream:
         if watcher.is_compacted(store):
             self._cancel_compacted(watcher, store)
             return []
-        store.pin(begin)
+        pinned = max(begin - 1, store.intact_from)  # the previous values are those of the preceding revision
+        store.pin(pinned)
         try:
             events, revision = yield from watcher.read(store, limit, RESPONSE_BYTES_MAX)
             if not self._is_active(watcher):  # cancelled in the meantime
@@ -507,7 +540,7 @@ class _Stream:
             self._count_sent(watcher, len(events))
             return responses
         finally:
-            store.unpin(begin)
+            store.unpin(pinned)
 
     def _encode_history(
         self, watcher: Watcher, events: list[Event], store: Store, revision: int
@@ -518,7 +551,7 @@ class _Stream:
         response = BytesIO()
         response.write(head)
         for event in events:
-            (field,) = self._service.encoder.encode([event], store, watcher.prev_kv)
+            (field,) = self._service.encoder.encode([event], store, watcher.prev_kv_from(store))
             size = response.tell() - len(head)
             if watcher.fragment and size and size + len(field) > self._service.fragment_bytes:
                 fragments.append(head + _FRAGMENT + response.getvalue()[len(head) :])

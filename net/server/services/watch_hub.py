@@ -38,6 +38,13 @@ class HubStream(Protocol):
     def watch_count(self) -> int:
         """The number of open watches on the stream."""
 
+    @property
+    def waits_for_client(self) -> bool:
+        """Whether the client has yet to read responses that were sent."""
+
+    def busy_watchers(self) -> list[Watcher]:
+        """Return the watchers that have output pending, or whose output is being read."""
+
     def notify_idle(self) -> None:
         """Schedule progress notifications for idle watchers that requested them."""
 

@@ -1,7 +1,7 @@
 """The state of one watch: its filters, position and pending events.
 
 A watcher is *synced* if all of its undelivered events are in its queue, and *lagging* if it must read them
-from the store. A watcher lags if it starts at a past revision, or if a slow client overflows its queue, which
+from the store. A watcher lags if it starts at a past revision, or if its queue overflows, which
 is then dropped. Memory per watcher is therefore bounded. The events of a revision are always delivered
 together.
 
@@ -11,6 +11,8 @@ memory for it (``net.response_memory``).
 
 from __future__ import annotations
 
+from math import inf
+
 from tercet.core.mvcc.incremental import PAGE_KEYS, Pace, Steps, finish
 from tercet.core.mvcc.record import Event, encode_event
 from tercet.core.mvcc.store import Store
@@ -18,7 +20,6 @@ from tercet.core.wire.varint import encode_varint
 
 __all__ = ["CHUNK_BYTES", "EventEncoder", "Watcher", "queued_size"]
 
-_MAX_PENDING = 1000  # queued events per watcher
 _MAX_PENDING_BYTES = 1 << 20
 _READ_EVENTS = 1000  # events scanned per catch-up step
 CHUNK_BYTES = 512 << 10  # size of a response, unless it has only one revision
@@ -34,12 +35,16 @@ class Watcher:
         end: Exclusive; None means unbounded.
         next_revision: The first revision that has not been sent yet.
         start_revision: As requested; 0 starts after the revision at which the watch was created.
+        compacted: The compacted revision when the watch was created.
+        pending_max: The capacity of the queue, in events.
         no_put: Filter out puts. ``no_delete`` filters out deletions.
     """
 
     __slots__ = (
+        "_compacted",
         "_pending",
         "_pending_bytes",
+        "_pending_max",
         "_unsized",
         "end",
         "fragment",
@@ -66,6 +71,8 @@ class Watcher:
         next_revision: int,
         *,
         start_revision: int,
+        compacted: int,
+        pending_max: int,
         no_put: bool,
         no_delete: bool,
         prev_kv: bool,
@@ -88,6 +95,8 @@ class Watcher:
         self.progress_due = False
         #: The size of the next revision in bytes, if it exceeded the last limit; otherwise 0.
         self.needed = 0
+        self._compacted = compacted
+        self._pending_max = pending_max
         self._pending: list[Event] = []
         self._pending_bytes = 0
         self._unsized = False  # ``_pending_bytes`` lacks a value that is only on disk
@@ -114,13 +123,28 @@ class Watcher:
         """
         return revision >= self.start_revision
 
+    @property
+    def oldest_unsent(self) -> int | None:
+        """The first revision that may have events to send; None if the watcher is up to date."""
+        if self._pending:
+            return self._pending[0].record.mod_revision
+        return self.next_revision if self.lagging else None
+
     def is_compacted(self, store: Store) -> bool:
-        """Return whether compaction has removed an event that this watcher still needs."""
+        """Return whether the watch began at a compacted revision, or an event that it needs was removed."""
+        if self.lagging:
+            return self.next_revision < max(self._compacted, store.intact_from)
         queued = self._pending
-        oldest = queued[0].record.mod_revision if queued else self.next_revision
-        if oldest >= store.compacted:  # the common case
+        if not queued or queued[0].record.mod_revision >= store.compacted:  # the common case
             return False
-        return self.lagging or any(store.may_lack(event.record) for event in queued)
+        return any(store.may_lack(event.record) for event in queued)
+
+    def prev_kv_from(self, store: Store) -> float:
+        """Return the first revision whose events include their previous values; infinity if none do.
+
+        As in etcd, a previous value is omitted if a compaction has removed it.
+        """
+        return max(self._compacted, store.intact_from) + 1 if self.prev_kv else inf
 
     def wants(self, event: Event) -> bool:
         """Return whether the event is at or after ``next_revision`` and passes the filters."""
@@ -135,7 +159,7 @@ class Watcher:
             False if the queue was full. It is then dropped, and the watcher lags from the first dropped
                 event.
         """
-        if len(self._pending) >= _MAX_PENDING or self._pending_bytes >= _MAX_PENDING_BYTES:
+        if len(self._pending) >= self._pending_max or self._pending_bytes >= _MAX_PENDING_BYTES:
             self.fall_behind(0)
             return False
         self._pending.append(event)
@@ -153,7 +177,7 @@ class Watcher:
     def _size_of(self, event: Event, store: Store) -> int:
         """Return at least the size of the encoded event. Its values may have to be read from disk."""
         size = _encoded_size(store.data_of(event.record))
-        if self.prev_kv and event.previous is not None and event.record.mod_revision > store.compacted:
+        if event.previous is not None and event.record.mod_revision >= self.prev_kv_from(store):
             size += _encoded_size(store.data_of(event.previous))
         return size
 
@@ -259,15 +283,15 @@ class EventEncoder:
         self._fields: dict[tuple[int, int, bool], bytes] = {}  # by revision, position in it, and prev_kv
         self._bytes = 0
 
-    def encode(self, events: list[Event], store: Store, prev_kv: bool) -> list[bytes]:
+    def encode(self, events: list[Event], store: Store, prev_kv_from: float) -> list[bytes]:
         """Return each event as field 11 of a ``WatchResponse``.
 
-        As in etcd, prev_kv is omitted if it belongs to a compacted revision.
+        The events from the revision ``prev_kv_from`` on include their previous values.
         """
         fields = []
         for event in events:
             revision = event.record.mod_revision
-            key = (revision, event.record.sub, prev_kv and revision > store.compacted)
+            key = (revision, event.record.sub, revision >= prev_kv_from)
             fields.append(self._fields.get(key) or self._add(key, event, store))
         return fields
 

@@ -242,7 +242,7 @@ def test_watcher_receives_large_evicted_values_in_bounded_batches() -> None:
     store.mark_persisted(store.take_fresh()[0])
     store.value_cache.limit = 4_000_000
     watcher = Watcher(
-        1, b"", None, 2, start_revision=2,
+        1, b"", None, 2, start_revision=2, compacted=-1, pending_max=1000,
         no_put=False, no_delete=False, prev_kv=False, fragment=False, progress_notify=False,
     )  # fmt: skip
     delivered: list[int] = []

@@ -18,6 +18,7 @@ from tercet.core import rpc_errors
 from tercet.core.raft.types import AppendRequest, Entry, HeartbeatRequest, Message, ProposeRequest
 from tercet.core.rpc_errors import RpcError, RpcUnknown, Status
 from tercet.core.wire.peer import (
+    CALLS_MAX,
     FORMAT_VERSION,
     FRAME_BYTES_MAX,
     MAGIC,
@@ -189,14 +190,13 @@ async def test_pending_call_fails_on_timeout_or_disconnect() -> None:
         with pytest.raises(RpcError) as error:
             await peers.call(2, "never", b"", 0.01)
         assert error.value == rpc_errors.TIMEOUT
-        assert not peers.peers[2].calls
         with trio.CancelScope() as scope:
             scope.cancel()
             await peers.call(2, "never", b"", 60)
-        assert not peers.peers[2].calls, "a cancelled call is forgotten"
+        assert len(peers.peers[2].windows) == 2, "the peer is still running both"
 
         async def cut() -> None:
-            while not peers.peers[2].calls:
+            while len(peers.peers[2].calls) < 3:
                 await trio.lowlevel.checkpoint()
             one.connections[-1].close()
 
@@ -204,6 +204,23 @@ async def test_pending_call_fails_on_timeout_or_disconnect() -> None:
             nursery.start_soon(cut)
             with pytest.raises(RpcUnknown):
                 await peers.call(2, "never", b"", 60)
+
+
+async def test_calls_beyond_the_window_queue_and_delay_no_other_method() -> None:
+    async with harness() as one, connected_peers(one) as peers:
+        peer = peers.peers[2]
+        for _ in range(CALLS_MAX):
+            with pytest.raises(RpcUnknown):
+                await peers.call(2, "never", b"", 0)
+        with pytest.raises(RpcError) as error:
+            await peers.call(2, "never", b"", 0.01)
+        assert error.value == rpc_errors.NOT_PROPOSED
+        async with trio.open_nursery() as nursery:
+            for _ in range(CALLS_MAX + 50):
+                nursery.start_soon(peers.call, 2, "echo", b"", 90)
+        one.connections[-1].close()
+        await until(lambda: not peer.calls)
+        assert not peer.windows
 
 
 async def test_call_to_a_disconnected_peer_fails_as_unavailable() -> None:

@@ -13,7 +13,7 @@ from tercet.core.mvcc import incremental, pagination
 from tercet.core.raft.state import Config
 from tercet.core.wire.http2.limits import Http2Limits
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
-from tercet.net.config import MemberConfig
+from tercet.net.config import MemberConfig, SharedLimits
 from tercet.net.node.node import Limits
 from tercet.net.server.limits import ServerLimits
 from tercet.sim.faults.knobs import (
@@ -58,7 +58,7 @@ def test_constant_is_patched_in_every_importing_module(name: str) -> None:
 def test_config_knobs_are_fields_and_do_not_exceed_defaults() -> None:
     for name in set(KNOBS) - set(CONSTANTS):
         if name.startswith(LIMIT):
-            owners = (Config, Limits, ServerLimits, Http2Limits)
+            owners = (Config, Limits, ServerLimits, Http2Limits, SharedLimits)
             assert sum(name.removeprefix(LIMIT) in owner.__annotations__ for owner in owners) == 1, name
         else:
             assert max(KNOBS[name]) <= (getattr(MemberConfig(), name) or 1)  # 0 turns a feature off

@@ -14,7 +14,6 @@ from tercet.core.machine import Command
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.background import lease_expiry
 from tercet.net.server.pipeline import PipelinedStream, RequestBatch, StreamClient
-from tercet.net.server.services import renewals
 from tercet.net.world import World
 
 from ....simulated_host import run_in_world
@@ -43,13 +42,15 @@ def grant(harness: ServiceHarness, ttl: int, lease_id: int = 0) -> rpc.LeaseGran
     return response
 
 
-def start_renewals(harness: ServiceHarness, *requests: int | bytes, **metadata: str) -> RequestBatch:
+def start_renewals(
+    harness: ServiceHarness, *requests: int | bytes, connection: str | None = None, **metadata: str
+) -> RequestBatch:
     """Start one batch of renewals. A request is a lease ID or a serialized message."""
     messages = [
         one if isinstance(one, bytes) else rpc.LeaseKeepAliveRequest(ID=one).SerializeToString()
         for one in requests
     ]
-    batch = RequestBatch(messages, metadata, "", StreamClient(), None, lambda: None)
+    batch = RequestBatch(messages, metadata, "", StreamClient(connection), None, lambda: None)
     cast("PipelinedStream", harness.services.stream["/etcdserverpb.Lease/LeaseKeepAlive"]).handler(batch)
     return batch
 
@@ -344,9 +345,7 @@ def test_leases_on_one_stream_survive_a_round_trip_that_is_a_third_of_their_ttl(
     with_harness(test)
 
 
-def test_renewal_behind_one_that_waits_for_the_log_keeps_its_lease(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(renewals, "_SINGLE_CALLS_MAX", 2)
-
+def test_renewal_behind_one_that_waits_for_the_log_keeps_its_lease() -> None:
     async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
         applied, waiting = trio.Event(), []
 
@@ -368,7 +367,7 @@ def test_renewal_behind_one_that_waits_for_the_log_keeps_its_lease(monkeypatch: 
         responses = [await stream.response() for _ in range(9)]
         assert [(one.ID, one.TTL) for one in responses] == [(1, 0), (2, 0), (3, 0), *[(7, 2)] * 6]
 
-    with_harness(test)
+    with_harness(test, limits={"peer_calls": 2})
 
 
 def test_malformed_renewal_ends_its_batch_after_the_earlier_responses() -> None:
@@ -381,18 +380,58 @@ def test_malformed_renewal_ends_its_batch_after_the_earlier_responses() -> None:
     with_harness(test)
 
 
-def test_renewals_beyond_the_limit_are_rejected(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(renewals, "_PENDING_MAX", 2)
-
+def test_renewals_beyond_the_limit_are_rejected_only_on_the_connection_that_has_filled_it() -> None:
     async def test(harness: ServiceHarness, _: trio.Nursery) -> None:
         for _round in range(2):
-            accepted, rejected = start_renewals(harness, 7, 8), start_renewals(harness, 9)
+            accepted = start_renewals(harness, 7, 8, 7, 8, 7, connection="busy")
+            rejected = start_renewals(harness, 9, connection="busy")
+            other = start_renewals(harness, 9, connection="other")
             await harness.world.clock.sleep(0.01)
-            assert (len(accepted.responses), rejected.error) == (2, rpc_errors.TOO_MANY_REQUESTS)
+            assert (len(accepted.responses), rejected.error) == (5, rpc_errors.TOO_MANY_REQUESTS)
+            assert (len(other.responses), other.error) == (1, None)
 
-    with_harness(test)
+    with_harness(test, limits={"pending_renewals": 2})
+
+
+def test_connections_take_turns_with_renewals_that_need_the_log() -> None:
+    async def test(harness: ServiceHarness, _: trio.Nursery) -> None:
+        async def call_leader(method: str, payload: bytes) -> bytes:
+            if method == "lease/renew-batch":
+                return msgspec.msgpack.encode([None] * len(msgspec.msgpack.decode(payload)))
+            await harness.world.clock.sleep(0.1)
+            return await harness.member.calls[method](payload)
+
+        harness.member.call_leader = call_leader  # type: ignore[method-assign]
+        busy = start_renewals(harness, *range(1, 30))
+        other = start_renewals(harness, 99)
+        await harness.world.clock.sleep(0.35)
+        assert other.responses and not busy.responded
+
+    with_harness(test, limits={"peer_calls": 1})
+
+
+def test_renewal_does_not_wait_for_calls_to_a_former_leader_or_fail_at_an_overloaded_one() -> None:
+    async def test(harness: ServiceHarness, _: trio.Nursery) -> None:
+        rejections = [rpc_errors.TOO_MANY_REQUESTS]
+
+        async def call_leader(method: str, payload: bytes) -> bytes:
+            if harness.member.leader_id == 998:
+                await trio.sleep_forever()
+            if rejections:
+                raise rejections.pop().with_traceback(None)
+            return msgspec.msgpack.encode([60])
+
+        harness.member.call_leader = call_leader  # type: ignore[method-assign]
+        harness.member.change_leader(998)
+        start_renewals(harness, 7)
+        await harness.world.clock.sleep(0.1)
+        queued = start_renewals(harness, 8)
+        await harness.world.clock.sleep(0.1)
+        harness.member.change_leader(999)
+        await harness.world.clock.sleep(0.1)
+        assert (len(queued.responses), queued.error) == (1, None)
+
+    with_harness(test, limits={"peer_calls": 1})
 
 
 def test_time_to_live_is_retried_until_a_leader_responds() -> None:
@@ -456,7 +495,7 @@ def test_renewals_that_are_split_between_calls_to_the_leader_get_their_own_resul
         requests = [(1, 2), (3, 4, 5, 6, 7), (8,)]
         batches = [start_renewals(harness, *ids) for ids in requests]
         await harness.world.clock.sleep(0.01)
-        assert sorted(forwarded) == [[1, 2, 3], [4, 5, 6], [7, 8]]
+        assert sorted(forwarded) == [[1, 2, 3], [6, 7], [8, 4, 5]]
         for ids, batch in zip(requests, batches, strict=True):
             responses = map(rpc.LeaseKeepAliveResponse.FromString, batch.responses)
             assert [(one.ID, one.TTL) for one in responses] == [(one, 10 * one) for one in ids]

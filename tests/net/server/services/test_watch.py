@@ -520,7 +520,7 @@ def test_responses_are_split_only_between_revisions(rows: list[tuple[int, int]],
         for sub, (revision, size) in enumerate(sorted(rows))
     ]
     watcher = Watcher(
-        1, b"", None, 2, start_revision=2,
+        1, b"", None, 2, start_revision=2, compacted=-1, pending_max=1000,
         no_put=False, no_delete=False, prev_kv=True, fragment=False, progress_notify=False,
     )  # fmt: skip
     watcher.lagging = False
@@ -534,7 +534,7 @@ def test_responses_are_split_only_between_revisions(rows: list[tuple[int, int]],
         taken, _ = watcher.take(store, limit)
     size = len(taken)
     assert taken == events[:size] and (size or not events)
-    assert sum(map(len, EventEncoder().encode(taken, store, True))) <= limit
+    assert sum(map(len, EventEncoder().encode(taken, store, 0))) <= limit
     assert not {e.record.mod_revision for e in events[:size]} & {e.record.mod_revision for e in events[size:]}
 
 
@@ -658,6 +658,7 @@ def test_large_revision_is_read_incrementally_and_delivered_whole(
         expected.append((b"k-last", 4, True))
         assert found == expected[: len(found)] and len(found) in (0, 80, 81)
         await trio.lowlevel.checkpoint()
+        await harness.world.clock.sleep(0.1)
         assert harness.member.machine.store.purge(1000), "no revision may remain pinned"
 
     with_harness(test)
@@ -718,11 +719,74 @@ def test_slow_watch_is_cancelled_if_any_pending_value_is_compacted() -> None:
         is_there = rpc.Compare(key=b"k1", target=rpc.Compare.VALUE, value=b"v" * 200)
         assert harness.request("KV/Txn", rpc.TxnRequest(compare=[is_there])).succeeded
         revision = overwrite_and_compact(harness, backend, b"k1", b"k2")
+        await harness.world.clock.sleep(2.2)
+        backend.commit()
         assert events_of(await stream.response()) == [(b"k0", 2, True)]
         response = await stream.response()
         assert (response.canceled, response.compact_revision) == (True, revision)
 
     with_harness(test)
+
+
+@pytest.mark.parametrize("cause", ["watcher_events", "_MANY_EVENTS", "_MAX_DELIVERIES", "evicted values"])
+def test_compaction_cancels_only_the_watcher_of_a_slow_client(
+    cause: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if cause.startswith("_"):
+        monkeypatch.setattr(watch_hub, cause, 3)
+
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        store = harness.member.machine.store
+        backend = FakeValueBackend(store)
+        names = [b"k%02d" % number for number in range(10)]
+        for name in names:
+            harness.put(name, b"old")
+        slow = harness.open(nursery, "Watch/Watch", window=0)
+        await started(slow, create(range_end=b"l"))
+        harness.put(b"k00", b"old")
+        await harness.world.clock.sleep(0.01)  # its response blocks until the client reads
+        streams = [harness.open(nursery, "Watch/Watch") for _ in range(5)]
+        for stream in streams:
+            await started(stream, create(range_end=b"l", prev_kv=True))
+        harness.request("KV/DeleteRange", rpc.DeleteRangeRequest(key=b"k", range_end=b"l"))
+        backend.commit()
+        revision = overwrite_and_compact(harness, backend, b"other")
+        late = harness.open(nursery, "Watch/Watch")
+        await started(late, create(range_end=b"l", start_revision=revision - 1))
+        assert (await late.response()).compact_revision == revision
+        for stream in streams:
+            events = (await stream.response()).events
+            assert [(event.kv.key, event.prev_kv.value) for event in events] == [
+                (key, b"old") for key in names
+            ]
+        await harness.world.clock.sleep(0.4)
+        assert store.compaction_blocked
+        await harness.world.clock.sleep(0.3)
+        backend.commit()
+        assert store.purged == revision
+        assert len((await slow.response()).events) == 1
+        assert (await slow.response()).compact_revision == revision
+
+    with_harness(
+        test, limits={"watch_stall_ms": 500, "watcher_events": 3 if cause == "watcher_events" else 1000}
+    )
+
+
+def test_compaction_waits_for_no_watcher_beyond_the_retention_time() -> None:
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        store = harness.member.machine.store
+        stream = harness.open(nursery, "Watch/Watch", window=0)
+        await started(stream, create())
+        for _ in range(2):
+            harness.put(b"k")
+            await harness.world.clock.sleep(0.01)
+        overwrite_and_compact(harness, FakeValueBackend(store), b"k")
+        await harness.world.clock.sleep(0.2)
+        assert store.compaction_blocked
+        await harness.world.clock.sleep(0.2)
+        assert not store.compaction_blocked
+
+    with_harness(test, limits={"watch_retention_ms": 300})
 
 
 @pytest.mark.parametrize("turns", range(12))
@@ -743,7 +807,7 @@ def test_compaction_during_delivery_cannot_corrupt_a_response(
             await trio.lowlevel.checkpoint()
         overwrite_and_compact(harness, backend, *names)
         response = await stream.response()
-        assert response.canceled or [key for key, _, _ in events_of(response)] == names
+        assert [key for key, _, _ in events_of(response)][: len(names)] == names
 
     with_harness(test)
 
