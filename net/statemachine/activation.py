@@ -105,7 +105,9 @@ class Activation(Transaction):
         if self.scope.rows[f"{definition.name}.{stored.row}"].size <= limit:
             data = encode(self._plain(stored, steps))
             if name in definition.tables or len(data) <= limit / _MOVE_FACTOR:
-                return Codec(definition.dict_type(name), name).decode(data)
+                decode = Codec(definition.dict_type(name), name).decode
+                self.stored_models.add(decode, data)
+                return decode(data)
         raise ValueError(f"the table {name} is too large for a dict: keep it a tercet.Table")
 
     def former_value(self, name: str) -> Any:

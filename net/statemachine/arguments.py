@@ -49,9 +49,11 @@ def _with_sorted_sets(value: Any) -> Any:
 
 
 @cache
-def json_reader(function: Callable[..., Any], name: str) -> Callable[[str | bytes], Any]:
+def json_reader(
+    function: Callable[..., Any], name: str, *, validate: bool = False
+) -> Callable[[str | bytes], Any]:
     """Return a JSON decoder for the declared type of a parameter, or of the result (``"return"``)."""
-    return reader(msgspec.json.Decoder, get_type_hints(function).get(name, Any), validate=name != "return")
+    return reader(msgspec.json.Decoder, get_type_hints(function).get(name, Any), validate=validate)
 
 
 def encode_arguments(
@@ -63,7 +65,8 @@ def encode_arguments(
     A built-in value is converted to the declared type of its parameter, such as a tuple to ``list[int]``.
 
     Args:
-        is_stored: Include the unset fields of models, because a later class may have other defaults.
+        is_stored: Include the unset fields of models, because a later class may have other defaults, and
+            leave their validation to the caller.
         is_stable: Return the same text in every process, as the retry of an idempotency key needs.
 
     Raises:
@@ -84,7 +87,7 @@ def encode_arguments(
     for name, value in given.items():
         if type(value) not in EXACT_IN_JSON:
             try:
-                decoded = json_reader(function, name)(encode(value))
+                decoded = json_reader(function, name, validate=not is_stored)(encode(value))
             except msgspec.ValidationError:
                 continue
             what = f"the argument {name} of {function.__qualname__}"

@@ -7,7 +7,8 @@ these. An ``int`` where a ``float`` is declared is allowed, as in Python's typin
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from functools import cached_property, lru_cache
 from typing import Any, Final, get_origin
@@ -18,8 +19,8 @@ from msgspec import inspect as types
 from .models import has_models, is_model, model_as_dict, reader, type_info, walk
 
 __all__ = [
-    "EXACT_IN_JSON", "NESTING_MAX", "Codec", "check_models", "check_round_trip", "encode", "field_names",
-    "fill_defaults", "to_json", "type_parts",
+    "EXACT_IN_JSON", "NESTING_MAX", "Codec", "StoredModels", "check_models", "check_round_trip", "encode",
+    "field_names", "fill_defaults", "to_json", "type_parts",
 ]  # fmt: skip
 
 EXACT_IN_JSON: Final = frozenset({type(None), bool, int, str})
@@ -32,6 +33,47 @@ encode: Final = msgspec.msgpack.Encoder(enc_hook=model_as_dict).encode
 to_json: Final = msgspec.json.Encoder(enc_hook=model_as_dict).encode
 
 
+class StoredModels(msgspec.Struct):
+    """The Pydantic models in the stored values that one call has read.
+
+    A model that equals one of them is not validated again when the call returns it, emits it, or writes it
+    back next to a changed value. Its validators may have become stricter, or may depend on the time.
+
+    Recording a read is cheap. The values are decoded a second time only after a validator has objected.
+    """
+
+    reads: list[tuple[Callable[[Any], Any], bytes | str]] = []  # decoders with their data, not yet indexed
+    index: set[Hashable] | None = None  # the ``_content`` of each model; None: no lookup has needed it
+
+    def add(self, decode: Callable[[Any], Any], data: bytes | str) -> None:
+        """Record that the call has read the value ``decode(data)``."""
+        self.reads.append((decode, data))
+
+    def __bool__(self) -> bool:
+        return bool(self.reads or self.index)
+
+    def __contains__(self, model: object) -> bool:
+        if self.index is None:
+            self.index = set()
+        while self.reads:
+            decode, data = self.reads.pop()
+            _content(decode(data), self.index)
+        return _content(model, set()) in self.index
+
+
+def _content(value: Any, models: set[Hashable]) -> Hashable:
+    """Return a key that equal values of equal types share, and add the key of each model to ``models``."""
+    parts = _parts(value)
+    if parts is None:
+        return repr(value)
+    keys = [_content(part, models) for part in parts]
+    kind: Any = type(value)
+    content = (kind, frozenset(keys) if isinstance(value, set | frozenset) else tuple(keys))
+    if is_model(kind):
+        models.add(content)
+    return content
+
+
 class Codec:
     """Encodes and decodes the values of one type. Raises ``TypeError`` for an unsupported type.
 
@@ -39,12 +81,13 @@ class Codec:
         name: Names the values in error messages.
     """
 
-    __slots__ = ("_has_open_records", "_validate", "decode", "name", "plain")
+    __slots__ = ("_has_open_records", "_validate", "decode", "has_models", "name", "plain")
 
     def __init__(self, kind: Any, name: str) -> None:
         self.name = name
         self.decode: Callable[[bytes], Any] = reader(msgspec.msgpack.Decoder, kind)
-        self._validate = reader(msgspec.msgpack.Decoder, kind, validate=True) if has_models(kind) else None
+        self.has_models = has_models(kind)
+        self._validate = reader(msgspec.msgpack.Decoder, kind, validate=True) if self.has_models else None
         #: Whether the type has a class whose instances accept attributes that are not fields.
         self._has_open_records = any(
             isinstance(one, types.DataclassType | types.StructType)
@@ -66,30 +109,46 @@ class Codec:
             needs_check = self._has_open_records and _has_other_attributes(value)
         except _ERRORS as problem:
             raise TypeError(f"{self.name} cannot be stored: {problem}") from None
-        return self.check(value, data) if needs_check else data
+        if needs_check:
+            self._check_round_trip(value, data)
+        return data
 
-    def check(self, value: Any, data: bytes) -> bytes:
-        """Return ``data``, the encoding of ``value``. Raises ``TypeError`` unless it decodes to it."""
+    def check(self, value: Any, data: bytes, stored: StoredModels | None = None) -> bytes:
+        """Return ``data``, the encoding of ``value``. Raises ``TypeError`` unless it decodes to it.
+
+        Args:
+            stored: The models that are not validated; None: all are.
+        """
+        self._check_round_trip(value, data)
+        if self._validate is not None:
+            check_models(value, data, self._validate, self.name, stored)
+        return data
+
+    def _check_round_trip(self, value: Any, data: bytes) -> None:
         if type(value) is not self.plain:
             try:
                 decoded = self.decode(data)
             except _ERRORS as problem:
                 raise TypeError(f"{self.name} does not have its declared type: {problem}") from None
             check_round_trip(value, decoded, self.name)
-            if self._validate is not None:
-                check_models(value, data, self._validate, self.name)
-        return data
 
 
-def check_models(value: Any, data: bytes, validate: Callable[[bytes], Any], what: str) -> None:
+def check_models(
+    value: Any, data: bytes | str, validate: Callable[..., Any], what: str, stored: StoredModels | None
+) -> None:
     """Raise ``TypeError`` unless the validators of the models in ``value`` accept it and leave it unchanged.
 
     Args:
         data: The encoding of ``value``.
         validate: A ``reader`` that validates.
+        stored: The models that are not validated; None: all are.
     """
+    if stored:
+        with suppress(Exception):  # a validator may raise anything for a value of an earlier release
+            if _difference(value, validate(data), False, NESTING_MAX) is None:
+                return
     try:
-        validated = validate(data)
+        validated = validate(data, stored or None)
     except msgspec.ValidationError as problem:
         raise TypeError(f"{what} is invalid: {problem}") from None
     if found := _difference(value, validated, False, NESTING_MAX):

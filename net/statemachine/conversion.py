@@ -11,7 +11,7 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from .codec import Codec, encode, to_json
+from .codec import Codec, StoredModels, encode, to_json
 from .schema import Step, Stored
 from .shape import TABLE, Outer, Shape, as_plain, children, resolve
 
@@ -169,6 +169,7 @@ class StampedCodec(Codec):
 
     def __init__(self, base: Codec, stored: Stored, functions: Functions, origins: Origins) -> None:
         self.name, self.plain, self.decode = base.name, None, self._decode
+        self.has_models = base.has_models
         self._base = base
         self._shape = stored.shape.parts["value"] if stored.shape.kind == TABLE else stored.shape
         self._has_hidden = any(one.is_hidden for one in self._shape.nested())
@@ -210,9 +211,10 @@ class StampedCodec(Codec):
             data = encode(visible)
         return self._prefix + data
 
-    def check(self, value: Any, data: bytes) -> bytes:
+    def check(self, value: Any, data: bytes, stored: StoredModels | None = None) -> bytes:
         """See ``Codec.check``."""
-        self._base.check(value, self._base.encode(value) if self._has_hidden else data[len(self._prefix) :])
+        visible = self._base.encode(value) if self._has_hidden else data[len(self._prefix) :]
+        self._base.check(value, visible, stored)
         return data
 
     def _remember(self, shape: Shape, data: Any, value: Any, outer: Outer) -> None:

@@ -17,7 +17,16 @@ from msgspec.structs import asdict, astuple
 from tercet.core.rpc_errors import Status
 
 from .class_checks import check_class, event_classes, members_of
-from .codec import EXACT_IN_JSON, Codec, check_models, check_round_trip, fill_defaults, to_json, type_parts
+from .codec import (
+    EXACT_IN_JSON,
+    Codec,
+    StoredModels,
+    check_models,
+    check_round_trip,
+    fill_defaults,
+    to_json,
+    type_parts,
+)
 from .conversion import Origins, StampedCodec
 from .declare import CONVERTS, Field, Method
 from .errors import InvalidCall
@@ -69,9 +78,14 @@ class Function:
             )
             for is_array in (True, False)
         )
-        self._in_order, self._by_name = (
-            _reader(function, "arguments", one, validate=True) for one in (in_order, by_name)
+        self._in_order = _reader(function, "arguments", in_order, validate=True)
+        self._by_name = _reader(function, "arguments", by_name, validate=True)
+        #: Whether a parameter has a Pydantic model. Only then do the readers of timers differ.
+        self.has_models = has_models(by_name)
+        self._stored_in_order = (
+            _reader(function, "arguments", in_order) if self.has_models else self._in_order
         )
+        self._stored_by_name = _reader(function, "arguments", by_name) if self.has_models else self._by_name
         result = hints.get("return", Any)
         self._read_result = _reader(function, "result", result)
         self._validate_result = (
@@ -86,20 +100,20 @@ class Function:
         shown = ", ".join(str(one.replace(annotation=_TypeRepr(hints.get(one.name, Any)))) for one in names)
         self.signature = f"({shown})" + (f" -> {_TypeRepr(result)!r}" if "return" in hints else "")
 
-    def call(self, machine: Any, arguments: str) -> bytes:
-        """Call the method and return its result as JSON. Propagates its exceptions and those of ``read``."""
-        given, function = self.read(arguments), self.function
+    def call(self, machine: Any, given: msgspec.Struct, stored: StoredModels) -> bytes:
+        """Call the method with decoded arguments, and return its result as JSON. It may raise anything."""
+        function = self.function
         result = (
             function(machine, *astuple(given)) if self._by_position else function(machine, **asdict(given))
         )
-        data = to_json(result) if type(result) in self._exact else self._encode_result(result)
+        data = to_json(result) if type(result) in self._exact else self._encode_result(result, stored)
         if len(data) > RESULT_BYTES_MAX:
             size = f"{len(data):,} bytes, more than {RESULT_BYTES_MAX:,}"
             text = f"the result of {function.__qualname__} has {size}: return it in pages"
             raise InvalidCall(Status.RESOURCE_EXHAUSTED, text)
         return data
 
-    def _encode_result(self, result: Any) -> bytes:
+    def _encode_result(self, result: Any, stored: StoredModels) -> bytes:
         """Raise ``TypeError`` if the caller would decode another value."""
         if type(result) is Table:
             result = dict(result.items())
@@ -115,27 +129,50 @@ class Function:
         if decoded != result:
             check_round_trip(result, decoded, what)
         if self._validate_result is not None:
-            check_models(decoded, data, self._validate_result, what)
+            check_models(decoded, data, self._validate_result, what, stored)
         return data
 
     def read(self, arguments: str) -> msgspec.Struct:
-        """Decode the arguments, which runs their ``__post_init__``. May raise ``InvalidCall``."""
-        by_name = "{" in arguments and arguments.lstrip()[0] == "{"
+        """Decode and validate the arguments of a caller. May raise ``InvalidCall``."""
+        return self._read(arguments, self._in_order, self._by_name)
+
+    def read_stored(self, arguments: str) -> msgspec.Struct:
+        """Decode the arguments of a timer. No validator runs, only ``__post_init__``. Raises as ``read``."""
+        return self._read(arguments, self._stored_in_order, self._stored_by_name)
+
+    def check_timer(self, name: str, arguments: str, stored: StoredModels) -> None:
+        """Validate the arguments of a timer that is being set, because nothing does when it fires.
+
+        Raises:
+            InvalidCall: They do not have the declared types.
+            TypeError: A validator rejects or changes them.
+        """
+        given = self.read_stored(arguments)
+        if self.has_models:
+            validate = self._by_name if _is_object(arguments) else self._in_order
+            check_models(given, arguments, validate, f"an argument of the timer {name!r}", stored)
+
+    def _read(
+        self, arguments: str, read_list: Callable[[str], Any], read_object: Callable[[str], Any]
+    ) -> msgspec.Struct:
+        by_name = _is_object(arguments)
         try:
-            found: msgspec.Struct = (self._by_name if by_name else self._in_order)(arguments or "[]")
+            found: msgspec.Struct = (read_object if by_name else read_list)(arguments or "[]")
         except (msgspec.DecodeError, RecursionError) as problem:
-            wrong = str(problem) if by_name else self._describe_error(arguments or "[]") or problem
+            wrong = (
+                str(problem) if by_name else self._describe_error(arguments or "[]", read_object) or problem
+            )
             text = f"{self.function.__qualname__}{self.signature}: {wrong}"
             raise InvalidCall(Status.INVALID_ARGUMENT, text) from None
         return found
 
-    def _describe_error(self, arguments: str) -> str:
+    def _describe_error(self, arguments: str, read_object: Callable[[Any], Any]) -> str:
         """Describe the error in an argument list by parameter name; return "" if it is not a list."""
         try:
             given = msgspec.json.decode(arguments, type=list[msgspec.Raw])
             if len(given) > len(self.parameters):
                 return f"got {len(given)} arguments, at most {len(self.parameters)} expected"
-            self._by_name(to_json(dict(zip(self.parameters, given, strict=False))))
+            read_object(to_json(dict(zip(self.parameters, given, strict=False))))
         except msgspec.ValidationError as problem:
             return str(problem)
         except (msgspec.DecodeError, RecursionError):
@@ -332,9 +369,13 @@ def definition_of(machine: Any) -> Definition:
 _cached: Final[Callable[[Any], Definition]] = lru_cache(Definition)  # simulations need it for every world
 
 
+def _is_object(arguments: str) -> bool:
+    return "{" in arguments and arguments.lstrip()[0] == "{"
+
+
 def _reader(
     function: Callable[..., Any], what: str, kind: Any, *, validate: bool = False
-) -> Callable[[str | bytes], Any]:
+) -> Callable[..., Any]:
     try:
         for one in type_parts(kind):
             if isinstance(one, types.DictType) and isinstance(one.key_type, _NO_JSON_KEYS):

@@ -5,7 +5,8 @@ generated ``msgspec.Struct`` with the same fields. A model is therefore encoded 
 of its fields. Aliases and custom serializers play no part.
 
 Validators run on arguments and before a value is stored. They do not run when a stored value is read, because
-a validator that has changed, or that looks at the clock, would make acknowledged data unreadable.
+a validator that has changed, or that looks at the clock, would make acknowledged data unreadable. For the
+same reason, they do not reject a stored model that a call passes on unchanged (``codec.StoredModels``).
 
 This module never imports Pydantic. A program that has not imported it has no models.
 """
@@ -14,7 +15,7 @@ from __future__ import annotations
 
 import sys
 from collections import abc
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from dataclasses import MISSING, fields, is_dataclass
 from datetime import date, datetime
 from enum import Enum
@@ -69,12 +70,13 @@ def has_models(kind: Any) -> bool:
     return "pydantic" in sys.modules and any(map(is_model, _annotations_in(kind, {})))
 
 
-def reader(decoder: Any, kind: Any, *, validate: bool = False) -> Callable[[Any], Any]:
+def reader(decoder: Any, kind: Any, *, validate: bool = False) -> Callable[..., Any]:
     """Return a function that decodes a ``kind``. It raises ``msgspec.DecodeError`` for invalid data.
 
     Args:
         decoder: ``msgspec.json.Decoder`` or ``msgspec.msgpack.Decoder``.
-        validate: Run the validators of the models.
+        validate: Run the validators of the models. If ``kind`` has any, the function takes an optional second
+            argument: a container of the models that are exempt.
 
     Raises:
         TypeError: The type is not supported.
@@ -91,7 +93,7 @@ def reader(decoder: Any, kind: Any, *, validate: bool = False) -> Callable[[Any]
         return decoder(kind).decode  # type: ignore[no-any-return]
     wire = _WireTypes(validate)
     decode = decoder(wire.of(kind)).decode
-    return lambda data: wire.restore(decode(data))
+    return lambda data, exempt=None: wire.restore(decode(data), exempt)
 
 
 def type_info(kind: Any) -> types.Type:
@@ -299,21 +301,25 @@ class _WireTypes:
         struct.__annotations__ = {one.name: self.of(one.kind, model) for one in attributes}
         return struct
 
-    def restore(self, value: Any) -> Any:
+    def restore(self, value: Any, exempt: Container[Any] | None) -> Any:
         """Replace the generated Structs in a decoded value by instances of the declared classes."""
         kind = type(value)
         if kind in (list, tuple, set, frozenset):
-            return kind(map(self.restore, value))
+            return kind([self.restore(item, exempt) for item in value])
         if kind is dict:
-            return {self.restore(key): self.restore(one) for key, one in value.items()}
+            return {self.restore(key, exempt): self.restore(one, exempt) for key, one in value.items()}
         if kind not in self.origins:
             return value
         cls, tag = self.origins[kind]
         given = msgspec.structs.asdict(value).items()
-        values = tag | {name: self.restore(one) for name, one in given if one is not msgspec.UNSET}
-        if self._validate and is_model(cls):
-            return _validated(cls, values)
-        return _constructed(cls, values)
+        values = tag | {name: self.restore(one, exempt) for name, one in given if one is not msgspec.UNSET}
+        if not (self._validate and is_model(cls)):
+            return _constructed(cls, values)
+        if exempt is not None and len(values) == len(cls.__pydantic_fields__):
+            model = _constructed(cls, values)
+            if model in exempt:
+                return model
+        return _validated(cls, values)
 
 
 def _reject_constraints(metadata: tuple[Any, ...]) -> None:

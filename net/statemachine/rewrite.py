@@ -19,7 +19,7 @@ from tercet.core.group import Group
 from .attempts import GIVEN_UP, Attempts, Suspect, code_identity, suspect
 from .codec import encode, to_json
 from .conversion import StampedCodec, convert_json, needs_conversion
-from .definition import Definition
+from .definition import Definition, Function
 from .errors import MESSAGE_CHARACTERS_MAX
 from .layout import EVENT_BYTES_MAX, EVENTS, REWRITES, SCHEMAS, TIMERS, Event, PendingRows, Timer, Write
 from .schema import Schema, Step
@@ -273,7 +273,7 @@ class Rewrite(Transaction):
         definition, timer = self.scope.definition, _timer(data)
         arguments = _arguments(definition, timer)
         if timer.method in definition.methods:  # the old form is about to be overwritten
-            definition.methods[timer.method].read(arguments)
+            definition.methods[timer.method].read_stored(arguments)
         return encode(replace(timer, arguments=arguments, version=definition.schema.version))
 
     def _describe(self, key: bytes, data: bytes) -> str:
@@ -291,12 +291,15 @@ class TimerCall(Transaction):
 
     timer: Timer | None = None
 
-    def execute(self) -> Outcome:
-        """Convert the arguments if the rewrite has not reached them yet, and run the command."""
+    def _read_arguments(self, function: Function) -> msgspec.Struct:
+        """Decode the arguments as a stored value. Convert them if the rewrite has not reached them yet."""
         assert self.timer is not None
         if TIMERS in self.scope.definition.active.stored:
             self.arguments = _arguments(self.scope.definition, self.timer)
-        return super().execute()
+        given = function.read_stored(self.arguments)
+        if function.has_models:
+            self.stored_models.add(function.read_stored, self.arguments)
+        return given
 
     def cancel_timer(self, name: str) -> bool:
         """Implement ``StateMachine.cancel_timer``. The timer that is firing no longer counts as set."""

@@ -17,8 +17,9 @@ from .arguments import encode_arguments, json_reader
 from .declare import Method
 from .definition import definition_of
 from .errors import is_declared
-from .layout import EVENTS, Event, PendingRows, Time
+from .layout import EVENTS, Event, PendingRows, Time, Timer
 from .models import reader
+from .rewrite import TimerCall
 from .timers import TimerQueue
 from .transaction import Outcome, Scope, Transaction
 
@@ -81,7 +82,7 @@ class Standalone:
             self._time = timer.due
             self._timers.remove(timer)
             try:
-                self._call(machine, timer.method, timer.arguments)
+                self._call(machine, timer.method, timer.arguments, timer)
             except BaseException as problem:
                 if not is_declared(problem):
                     self._timers.put_failed(timer, self._time, type(problem).__name__)
@@ -98,9 +99,13 @@ class Standalone:
         events = (msgspec.msgpack.decode(row, type=Event) for row in rows.values())
         return [by_name[one.type](one.data) for one in events if one.type in by_name]
 
-    def _call(self, machine: Any, name: str, arguments: str) -> bytes:
+    def _call(self, machine: Any, name: str, arguments: str, timer: Timer | None = None) -> bytes:
         self._store_fields(machine)
-        transaction = Transaction(self._scope(), self._definition.methods[name], arguments)
+        function = self._definition.methods[name]
+        if timer is None:
+            transaction = Transaction(self._scope(), function, arguments)
+        else:
+            transaction = TimerCall(self._scope(), function, arguments, timer=timer)
         try:
             with localcontext(self._definition.machine.__decimal_context__):
                 outcome = transaction.execute()

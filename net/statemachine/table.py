@@ -13,7 +13,7 @@ from typing import Any, Final, NoReturn, Self, TypeVar
 
 from tercet.core.group import Group
 
-from .codec import Codec
+from .codec import Codec, StoredModels
 from .layout import Write
 from .table_keys import KeyCodec
 
@@ -63,8 +63,11 @@ class Table(MutableMapping[K, V]):
     """
 
     __slots__ = (
-        "_codec", "_deleted", "_is_cleared", "_order", "_owner", "_rows", "_size", "_unordered", "_values",
+        "_codec", "_deleted", "_is_cleared", "_order", "_owner", "_rows", "_size", "_stored_models",
+        "_unordered", "_values",
     )  # fmt: skip
+
+    _stored_models: StoredModels | None  # of the call that has opened the table; None outside a call
 
     def __init__(self) -> None:
         """Raise ``TypeError``: only a state machine creates its tables."""
@@ -105,6 +108,8 @@ class Table(MutableMapping[K, V]):
         value: V = self._codec.read(row_key, data)
         if type(value) not in _IMMUTABLE:
             self._values[row_key] = value
+            if self._codec.value.has_models and self._stored_models is not None:
+                self._stored_models.add(self._codec.value.decode, data)
         return value
 
     def __contains__(self, key: object) -> bool:
@@ -225,6 +230,7 @@ class Table(MutableMapping[K, V]):
         other._size, other._values = self._size, deepcopy(self._values, memo)
         other._deleted, other._unordered = self._deleted.copy(), self._unordered.copy()
         other._order = self._order.copy()
+        other._stored_models = self._stored_models
         return other
 
     def __reduce__(self) -> NoReturn:
@@ -315,15 +321,19 @@ class ItemCodec:
         self.key = KeyCodec(key, name)
         self.value = Codec(value, name)
 
-    def open(self, rows: Group, owner: object, reused: object = None) -> Table[Any, Any]:
+    def open(
+        self, rows: Group, owner: object, reused: object = None, stored_models: StoredModels | None = None
+    ) -> Table[Any, Any]:
         """Return a table of ``rows``, which must not change while it is used.
 
         Args:
             owner: Stands for this state of the rows in ``writes``.
             reused: If this is a table of the same owner, it forgets its changes and is returned.
+            stored_models: Records the items that are read.
         """
         table: Any = reused if reused is not None and self._is_open(reused, owner) else object.__new__(Table)
         table._attach(self, rows, owner)
+        table._stored_models = stored_models
         return table  # type: ignore[no-any-return]
 
     def _is_open(self, table: object, owner: object) -> bool:
@@ -337,7 +347,7 @@ class ItemCodec:
             item = f"{self.name}[{self.key.decode(row_key)!r}]"
             raise TypeError(f"the stored item {item} cannot be read: {problem!r}") from problem
 
-    def writes(self, table: Any, owner: object) -> list[Write]:
+    def writes(self, table: Any, owner: object, stored_models: StoredModels) -> list[Write]:
         """Return the writes that store what a call has left in the field.
 
         Any mapping other than the table that ``owner`` has opened replaces all items.
@@ -359,7 +369,7 @@ class ItemCodec:
             stored = table._rows.get(row_key)
             data = codec.encode(value, stored)
             if stored is None or (data != stored and self._differs(value, data, stored)):
-                writes.append((group, row_key, codec.check(value, data)))
+                writes.append((group, row_key, codec.check(value, data, stored_models)))
         return writes
 
     def _differs(self, value: Any, data: bytes, stored: bytes) -> bool:

@@ -19,7 +19,7 @@ import msgspec
 from tercet.core.rpc_errors import Status
 
 from .arguments import encode_arguments
-from .codec import check_models, check_round_trip, encode, field_names, fill_defaults, to_json
+from .codec import StoredModels, check_models, check_round_trip, encode, field_names, fill_defaults, to_json
 from .definition import Definition, Function
 from .errors import Failure, InvalidCall, describe, unexpected
 from .layout import (
@@ -74,6 +74,7 @@ class Transaction(msgspec.Struct):
     arguments: str = ""  # JSON
     attempt: str = ""  # see ``net.world.UserCall``
     has_read_time: bool = False
+    stored_models: StoredModels = msgspec.field(default_factory=StoredModels)
     timers: dict[str, Timer | None] = {}  # None: cancelled
     events: list[bytes] = []  # rows without their numbers
     event_types: tuple[Write, ...] = ()  # for the classes of events whose shapes are not stored yet
@@ -104,8 +105,11 @@ class Transaction(msgspec.Struct):
         """Run the call, and propagate its exception."""
         assert self.function is not None
         machine = self._instance()
-        result = self.function.call(machine, self.arguments)
+        result = self.function.call(machine, self._read_arguments(self.function), self.stored_models)
         return Outcome(result) if self.function.is_query else self.finish(result, machine.__dict__)
+
+    def _read_arguments(self, function: Function) -> msgspec.Struct:
+        return function.read(self.arguments)
 
     def _instance(self) -> Any:
         definition = self.scope.definition
@@ -122,12 +126,16 @@ class Transaction(msgspec.Struct):
         definition, rows = self.scope.definition, self.scope.rows
         field = definition.scalars.get(name)
         if field is not None:
+            data = rows[definition.name].get(field.row)
             try:
-                return field.codec.decode(rows[definition.name].get(field.row, field.default))
+                value = field.codec.decode(field.default if data is None else data)
             except (TypeError, msgspec.ValidationError) as problem:
                 raise TypeError(f"the stored field {field.codec.name} cannot be read: {problem}") from problem
+            if field.codec.has_models and data is not None:
+                self.stored_models.add(field.codec.decode, data)
+            return value
         codec = definition.tables[name]
-        return codec.open(rows[codec.group], self)
+        return codec.open(rows[codec.group], self, stored_models=self.stored_models)
 
     def former_value(self, name: str) -> Any:
         """Implement ``StateMachine.former_value`` outside ``upgrade``."""
@@ -153,13 +161,14 @@ class Transaction(msgspec.Struct):
                 stored = None if name in replaced else rows[definition.name].get(field.row)
                 data = field.codec.encode(value, stored)
                 if data != stored:
-                    writes.append((definition.name, field.row, field.codec.check(value, data)))
+                    field.codec.check(value, data, self.stored_models)
+                    writes.append((definition.name, field.row, data))
             elif (codec := definition.tables.get(name)) is None:
                 raise AttributeError(
                     f"self.{name} is not a field: declare it in the class, {name}: ... = ..."
                 )
             else:
-                writes += codec.writes(value, owner or self)
+                writes += codec.writes(value, owner or self, self.stored_models)
         timers = None
         if self.timers or self.events:
             timers = self.timers.copy()  # a thread that the method has started may still change them
@@ -214,7 +223,7 @@ class Transaction(msgspec.Struct):
             )
         arguments = encode_arguments(found.function, args, named, is_stored=True)
         try:
-            found.read(arguments)
+            found.check_timer(name, arguments, self.stored_models)
         except InvalidCall as problem:
             raise TypeError(f"the timer {name!r} has invalid arguments: {problem}") from None
         due = self.scope.time.elapsed + seconds
@@ -246,7 +255,7 @@ class Transaction(msgspec.Struct):
         read, validate = event_readers(kind)
         check_round_trip(event, read(data), f"the event {kind.__name__}")
         if validate is not None:
-            check_models(event, data, validate, f"the event {kind.__name__}")
+            check_models(event, data, validate, f"the event {kind.__name__}", self.stored_models)
         definition, (key, shape) = self.scope.definition, _event_type(kind)
         group = definition.name + EVENT_TYPES
         if self.scope.rows[group].get(key) != shape and (group, key, shape) not in self.event_types:

@@ -8,7 +8,7 @@ from collections import Counter
 from dataclasses import dataclass, field, make_dataclass, replace
 from datetime import UTC, date, datetime
 from enum import Enum
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 from uuid import UUID
 
 import msgspec
@@ -324,7 +324,8 @@ def test_dict_becomes_a_table_without_a_version_while_it_needs_a_conversion() ->
 
 @pytest.mark.parametrize(("kind", "key"), [
     (int, -1), (str, "a"), (bytes, b"\0"), (tuple[int, str], (1, "a")), (UUID, UUID(int=1)), (date, date.max),
-    (datetime, datetime(2020, 1, 1)), (datetime, datetime(2020, 1, 1, tzinfo=UTC)),
+    (Annotated[datetime, msgspec.Meta(tz=False)], datetime(2020, 1, 1)),
+    (datetime, datetime(2020, 1, 1, tzinfo=UTC)),
 ], ids=str)  # fmt: skip
 def test_field_changes_between_dict_and_table_without_a_version(kind: Any, key: Any) -> None:
     harness = Harness(release({"data": dict[kind, Euros]}))

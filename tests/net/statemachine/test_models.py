@@ -181,6 +181,104 @@ def test_stored_value_is_read_without_running_validators() -> None:
     assert Codec(Doubled, "x").decode(msgspec.msgpack.encode({"n": 3})).n == 3
 
 
+def check_lot_name(name: str) -> str:
+    """Accept every name. A test replaces this function, as a release or the passing of time would."""
+    return name
+
+
+class Lot(BaseModel):
+    name: Annotated[str, pydantic.AfterValidator(lambda name: check_lot_name(name))]
+    bidders: set[int] = {0, 8, 16}
+
+
+class Catalog(BaseModel):
+    lots: list[Lot] = []
+
+
+@dataclass
+class Closed:
+    lot: Lot
+
+
+class BaseHouse(tercet.StateMachine):
+    catalog: Catalog = Catalog()
+    lots: tercet.Table[str, Lot]
+    closed: tercet.Table[int, Lot]
+
+    @tercet.command
+    def open(self, lot: Lot) -> None:
+        self.catalog.lots.append(lot)
+        self.by_name[lot.name] = self.lots[lot.name] = lot  # type: ignore[attr-defined]
+        self.set_timer(lot.name, 1, self.postpone, lot)
+
+    @tercet.command
+    def postpone(self, lot: Lot) -> None:
+        self.set_timer(lot.name, 1, self.close, lot=lot)
+
+    @tercet.command
+    def close(self, lot: Lot) -> None:
+        self.closed[len(self.closed)] = lot
+        self.emit(Closed(lot))
+
+    @tercet.command
+    def take(self, name: str, bidder: int | None = None) -> Lot:
+        lot = self.lots.pop(name)
+        if bidder is not None:
+            lot.bidders.add(bidder)
+        return lot
+
+    @tercet.command
+    def schedule(self, name: str) -> None:
+        self.set_timer(name, 1, self.close, Lot.model_construct(name=name))
+
+    @tercet.query
+    def read(self) -> list[Lot]:
+        return list(self.closed.values())
+
+
+class House(BaseHouse):
+    by_name: dict[str, Lot]
+
+
+class HouseWithTable(BaseHouse, name="house"):
+    by_name: tercet.Table[str, Lot]
+
+
+def reject_old(name: str) -> str:
+    if name == "old":
+        raise ValueError("it is too old")
+    return name
+
+
+def rename_old(name: str) -> str:
+    return name.replace("old", "antique")
+
+
+@pytest.mark.parametrize("validator", [reject_old, rename_old])
+def test_unchanged_stored_model_is_never_validated_again(
+    monkeypatch: pytest.MonkeyPatch, validator: Any
+) -> None:
+    harness = Harness(House)
+    alone = House()
+    assert harness.call("open", {"name": "old"}) is None
+    alone.open(Lot(name="old"))
+    monkeypatch.setitem(globals(), "check_lot_name", validator)
+
+    assert harness.call("open", {"name": "young"}) is None
+    alone.open(Lot(name="young"))
+    for _ in range(2):
+        harness.time += 1
+        harness.run()
+    alone.advance_time(2)
+    assert [lot["name"] for lot in harness.call("read")] == ["old", "young"]
+    assert [lot.name for lot in alone.read()] == ["old", "young"]
+    assert not harness.deploy(HouseWithTable)
+
+    assert "old" in harness.call("take", "old", 1).message, "a changed model is a new value"
+    assert "an argument of the timer 'old'" in harness.call("schedule", "old").message
+    assert harness.call("take", "old")["name"] == "old"
+
+
 @pydantic.dataclasses.dataclass
 class Seat:
     row: int = Field(gt=0)
