@@ -24,9 +24,9 @@ from .store import AuthStore
 from .values import READ, WRITE, Identity
 
 __all__ = [
-    "check_admin", "check_call", "check_delete", "check_keys", "check_put", "check_range", "check_role_get",
-    "check_user", "check_user_get", "end_to_check", "narrow_empty_ranges", "require_keys", "require_leases",
-    "require_txn",
+    "check_admin", "check_call", "check_delete", "check_keys", "check_machine_state", "check_put",
+    "check_range", "check_role_get", "check_user", "check_user_get", "end_to_check", "narrow_empty_ranges",
+    "require_keys", "require_leases", "require_txn",
 ]  # fmt: skip
 
 
@@ -75,6 +75,12 @@ def check_call(auth: AuthStore, identity: Identity, machine: str, method: str, k
     A command needs WRITE and a query needs READ. The key need not exist.
     """
     return check_keys(auth, identity, f"machine/{machine}/{method}".encode(), b"", kind)
+
+
+def check_machine_state(auth: AuthStore, identity: Identity, machine: str) -> RpcError | None:
+    """Require READ on the prefix ``machine/NAME/``, for stored values and for errors that may quote them."""
+    prefix = f"machine/{machine}".encode()
+    return check_keys(auth, identity, prefix + b"/", prefix + b"0", READ)
 
 
 def check_delete(auth: AuthStore, identity: Identity, request: rpc.DeleteRangeRequest) -> RpcError | None:

@@ -3,6 +3,9 @@
 A subclass of ``Rejected`` is a declared error. It travels as its class names, arguments and attributes, and
 the client rebuilds it from a class that it has already imported; nothing is imported or unpickled. Any other
 exception is a bug in the method: the caller gets ``StateMachineError``, and the member logs the traceback.
+
+The text of such an exception may quote stored values. A caller that may not read the state gets only the
+``Failure.summary``, which names the method, the class of the exception and its line.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from .models import reader
 
 __all__ = [
     "NOT_ANNOUNCED", "NOT_HELD", "RESPONSE_FULL", "Failure", "InvalidCall", "Outcomes", "StateMachineError",
-    "describe", "error_of", "is_declared", "size_of", "unexpected",
+    "describe", "error_of", "is_declared", "size_of", "unexpected", "withhold_details",
 ]  # fmt: skip
 
 #: Part of the rejection of a call that may succeed once more members have started.
@@ -50,7 +53,8 @@ class StateMachineError(RpcRejected):
     """A method of a state machine raised an exception that is not a ``Rejected``, such as a ``KeyError``.
 
     This is also the error of a call that exceeds the time limit. The state is unchanged.
-    The message names the exception and its line, and the member logs the traceback.
+    The message names the exception and its line, and the member logs the traceback. With authentication, it
+    includes the text of the exception only if the user has read permission on the prefix ``machine/NAME/``.
 
     Example::
 
@@ -72,12 +76,19 @@ class _Exception(msgspec.Struct):
 
 
 class Failure(msgspec.Struct, frozen=True, array_like=True):
-    """A failed call, as a session stores it. The fields are those of ``CallFailure``."""
+    """A failed call, as a session stores it. All fields but the last are those of ``CallFailure``."""
 
     code: int
     message: str
     cause: int = 0
     exception: str = ""
+    summary: str = ""  # replaces a message that may quote stored values; "": the message is for any caller
+
+    def redacted(self, machine: str) -> Failure:
+        """Return this failure as a user gets it who may not read the state of ``machine``."""
+        if not self.summary:
+            return self
+        return Failure(self.code, withhold_details(self.summary, machine), self.cause)
 
     @property
     def is_declared(self) -> bool:
@@ -105,9 +116,15 @@ def size_of(outcome: bytes | Failure) -> int:
     return len(outcome.message.encode()) + len(outcome.exception.encode())
 
 
-def unexpected(message: str) -> Failure:
-    """Return the failure that the caller raises as ``StateMachineError``."""
-    return Failure(Status.FAILED_PRECONDITION, _plain(message), rpc.CallFailure.UNEXPECTED)
+def unexpected(message: str, summary: str = "") -> Failure:
+    """Return the failure that the caller raises as ``StateMachineError``. See ``Failure.summary``."""
+    cause = rpc.CallFailure.UNEXPECTED
+    return Failure(Status.FAILED_PRECONDITION, _plain(message), cause, summary=_plain(summary))
+
+
+def withhold_details(summary: str, machine: str) -> str:
+    """Return the text of an error for a user who may not read the state of ``machine``."""
+    return f"{summary}; the details need read permission on the prefix machine/{machine}/, and are in the log"
 
 
 def is_declared(problem: BaseException) -> TypeGuard[Rejected]:
@@ -138,8 +155,11 @@ def describe(problem: BaseException, function: Callable[..., Any]) -> tuple[Fail
     places = [f" ({own.rpartition('/')[2]}, line {line})" for code, line in frames if code.co_filename == own]
     lines = [f'  File "{code.co_filename}", line {line}, in {code.co_name}' for code, line in frames]
     trace = "\n".join(("Traceback (most recent call last):", *lines[-_FRAMES_MAX:], f"{kind}: {text}"))
-    message = f"{function.__qualname__}: {kind}: {text}{places[-1] if places else ''}"
-    return unexpected(message), trace.encode(errors="replace").decode()
+    place = places[-1] if places else ""
+    cause = f"{function.__qualname__}: {kind}"
+    return unexpected(f"{cause}: {text}{place}", summary=cause + place), trace.encode(
+        errors="replace"
+    ).decode()
 
 
 def _plain(text: str) -> str:

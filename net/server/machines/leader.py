@@ -382,7 +382,9 @@ class Leader:
                 if operation := evaluator.lifecycle.operations.get(calls.machine):
                     self._reject(pending, operation.rejection(calls.machine))
                     return False
-                error = self.rollout.rejection(calls.machine, evaluator.schemas.get(calls.machine))
+                error = self.rollout.rejection(
+                    calls.machine, evaluator.schemas.get(calls.machine), request.user
+                )
                 if error.code == Status.NOT_FOUND or now >= pending.arrived + WAIT_SECONDS:
                     self._reject(pending, error)
                 else:

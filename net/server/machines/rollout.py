@@ -19,13 +19,15 @@ from typing import Final, TypeAlias
 import msgspec
 import trio
 
+from tercet.core.auth.authorize import check_machine_state
+from tercet.core.auth.values import Identity
 from tercet.core.rpc_errors import RpcError, RpcRejected, Status
 
 from ...common.wakeup import Waker
 from ...parts import MemberParts
 from ...statemachine.clock import TOLERANCE_SECONDS, LeaderClock, agreed_offset
 from ...statemachine.definition import Definition
-from ...statemachine.errors import NOT_ANNOUNCED
+from ...statemachine.errors import NOT_ANNOUNCED, withhold_details
 from ...statemachine.layout import OPERATIONS, SCHEMAS, stored_time
 from ...statemachine.lifecycle import Deployed
 from ...statemachine.operations import stored_operations
@@ -139,12 +141,19 @@ class Rollout:
         self._problems[machine] = text, self._world.clock.monotonic()
         self._world.probe.log("error", "failed to activate a state machine", machine=machine, error=text)
 
-    def problem(self, machine: str) -> str:
-        """Return why a class could not be activated, as far as this member knows; else ""."""
+    def problem(self, machine: str, user: Identity) -> str:
+        """Return why a class could not be activated, with the details that ``user`` may see; else ""."""
+        problem = self._problem(machine)
+        if problem and check_machine_state(self._node.machine.auth, user, machine) is not None:
+            return withhold_details("its activation has failed", machine)
+        return problem
+
+    def _problem(self, machine: str) -> str:
+        """Return the error of a failed activation, which may quote stored values; "" if there is none."""
         known = (classes[machine].problem for classes in self._classes.values() if machine in classes)
         return self._problems[machine][0] if machine in self._problems else next(filter(None, known), "")
 
-    def rejection(self, machine: str, active: Schema | None) -> RpcRejected:
+    def rejection(self, machine: str, active: Schema | None, user: Identity) -> RpcRejected:
         """Return why the leader cannot run a call. Unless it is NOT_FOUND, waiting may help."""
         known = sorted({name for classes in self._classes.values() for name in classes})
         remedy = "with --machine FILE.py:CLASS"
@@ -153,7 +162,7 @@ class Rollout:
                 f"available: {', '.join(known)}" if known else f"there are none: start the members {remedy}"
             )
             return RpcRejected(Status.NOT_FOUND, f"unknown state machine {machine[:100]!r}; {text}")
-        if problem := self.problem(machine):
+        if problem := self.problem(machine, user):
             text = f"cannot be activated: {problem}"
         elif active is None:
             text = f"{NOT_ANNOUNCED}: check that the members are running, {remedy}"
@@ -254,7 +263,7 @@ class Rollout:
             if name in active and any(self._schema_of(one, name) == active[name] for one in voters):
                 continue
             # A new class that only a minority has is the normal state of a rolling deployment.
-            if self.problem(name) or (name in active and targets.get(name) == active[name]):
+            if self._problem(name) or (name in active and targets.get(name) == active[name]):
                 outages[name] = name in known
         return outages
 

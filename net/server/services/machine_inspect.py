@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from tercet.core.auth.authorize import check_keys
-from tercet.core.auth.values import READ
+from tercet.core.auth.authorize import check_machine_state
 from tercet.core.machine import Machine
 from tercet.core.mvcc.incremental import Steps
 from tercet.core.wire.proto import machines_pb2 as rpc
@@ -24,8 +23,7 @@ class MachineInspectService:
     async def inspect(self, request: rpc.InspectRequest, caller: Caller) -> Reply:
         """Respond with one page. The caller needs READ on the whole prefix ``machine/NAME/``."""
         await caller.read_index()
-        prefix = f"machine/{request.machine}".encode()
-        await caller.require(partial(check_keys, key=prefix + b"/", range_end=prefix + b"0", kind=READ))
+        await caller.require(partial(check_machine_state, machine=request.machine))
         return await caller.read(partial(_read_page, request))
 
 

@@ -15,6 +15,7 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 
 from tercet.core import rpc_errors
+from tercet.core.auth.authorize import check_machine_state
 from tercet.core.auth.values import Identity
 from tercet.core.machine_rows import Fence
 from tercet.core.rpc_errors import RpcError, RpcRejected, Status
@@ -89,7 +90,7 @@ class MachineService:
         request = self._request(
             call, self._authenticator.identify(call), [_calls(message, [message.arguments])], message.is_retry
         )
-        respond = partial(self._respond, call, partial(_call_response, message.inline_failure))
+        respond = partial(self._respond, call, request, partial(_call_response, message.inline_failure))
         # Only the leader can count the attempts of a query that may have stopped another member.
         is_suspect = message.is_retry and bool(self._node.leader_id or not message.serializable)
         is_for_leader = is_suspect or not self._is_query(message)
@@ -126,23 +127,40 @@ class MachineService:
             raise RpcRejected(
                 Status.INVALID_ARGUMENT, f"a batch must have 1 to {CALLS_MAX} calls, got {count}"
             )
-        respond = partial(self._respond, call, _call_many_response)
         request = self._request(call, self._authenticator.identify(call), groups)
+        respond = partial(self._respond, call, request, _call_many_response)
         self._router.submit(request, call.deadline, respond, call.client)
 
     def _respond(
-        self, call: UnaryCall, encode: Callable[[Response], bytes | Failure], outcome: Response | RpcError
-    ) -> None:
+        self, call: UnaryCall, request: Request, encode: Callable[[Response], bytes | Failure],
+        outcome: Response | RpcError,
+    ) -> None:  # fmt: skip
         """Complete a call. ``encode`` returns the response body, or its status."""
         try:
             if isinstance(outcome, RpcError):
                 call.fail(outcome.code, outcome.message)
-            elif isinstance(body := encode(outcome), bytes):
+            elif isinstance(body := encode(self._redact(request, outcome)), bytes):
                 self._responses.reply(call, outcome.revision, body)
             else:
                 call.fail(body.code, body.message)
         except Exception as error:
             self._responses.fail(call, error)
+
+    def _redact(self, request: Request, response: Response) -> Response:
+        """Remove the details of failures from a response, unless the user may read the state."""
+        auth = self._node.machine.auth
+        if not auth.enabled:
+            return response
+        groups = []
+        for calls, outcomes in zip(request.groups, response.groups, strict=True):
+            has_failure = Failure in map(type, outcomes)
+            if has_failure and check_machine_state(auth, request.user, calls.machine) is not None:
+                outcomes = [
+                    outcome.redacted(calls.machine) if isinstance(outcome, Failure) else outcome
+                    for outcome in outcomes
+                ]
+            groups.append(outcomes)
+        return Response(response.revision, groups)
 
     def _request(
         self, call: UnaryCall, user: Identity, groups: list[Calls], is_retry: bool = False,
@@ -235,13 +253,13 @@ class MachineService:
         operations = stored_operations(self._node.machine.custom.groups)
         names = dict.fromkeys((*self._definitions, *active))
         names |= {name: None for name, one in operations.items() if one.kind != "renamed"}
-        machines = [self._describe(name, active.get(name)) for name in names]
+        machines = [self._describe(name, active.get(name), caller.user) for name in names]
         for one in machines:
             if one.name in operations:
                 one.problem = operations[one.name].rejection(one.name).message
         return rpc.ListMachinesResponse(machines=machines)
 
-    def _describe(self, name: str, active: Schema | None) -> rpc.MachineInfo:
+    def _describe(self, name: str, active: Schema | None, user: Identity) -> rpc.MachineInfo:
         info, definition = (
             rpc.MachineInfo(name=name, active_version=active.version if active else 0),
             self._definitions.get(name),
@@ -250,7 +268,7 @@ class MachineService:
             info.version, info.description = definition.schema.version, definition.description
             info.is_active = definition.schema == active
             if not info.is_active:
-                info.problem = self._leader.rollout.problem(name) or (
+                info.problem = self._leader.rollout.problem(name, user) or (
                     definition.problem_with(active) if active else ""
                 )
             for one in definition.methods.values():
