@@ -66,7 +66,11 @@ class ChangeLog:
         return sorted(chain.from_iterable(map(self.keys_at, range(first, last + 1))))
 
     def keys_at(self, revision: int) -> tuple[bytes, ...]:
-        """Return the keys that ``revision`` (``first`` .. ``end - 1``) changed, ordered by ``sub``."""
+        """Return the keys that ``revision`` (``first`` .. ``end - 1``) changed, ordered by ``sub``.
+
+        A key's position is its ``sub``, except in the compacted revision of data from etcd, whose compaction
+        may have dropped some records of that revision.
+        """
         keys = self._entries[revision - self._base]
         return keys if type(keys) is tuple else (keys,)  # type: ignore[return-value]
 

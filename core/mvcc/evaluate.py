@@ -106,8 +106,7 @@ def evaluate_txn(
     store.pin(pinned)
     try:
         branch = yield from select_branch(txn, request, counters, pace)
-        for revision in (yield from _check_puts(branch, txn, leases, counters, pace)):
-            _check_revision(revision, txn)
+        yield from _check_operations(branch, txn, leases, counters, pace)
         if writes:
             counters.end(before)
             before = counters.operations
@@ -136,11 +135,10 @@ def _resolve_ignored(view: Readable, previous: Record | None, request: rpc.PutRe
 # ---- validation of the selected operations
 
 
-def _check_puts(
+def _check_operations(
     branch: Branch, view: Readable, leases: Container[int], counters: Counters, pace: Pace
-) -> Steps[dict[int, None]]:
-    """Check all puts of a branch. Return the revisions of its ranges, which etcd checks after the puts."""
-    revisions: dict[int, None] = {}
+) -> Steps[None]:
+    """Raise the ``RpcError`` of the first invalid operation of a branch, as etcd 3.7 does."""
     for operation in branch.operations:
         if type(operation) is rpc.PutRequest:
             if operation.lease and operation.lease not in leases:
@@ -150,12 +148,11 @@ def _check_puts(
                 if view.latest(operation.key) is None:
                     raise rpc_errors.KEY_NOT_FOUND.with_traceback(None)
         elif type(operation) is rpc.RangeRequest:
-            revisions[operation.revision] = None
+            _check_revision(operation.revision, view)
         elif type(operation) is Branch:
-            revisions |= yield from _check_puts(operation, view, leases, counters, pace)
+            yield from _check_operations(operation, view, leases, counters, pace)
         if pace.add():
             yield
-    return revisions
 
 
 def _check_revision(revision: int, view: Readable) -> None:

@@ -24,6 +24,7 @@ __all__ = [
     "events_between",
     "extended",
     "first_kept",
+    "index_from",
     "index_of_record",
     "record_at",
     "without_first",
@@ -75,6 +76,15 @@ def index_of_record(history: History, mod_revision: int, sub: int) -> int:
             return index
         index += 1
     return -1
+
+
+def index_from(history: History, mod_revision: int, sub: int) -> int:
+    """Return the index of the first record of this revision whose ``sub`` is not lower. One must exist."""
+    index = bisect_left(history, mod_revision, key=_by_revision)
+    while history[index].sub < sub:
+        index += 1
+    assert history[index].mod_revision == mod_revision
+    return index
 
 
 def event_at(history: History, index: int) -> Event:

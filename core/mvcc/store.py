@@ -39,6 +39,7 @@ from .history import (
     events_between,
     extended,
     first_kept,
+    index_from,
     index_of_record,
     record_at,
     without_first,
@@ -403,14 +404,15 @@ class Store:
             if len(keys) > max(PAGE_KEYS, span * _CHANGES_PER_KEY):
                 found += yield from self._events_of_range(revision, start, end)
             else:
-                for sub, key in enumerate(keys):
-                    if sub and sub % PAGE_KEYS == 0:
+                next_sub = 0  # not the position: see ``ChangeLog.keys_at``
+                for position, key in enumerate(keys):
+                    if position and position % PAGE_KEYS == 0:
                         yield
                     if start <= key and (end is None or key < end):
                         history = self._histories[key]
-                        index = index_of_record(history, revision, sub)
-                        assert index >= 0, (key, revision, sub)
-                        found.append(event_at(history, index))
+                        event = event_at(history, index_from(history, revision, next_sub))
+                        next_sub = event.record.sub + 1
+                        found.append(event)
             revision += 1
         return found, revision
 

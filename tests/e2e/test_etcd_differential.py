@@ -169,6 +169,22 @@ class Server:
         finally:
             call.cancel()
 
+    def events_until(self, body: str, revision: int) -> list[Any]:
+        """Watch as root, and return the events up to the first one of ``revision`` and its batch."""
+        method = METHODS[ROUTES["/watch"]]
+        request = Parse(body, method.request()).SerializeToString()
+        metadata = [("token", self.tokens["root"])] if "root" in self.tokens else []
+        call = self.channel.stream_stream(method.path)(iter([request]), TIMEOUT, metadata)
+        events: list[Any] = []
+        try:
+            while not events or events[-1].kv.mod_revision < revision:
+                response: Any = method.response.FromString(next(call))
+                assert not response.canceled, response
+                events += response.events
+        finally:
+            call.cancel()
+        return events
+
     def over_http(self, route: str, body: str, caller: str, verb: str = "POST") -> Any:
         """Return the HTTP status, some headers and the first line of the response."""
         headers = {"Authorization": self.tokens[caller]} if caller in self.tokens else {}
@@ -256,6 +272,59 @@ def test_request_sequences_get_the_same_responses(pair: Pair, family: str, data:
     pair.reset()
     for (route, request), caller, gateway in data.draw(st.lists(steps, min_size=15, max_size=15)):
         pair.compare(route, pair.render(request), caller, gateway=gateway)
+
+
+#: Operations that fail for different reasons. Revision 2 is compacted, and the key is missing.
+INVALID_OPERATIONS = [
+    {"request_range": {"key": KEYS[0], "revision": 2}},
+    {"request_range": {"key": KEYS[0], "revision": Recent(9)}},
+    {"request_put": {"key": encoded(b"x")[0], "lease": 7}},
+    {"request_put": {"key": encoded(b"y")[0], "ignore_value": True}},
+    {"request_put": {"key": encoded(b"z")[0], "ignore_value": True, "lease": 7}},
+]
+#: Operations that may change a key twice: etcd allows a put next to a deletion that has no upper bound.
+WRITES = [
+    *({"request_put": {"key": key, "value": key, "prev_kv": True}} for key in KEYS),
+    *({"request_delete_range": {"key": key, "range_end": "AA==", "prev_kv": True}} for key in KEYS),
+]
+
+
+def transactions_of(operations: Sequence[Any]) -> st.SearchStrategy[list[dict[str, Any]]]:
+    """Generate transactions of distinct operations, some of which are nested."""
+    items = st.tuples(st.sampled_from(operations), st.sampled_from([False, False, True]))
+
+    def build(chosen: list[tuple[Any, bool]]) -> dict[str, Any]:
+        return {"success": [{"request_txn": {"success": [op]}} if nested else op for op, nested in chosen]}
+
+    chosen = st.lists(items, min_size=2, max_size=4, unique_by=lambda item: id(item[0]))
+    return st.lists(chosen.map(build), min_size=10, max_size=10)
+
+
+@EXAMPLES
+@given(transactions_of(INVALID_OPERATIONS))
+def test_transactions_report_the_same_invalid_operation(
+    pair: Pair, transactions: list[dict[str, Any]]
+) -> None:
+    pair.reset()
+    pair.compare("/kv/compaction", pair.render({"revision": Recent(0), "physical": True}))
+    for transaction in transactions:
+        assert "code" in pair.compare("/kv/txn", pair.render(transaction))
+
+
+@EXAMPLES
+@given(transactions_of(WRITES))
+def test_transactions_that_change_a_key_twice_have_the_same_events(
+    pair: Pair, transactions: list[dict[str, Any]]
+) -> None:
+    pair.reset()
+    watch = {"key": KEYS[0], "range_end": "AA==", "prev_kv": True, "start_revision": Recent(1)}
+    request = pair.render({"create_request": watch})
+    for number, transaction in enumerate(transactions):
+        pair.call("/kv/put", key=KEYS[number % len(KEYS)])
+        pair.call("/kv/txn", **transaction)
+    last = int(pair.call("/kv/put", key=KEYS[0])["header"]["revision"])
+    ours, theirs = (server.events_until(request, last) for server in pair.servers)
+    assert ours == theirs
 
 
 @pytest.mark.parametrize("key", KEYS)

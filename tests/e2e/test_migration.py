@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 import subprocess
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from tercet.net.real.launch import TERCET
 
 from .etcd_servers import cluster_of
 from .processes import TIMEOUT, UTL, Cluster
+from .test_etcd_differential import KEYS, Server
 
 pytestmark = [pytest.mark.needs("etcdctl"), pytest.mark.ecosystem]
 
@@ -114,3 +116,49 @@ def test_tercet_starts_on_the_snapshot_and_on_the_directory_of_a_killed_etcd(
     target = Cluster(tmp_path / "target")
     restore(UTL, tmp_path / "saved.db", target)
     assert_serves(target, saved)
+
+
+def put(key: str) -> dict[str, object]:
+    return {"request_put": {"key": key, "value": key}}
+
+
+def delete(key: str, end: str = "") -> dict[str, object]:
+    return {"request_delete_range": {"key": key, "range_end": end}}
+
+
+@pytest.mark.parametrize("release", ["etcd34", *RELEASES])
+def test_watch_and_hash_on_a_restored_snapshot_agree_with_its_etcd(tmp_path: Path, release: str) -> None:
+    """The releases differ in which records of the compacted revision they keep."""
+    a, b, c = KEYS
+    compacted_revisions = [
+        [delete(a), put(b)],
+        [put(c), delete(b), put(a)],
+        [put(b), delete(c, "AA=="), put(a)],
+        [put(c), delete(b, "AA=="), put(a)],
+        [delete(a, "AA==")],
+    ]
+    with ExitStack() as resources:
+        source = resources.enter_context(cluster_of(release, tmp_path / "source"))
+        etcd = Server(source.members[0], resources)
+
+        def commit(*operations: dict[str, object]) -> int:
+            response = etcd.over_grpc("/kv/txn", json.dumps({"success": operations}), "root")
+            return int(response["header"]["revision"])
+
+        for number, operations in enumerate(compacted_revisions):
+            commit(put(a), put(b), put(c))
+            compacted = commit(*operations)
+            source.etcdctl("compaction", "--physical", str(compacted))
+            last = commit(put(b))
+            saved = tmp_path / f"{number}.db"
+            source.etcdctl("snapshot", "save", str(saved))
+            target = Cluster(tmp_path / f"target{number}")
+            restore(UTL, saved, target)
+            with target:
+                tercet = Server(target.members[0], resources)
+                for key, end in ((a, "AA=="), (b, "AA=="), (b, "")):
+                    watch = {"key": key, "range_end": end, "start_revision": compacted, "prev_kv": True}
+                    request = json.dumps({"create_request": watch})
+                    assert tercet.events_until(request, last) == etcd.events_until(request, last), operations
+                hashes = [server.over_grpc("/maintenance/hashkv", "{}", "root") for server in (tercet, etcd)]
+                assert hashes[0]["hash"] == hashes[1]["hash"], operations

@@ -14,7 +14,7 @@ from __future__ import annotations
 from math import inf
 
 from tercet.core.mvcc.incremental import PAGE_KEYS, Pace, Steps, finish
-from tercet.core.mvcc.record import Event, encode_event
+from tercet.core.mvcc.record import Event, Record, encode_event
 from tercet.core.mvcc.store import Store
 from tercet.core.wire.varint import encode_varint
 
@@ -172,13 +172,15 @@ class Watcher:
             self._unsized = True
         if self.prev_kv and event.previous is not None:
             self._pending_bytes += _encoded_size(event.previous.data or b"")
-            self._unsized |= event.previous.data is None
+            self._unsized |= event.previous.data is None or _is_repeated(event)
 
     def _size_of(self, event: Event, store: Store) -> int:
         """Return at least the size of the encoded event. Its values may have to be read from disk."""
         size = _encoded_size(store.data_of(event.record))
-        if event.previous is not None and event.record.mod_revision >= self.prev_kv_from(store):
-            size += _encoded_size(store.data_of(event.previous))
+        if event.record.mod_revision >= self.prev_kv_from(store):
+            previous = _previous_of(event, store)
+            if previous is not None:
+                size += _encoded_size(store.data_of(previous))
         return size
 
     def _cut(self, events: list[Event], store: Store, limit: int, most: int) -> Steps[int]:
@@ -266,6 +268,18 @@ class Watcher:
         return batch, revision
 
 
+def _is_repeated(event: Event) -> bool:
+    """Return whether the event replaces a record that the same transaction has written."""
+    return event.previous is not None and event.previous.mod_revision == event.record.mod_revision
+
+
+def _previous_of(event: Event, store: Store) -> Record | None:
+    """Return an event's ``prev_kv``. As in etcd, this is the key at the preceding revision."""
+    if _is_repeated(event):
+        return store.at(event.record.key, event.record.mod_revision - 1)
+    return event.previous
+
+
 def queued_size(event: Event) -> int:
     """Return the size of an encoded event, without its previous value and without reading the disk."""
     return _encoded_size(event.record.data or b"")
@@ -298,7 +312,10 @@ class EventEncoder:
     def _add(self, key: tuple[int, int, bool], event: Event, store: Store) -> bytes:
         if self._bytes > _CACHED_BYTES:
             self._fields, self._bytes = {}, 0
-        data = encode_event(event, prev_kv=key[2], data_of=store.data_of)
+        prev_kv = key[2]
+        if prev_kv:
+            event = Event(event.record, _previous_of(event, store))
+        data = encode_event(event, prev_kv=prev_kv, data_of=store.data_of)
         field = self._fields[key] = b"\x5a" + encode_varint(len(data)) + data
         self._bytes += len(field) + _ENTRY_BYTES
         return field

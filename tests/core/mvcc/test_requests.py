@@ -330,6 +330,8 @@ def test_txn_with_one_invalid_operation_has_no_effect() -> None:
         (put_op(b"x", ignore_value=True, lease=99), rpc_errors.LEASE_NOT_FOUND),
         (range_op(b"a", revision=3), rpc_errors.FUTURE_REVISION),
         (nested(put_op(b"x", lease=99)), rpc_errors.LEASE_NOT_FOUND),
+        (nested(range_op(b"x", revision=99), put_op(b"x", lease=99)), rpc_errors.FUTURE_REVISION),
+        (nested(put_op(b"x", lease=99), range_op(b"x", revision=99)), rpc_errors.LEASE_NOT_FOUND),
     ]:
         outcome = machine.apply(Command.TXN, rpc.TxnRequest(success=[put_op(b"y"), bad]))
         assert (outcome.error, outcome.revision, outcome.events) == (error, 2, ())

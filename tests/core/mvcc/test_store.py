@@ -71,6 +71,18 @@ def test_varint_encoding_matches_protobuf(number: int) -> None:
     assert encoded == (b"\x20" + encode_varint(number) if number else b"")
 
 
+@given(st.sets(st.integers(0, 4), min_size=1), st.sampled_from([b"", b"b"]))
+def test_events_of_a_compacted_revision_from_which_etcd_has_dropped_records(
+    subs: set[int], start: bytes
+) -> None:
+    keys = [b"b", b"a", b"c", b"b", b"d"]
+    records = [make_record(keys[sub], 5, 5, sub, 1, b"v", 0) for sub in sorted(subs)]
+    store = Store()
+    store.load(5, 5, records)
+    events, _ = store.events_since(5, start, None, 100)
+    assert [event.record for event in events] == [record for record in records if record.key >= start]
+
+
 def test_long_history_is_compacted_in_bounded_steps() -> None:
     store = Store()
     for _ in range(5_000):

@@ -142,6 +142,21 @@ def test_prev_kv_is_included_unless_compacted() -> None:
     with_harness(test)
 
 
+@pytest.mark.parametrize("start_revision", [0, 3])
+def test_prev_kv_is_the_value_before_the_transaction(start_revision: int) -> None:
+    async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        harness.put(b"k", b"before")
+        stream = harness.open(nursery, "Watch/Watch")
+        await started(stream, create(range_end=b"l", start_revision=start_revision, prev_kv=True))
+        puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=b"inside")) for key in (b"k", b"k2")]
+        deletion = rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=b"j", range_end=b"\0"))
+        harness.request("KV/Txn", rpc.TxnRequest(success=[*puts, deletion]))
+        events = (await stream.response()).events
+        assert [event.prev_kv.value for event in events] == [b"before", b"", b"before", b""]
+
+    with_harness(test)
+
+
 def test_filters_exclude_puts_or_deletions() -> None:
     async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
         stream = harness.open(nursery, "Watch/Watch")
