@@ -25,6 +25,7 @@ class Hall(tercet.StateMachine):
     """Sells each seat once."""
 
     bookings: tercet.Table[str, Booking]
+    events = (Ticket,)
 
     @tercet.command
     def hold(self, order: Order) -> Ticket:

@@ -26,6 +26,7 @@ class Hall(tercet.StateMachine, version=2):
     """Sells each seat once."""
 
     bookings: tercet.Table[str, Booking]
+    events = (Ticket,)
 
     @tercet.convert(Booking, to_version=2)
     @staticmethod

@@ -150,6 +150,12 @@ net/statemachine/codec.py:
   Codec.check: No workload uses Pydantic, which is optional.
   check_models: No workload uses Pydantic, which is optional.
   _declared_names: No workload uses Pydantic, which is optional.
+net/statemachine/compatibility.py:
+  _check_fields: Every release that skips a version has an upgrade, and no table outgrows a dict.
+  merged_events: Only the model test of releases has classes that cannot read their events.
+  _check_omitted_event: No release of a workload omits a class of event.
+  merged_commands: Only the model test of releases has classes that cannot read their timers.
+  _merge_parameters: No release of a workload renames, moves, adds or removes a parameter.
 net/statemachine/conversion.py:
   _pairs: No release has a TypedDict next to hidden attributes.
   _complete: This mistake of a conversion is one of many that machine-lifecycle draws.
@@ -177,9 +183,8 @@ net/statemachine/rewrite.py:
   Rewrite._convert_timer: No release removes the command of a timer whose conversion is still pending.
   Rewrite.skip.fail: The conversion of an event must be interrupted twice, which few runs draw.
 net/statemachine/schema.py:
-  Schema.problem_with: Every release that skips a version has an upgrade.
   _check_order: No conversion moves a nested record that an earlier version converts.
-  Plan._merge_alternative: This incompatible schema is one of many that machine-lifecycle draws.
+  Merger._merge_alternative: This incompatible schema is one of many that machine-lifecycle draws.
 net/statemachine/sessions.py:
   Sessions.open: Two random 64-bit session IDs never collide.
   Sessions._enforce_limits: It needs a small SESSIONS_MAX and many sessions of one user, which is rare.

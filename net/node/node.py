@@ -135,8 +135,10 @@ class Node:
         self.on_members: list[Callable[[], None]] = []
         #: Called in the node's task after entries are applied.
         self.on_applied: list[Callable[[], None]] = []
-        #: The state machines that no voter can serve, as the leader has last reported them.
-        self.unavailable_machines: list[str] = []
+        #: The state machines that no voter can serve, with the causes that the leader has last reported.
+        self.unavailable_machines: dict[str, str] = {}
+        #: Returns the state machines whose state the classes of this member cannot read, with the causes.
+        self.unreadable_machines: Callable[[], dict[str, str]] = dict
         #: Called in the node's task after the role, leader or term changes.
         self.on_soft_state: list[Callable[[SoftState], None]] = []
         #: Called with the previous revision after a snapshot replaces the state machine.

@@ -29,7 +29,6 @@ from ..storage.data_format import mark_directory
 from ..storage.wal import Recovered, Storage
 from ..world import World
 from .bootstrap import BootstrapResult, save_token
-from .state_machine_loader import check_classes
 from .vote_promise import read_promise, write_promise
 
 __all__ = ["RecoveredState", "is_obsolete", "match_log", "recover"]
@@ -53,8 +52,7 @@ async def recover(
     """Open the WAL and the backend in ``config.data_dir``. Cleanup is registered in ``resources``.
 
     Raises:
-        Rejected: The data directory is locked or belongs to another member, or a class cannot read the
-            stored state of its state machine.
+        Rejected: The data directory is locked or belongs to another member.
         Corruption: The WAL is corrupt or the disk failed.
     """
     member_id = start.identity.member_id
@@ -77,7 +75,6 @@ async def recover(
     log = msgspec.structs.replace(recovered, hard_state=hard_state, entries=entries)
     hard_state, entries, base_term = await match_log(storage, log, committer.meta)
     world.probe.point("start.matched")
-    check_classes(config.machines, committer.machine, entries, config.max_request_bytes)
     applied = committer.meta.configuration if committer.meta.index else None
     if config.force_new_cluster and not recovered.fresh:
         hard_state, added = force_new_cluster(member_id, hard_state, entries, applied, config.own_peer_urls)

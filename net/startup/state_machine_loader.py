@@ -5,26 +5,16 @@ from __future__ import annotations
 import ast
 import posixpath
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from importlib import import_module
 from importlib.util import find_spec, module_from_spec, spec_from_file_location
 from pathlib import Path
 from types import ModuleType
 
-from tercet.core.command import HEADER, Command
-from tercet.core.errors import Rejected
-from tercet.core.machine import Machine
-from tercet.core.machine_rows import decode_writes
-from tercet.core.raft.types import Entry, EntryKind
 from tercet.net.statemachine.base import StateMachine
-from tercet.net.statemachine.codec import encode
-from tercet.net.statemachine.conversion import split_stamp
 from tercet.net.statemachine.definition import Definition, definition_of
-from tercet.net.statemachine.layout import EVENT_TYPES, SCHEMAS, PendingRows
-from tercet.net.statemachine.schema import Plan, stored_schemas
-from tercet.net.statemachine.table_keys import decode_key
 
-__all__ = ["check_classes", "find_machines", "import_file"]
+__all__ = ["find_machines", "import_file"]
 
 
 def find_machines(specs: Iterable[str]) -> tuple[Definition, ...]:
@@ -43,46 +33,6 @@ def find_machines(specs: Iterable[str]) -> tuple[Definition, ...]:
             raise ValueError(f"--machine {spec}: duplicate state machine name {definition.name}")
         found[definition.name] = definition
     return tuple(found.values())
-
-
-def check_classes(
-    definitions: Sequence[Definition], machine: Machine, log: Iterable[Entry], writes_max: int
-) -> None:
-    """Raise ``Rejected`` if a class can neither read nor upgrade the stored state of its state machine.
-
-    Args:
-        writes_max: The bytes that one call may write.
-    """
-    rows = PendingRows(machine.custom.groups)
-    for entry in log if definitions else ():  # after a crash, the last activation may be only in the log
-        is_writes = entry.kind != EntryKind.CONF_CHANGE and entry.data[:1] == bytes([Command.MACHINE_WRITES])
-        if is_writes and entry.index > machine.applied_index and _may_change_types(entry):
-            for name, group in decode_writes(entry.data[HEADER.size :]).groups.items():
-                for key, value in (*group.delete.items(), *group.put.items()):
-                    rows.write(name, key, value)
-    schemas = stored_schemas(rows)
-    for one in definitions:
-        stored = schemas.get(one.name)
-        if stored and (problem := one.problem_with(stored) or one.problem_with_events(stored.version, rows)):
-            raise Rejected(problem)
-        _check_moved_tables(one, Plan(one.schema, stored), rows, writes_max)
-
-
-def _check_moved_tables(definition: Definition, plan: Plan, rows: PendingRows, writes_max: int) -> None:
-    """Refuse a rollback to a dict after its table has grown. That class could never become active."""
-    for name in plan.moved:
-        size = 0
-        for key, value in rows[f"{definition.name}.{plan.before[name].row}"].scan():
-            size += len(encode(decode_key(key))) + len(split_stamp(value)[1])
-            if size > writes_max:
-                raise Rejected(
-                    f"{definition.machine.__name__}.{name} is a dict, but its stored items have more than "
-                    f"{writes_max:,} bytes (--max-request-bytes): keep it a tercet.Table"
-                )
-
-
-def _may_change_types(entry: Entry) -> bool:
-    return SCHEMAS.encode() in entry.data or EVENT_TYPES.encode() in entry.data
 
 
 def _module(source: str) -> ModuleType:

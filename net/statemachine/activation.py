@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from math import inf
 from typing import Any, Final
 
-import msgspec
 from msgspec.structs import replace
 
 from .codec import Codec, encode
+from .compatibility import contents_of, merged_commands, merged_events
 from .conversion import Converter, split_stamp
 from .definition import Definition
-from .layout import EVENT_TYPES, EVENTS, REWRITES, SCHEMAS, TIMERS, Write
+from .layout import EVENTS, REWRITES, SCHEMAS, TIMERS, Write
 from .schema import Plan, Schema, Step, Stored
 from .shape import TABLE, Shape, as_plain
 from .table_keys import decode_key
@@ -37,11 +37,14 @@ class Activation(Transaction):
         name, version = definition.name, definition.schema.version
         plan = self.plan = Plan(replace(definition.schema, fields=definition.shapes(defaults=True)), old)
         stored, writes = dict(plan.after), list[Write]()
+        events = definition.schema.events
+        commands = definition.schema.commands
         if old is not None:
-            for target, parts in (
-                (EVENTS, self._event_shapes(old, writes)),
-                (TIMERS, definition.argument_shapes()),
-            ):
+            contents = contents_of(self.scope.rows, name, old)
+            retained = {kind: shape for kind, shape in events.items() if kind in contents.events}
+            events = merged_events(definition.schema, old, contents)
+            commands = merged_commands(definition.schema, old, contents)
+            for target, parts in ((EVENTS, retained), (TIMERS, definition.schema.commands)):
                 steps = old.stored[target].steps if target in old.stored else ()
                 if needed := {
                     key: one.after(old.version) for key, one in parts.items() if _converts(one, old)
@@ -54,7 +57,13 @@ class Activation(Transaction):
                 if before is None or after is None or (before.row, before.steps) != (after.row, after.steps):
                     writes.append((name + REWRITES, row_key, None))  # the next pass starts at the first row
         past = sorted({*old.conversions, *old.past_conversions}) if old else ()
-        schema = replace(definition.schema, stored=stored, past_conversions=tuple(past))
+        schema = replace(
+            definition.schema,
+            stored=stored,
+            past_conversions=tuple(past),
+            stored_events=events,
+            stored_commands=commands,
+        )
         writes.append((SCHEMAS, name.encode(), encode(schema)))
         definition = definition.bind(schema)
         limit = self.scope.writes_max * (_MOVE_FACTOR if plan.moved else 1)
@@ -129,26 +138,6 @@ class Activation(Transaction):
         if stored.shape.kind != TABLE:
             return read(rows[machine][stored.row.encode()])
         return {decode_key(key): read(row) for key, row in rows[f"{machine}.{stored.row}"].scan()}
-
-    def _event_shapes(self, old: Schema, writes: list[Write]) -> dict[str, Shape]:
-        """Return the new shape of each class of event that was emitted, and add the writes that store it.
-
-        A state machine does not declare its events, so a conversion applies to the classes with its name.
-        """
-        definition, group = self.scope.definition, self.scope.definition.name + EVENT_TYPES
-        kinds = {name: one for name, one in definition.event_shapes.items() if _converts(one, old)}
-
-        def updated(shape: Shape) -> Shape:
-            if shape.name not in kinds:
-                return replace(shape, parts={name: updated(part) for name, part in shape.parts.items()})
-            return replace(kinds[shape.name], is_optional=shape.is_optional)
-
-        found = {}
-        for key, data in self.scope.rows[group].scan() if kinds else ():
-            shape = updated(msgspec.msgpack.decode(data, type=Shape))
-            found[shape.name] = shape
-            writes.append((group, key, encode(shape.after(definition.schema.version))))
-        return found
 
 
 def _converts(shape: Shape, old: Schema) -> bool:

@@ -62,6 +62,9 @@ class StateMachine(metaclass=_MachineClass):
     dataclasses, ``msgspec.Struct`` and so on.
     A value that would be read back as another one, such as a tuple under ``Any``, fails the command.
 
+    ``events = (Paid, Sold)`` declares the classes that commands may emit. Their names must differ. The
+    default is the classes that the methods emit in the form ``self.emit(Paid(...))``.
+
     A command may use randomness and any library, but must have no external side effects: it can run more
     than once, or run and then not commit. It can read the replicated time (``now``), schedule commands
     (``set_timer``) and notify subscribers (``emit``). An instance outside a cluster behaves in the same way,
@@ -164,6 +167,7 @@ class StateMachine(metaclass=_MachineClass):
         """Publish an event to subscribers (``Client.subscribe``), unless the command fails.
 
         The event is an instance of a dataclass, a Struct or a Pydantic model, of at most 16 KiB as JSON.
+        Its class must be in the attribute ``events`` of the state machine, or this raises ``TypeError``.
         """
         self._current().emit(event)
 

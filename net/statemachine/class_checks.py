@@ -7,7 +7,8 @@ their instances share one class. So the class is rejected, with a message that s
 from __future__ import annotations
 
 import dis
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import date, time, timedelta, tzinfo
 from enum import Enum
 from functools import cached_property
@@ -16,13 +17,13 @@ from logging import Logger
 from numbers import Number
 from pathlib import PurePath
 from re import Pattern
-from types import BuiltinFunctionType, FunctionType, MappingProxyType, ModuleType
+from types import BuiltinFunctionType, CodeType, FunctionType, MappingProxyType, ModuleType
 from typing import Any, Final, get_origin
 from uuid import UUID
 
 import msgspec
 
-from .codec import field_names
+from .codec import field_names, is_record_class
 from .declare import Field, Method
 from .models import reader
 
@@ -35,6 +36,8 @@ _CONSTANTS: Final = (
 )  # fmt: skip
 #: The attribute in which ``ABCMeta`` keeps its caches.
 _ABC_CACHES: Final = "_abc_impl"
+#: Enough for ``self.emit(package.module.Name(...))`` with deeply nested packages.
+_INSTRUCTIONS_MAX: Final = 16
 
 
 def members_of(machine: type) -> dict[str, Any]:
@@ -132,23 +135,29 @@ def _check_function(function: Any, where: str) -> None:
             )
 
 
-def _uses_of_self(function: Any) -> Iterator[tuple[dis.Instruction, dis.Instruction]]:
-    """Yield the two instructions after each one that loads the first argument of a function."""
+def _uses_of_self(function: Any) -> Iterator[Sequence[dis.Instruction]]:
+    """Yield the next 2 or more instructions after each one that loads the first argument of a function."""
     function = unwrap(function)
-    if not isinstance(function, FunctionType) or not function.__code__.co_argcount:
-        return
-    this = function.__code__.co_varnames[0]
-    steps = [one for one in dis.get_instructions(function) if one.opname != "EXTENDED_ARG"]
-    for load, first, second in zip(steps, steps[1:], steps[2:], strict=False):
+    if isinstance(function, FunctionType) and function.__code__.co_argcount:
+        yield from _uses_of(function.__code__.co_varnames[0], function.__code__)
+
+
+def _uses_of(variable: str, code: CodeType) -> Iterator[Sequence[dis.Instruction]]:
+    steps = [one for one in dis.get_instructions(code) if one.opname not in ("EXTENDED_ARG", "PUSH_NULL")]
+    for index, load in enumerate(steps[:-2]):
         # Since Python 3.13, one instruction can load two variables.
         loaded = load.argval[-1:] if isinstance(load.argval, tuple) else (load.argval,)
-        if ("LOAD_FAST" in load.opname or load.opname == "LOAD_DEREF") and loaded == (this,):
-            yield first, second
+        if ("LOAD_FAST" in load.opname or load.opname == "LOAD_DEREF") and loaded == (variable,):
+            yield steps[index + 1 : index + 1 + _INSTRUCTIONS_MAX]
+    # A comprehension has its own code only in Python 3.11, and all versions must derive the same schema.
+    for nested in code.co_consts:
+        if isinstance(nested, CodeType) and variable in nested.co_freevars:
+            yield from _uses_of(variable, nested)
 
 
 def _check_body(function: Any, where: str, members: Mapping[str, Any]) -> None:
     """Check ``self.name = ...``. What this misses fails the command later."""
-    for first, second in _uses_of_self(function):
+    for first, second, *_ in _uses_of_self(function):
         if first.opname == "STORE_ATTR":
             _check_assignment(first.argval, where, members)
         elif (first.opname, second.opname) == ("COPY", "LOAD_ATTR"):  # as in self.name += 1
@@ -165,25 +174,65 @@ def _check_assignment(name: str, where: str, members: Mapping[str, Any]) -> None
 
 
 def event_classes(machine: type) -> dict[str, type]:
-    """Return the classes that the methods emit in the form ``self.emit(Name(...))``, by name.
+    """Return the classes that a state machine may emit, by name.
+
+    They are those in its attribute ``events``. The default is the classes that its methods emit in the form
+    ``self.emit(Name(...))``.
 
     Raises:
-        TypeError: An event cannot be sent as JSON.
+        TypeError: The attribute is malformed, two classes have one name, or one cannot be sent as JSON.
         NameError: An event refers to a class that is not defined yet.
     """
-    found = {}
-    for name, value in members_of(machine).items():
-        for function in () if isinstance(value, staticmethod | classmethod) else _functions_of(value):
-            for first, second in _uses_of_self(function):
-                is_emit = first.argval == "emit" and second.opname == "LOAD_GLOBAL"
-                if is_emit and isinstance(kind := unwrap(function).__globals__.get(second.argval), type):
-                    _check_event(kind, f"{machine.__name__}.{name}")
-                    found[kind.__name__] = kind
-    return found
+    members = members_of(machine)
+    declared = members.get("events")
+    if declared is None or hasattr(type(declared), "__get__"):  # a field or a method may have this name
+        declared = tuple(_emitted_classes(members))
+    if not isinstance(declared, tuple) or not all(map(is_record_class, declared)):
+        raise TypeError(
+            f"{machine.__name__}.events must be a tuple of dataclasses, Structs or Pydantic models, as in "
+            f"events = (Paid,), got {declared!r}"
+        )
+    classes: dict[str, type] = {}
+    for kind in declared:
+        other = classes.setdefault(kind.__name__, kind)
+        if other is not kind:
+            raise TypeError(
+                f"{machine.__name__} has two events with the name {kind.__name__}, from the modules "
+                f"{other.__module__} and {kind.__module__}: events are stored by name, so rename one of them"
+            )
+        try:
+            reader(msgspec.json.Decoder, kind)
+        except TypeError as problem:
+            text = f"the event {kind.__name__} cannot be sent as JSON: {problem}"
+            raise TypeError(f"{machine.__name__}: {text}") from None
+    return classes
 
 
-def _check_event(kind: type, where: str) -> None:
-    try:
-        reader(msgspec.json.Decoder, kind)
-    except TypeError as problem:
-        raise TypeError(f"{where}: the event {kind.__name__} cannot be sent as JSON: {problem}") from None
+def _emitted_classes(members: Mapping[str, Any]) -> Iterator[type]:
+    for value in members.values():
+        if isinstance(value, staticmethod | classmethod):
+            continue
+        for function in _functions_of(value):
+            for attribute, *argument in _uses_of_self(function):
+                if attribute.argval != "emit":
+                    continue
+                kind = _loaded_value(unwrap(function), argument)
+                if is_record_class(kind):
+                    yield kind
+
+
+def _loaded_value(function: FunctionType, steps: Sequence[dis.Instruction]) -> Any:
+    """Return the value of the name, or of ``module.name``, that the instructions start with; else None."""
+    value = None
+    name = steps[0].argval
+    if steps[0].opname == "LOAD_GLOBAL":
+        value = function.__globals__.get(name)
+    elif steps[0].opname == "LOAD_DEREF" and name in function.__code__.co_freevars:
+        assert function.__closure__ is not None
+        with suppress(ValueError):  # the enclosing function has not assigned the variable yet
+            value = function.__closure__[function.__code__.co_freevars.index(name)].cell_contents
+    for step in steps[1:]:
+        if not isinstance(value, ModuleType) or step.opname not in ("LOAD_ATTR", "LOAD_METHOD"):
+            break
+        value = getattr(value, step.argval, None)
+    return value

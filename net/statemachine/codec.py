@@ -20,7 +20,7 @@ from .models import has_models, is_model, model_as_dict, reader, type_info, walk
 
 __all__ = [
     "EXACT_IN_JSON", "NESTING_MAX", "Codec", "StoredModels", "check_models", "check_round_trip", "encode",
-    "field_names", "fill_defaults", "to_json", "type_parts",
+    "field_names", "fill_defaults", "is_record_class", "to_json", "type_parts",
 ]  # fmt: skip
 
 EXACT_IN_JSON: Final = frozenset({type(None), bool, int, str})
@@ -252,6 +252,13 @@ def field_names(value: object) -> tuple[str, ...] | None:
     """Return the fields of a Struct, dataclass, model or attrs instance; None for any other value."""
     kind: Any = type(value)
     return value.__struct_fields__ if isinstance(value, msgspec.Struct) else _declared_names(kind)
+
+
+def is_record_class(kind: Any) -> bool:
+    """Return whether ``kind`` is a class, or one like ``Box[int]``, whose instances have ``field_names``."""
+    kind = get_origin(kind) or kind
+    is_class = isinstance(kind, type)
+    return is_class and (issubclass(kind, msgspec.Struct) or _declared_names(kind) is not None)
 
 
 @lru_cache(1024)

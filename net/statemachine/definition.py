@@ -27,12 +27,12 @@ from .codec import (
     to_json,
     type_parts,
 )
+from .compatibility import Candidate
 from .conversion import Origins, StampedCodec
 from .declare import CONVERTS, Field, Method
 from .errors import InvalidCall
-from .layout import EVENT_TYPES, EVENTS, Event, Rows
 from .models import has_models, reader, type_info
-from .schema import Plan, Schema, Stored
+from .schema import Schema
 from .shape import Shape, arguments_shape, shape_of, table_shape
 from .table import ItemCodec, Table
 
@@ -71,6 +71,7 @@ class Function:
             fields.append((one.name, kind) if one.default is one.empty else (one.name, kind, one.default))
         self.parameters = [one.name for one in names]
         self.parameter_types = {one.name: hints.get(one.name, Any) for one in names}
+        self.optional_parameters = {one.name for one in names if one.default is not one.empty}
         self._by_position = all(one.kind is not Parameter.KEYWORD_ONLY for one in names)
         in_order, by_name = (
             msgspec.defstruct(
@@ -196,7 +197,7 @@ class Definition:
 
     # Without slots, Python reads the attributes of a copy from ``bind`` more slowly.
     __slots__ = (
-        "_fields", "_hints", "active", "conversions", "description", "event_shapes", "events", "has_upgrade",
+        "_fields", "_hints", "active", "conversions", "description", "events", "has_upgrade",
         "machine", "marks", "methods", "name", "origins", "scalars", "schema", "tables",
     )  # fmt: skip
 
@@ -234,15 +235,17 @@ class Definition:
             elif isinstance(value, staticmethod | classmethod | FunctionType):
                 for kind, version in getattr(getattr(value, "__func__", value), CONVERTS, ()):
                     self._add_conversion(name, value, kind, version)
-        #: The classes that are known to stand for the events with their names.
-        self.events: dict[str, type] = {
-            kind.__name__: kind for kind in sorted(self.marks, key=lambda kind: max(self.marks[kind]))
-        } | event_classes(machine)
-        self.event_shapes = {name: shape_of(one, self.marks, names=True) for name, one in self.events.items()}
-        if self.marks:
-            self.argument_shapes()  # raises now what the activation would raise
+        #: The classes that a command may emit, by name.
+        self.events: dict[str, Any] = event_classes(machine)
         conversions = sorted({one for marks in self.marks.values() for one in marks.items()})
-        self.schema = Schema(machine.machine_version, self.shapes(), tuple(conversions), formerly)
+        self.schema = Schema(
+            machine.machine_version,
+            self.shapes(),
+            tuple(conversions),
+            formerly,
+            events={name: shape_of(kind, self.marks) for name, kind in self.events.items()},
+            commands=self._argument_shapes(),
+        )
         #: The active schema, with its stored fields.
         self.active = self.schema
 
@@ -274,10 +277,13 @@ class Definition:
             found[name] = shape if key is None else table_shape(key, shape)
         return found
 
-    def argument_shapes(self) -> dict[str, Shape]:
+    def _argument_shapes(self) -> dict[str, Shape]:
         """Return the shape of the arguments of each command, which a timer may hold."""
         commands = (one for one in self.methods.values() if not one.is_query)
-        return {one.name: arguments_shape(one.parameter_types, self.marks) for one in commands}
+        return {
+            one.name: arguments_shape(one.parameter_types, one.optional_parameters, self.marks)
+            for one in commands
+        }
 
     def dict_type(self, field: str) -> Any:
         """Return the type of a dict with the items of a table or a dict field."""
@@ -330,30 +336,9 @@ class Definition:
         except (TypeError, ValueError) as problem:
             raise TypeError(f"{where} cannot be replicated: {problem}") from None
 
-    def problem_with(self, stored: Schema) -> str:
-        """Return why this class can neither read nor upgrade the stored state, with the remedy; else ""."""
-        problem = "" if self.schema == stored else self.schema.problem_with(stored, self.has_upgrade)
-        return problem and (
-            f"class {self.machine.__name__} (version {self.schema.version}) cannot read version "
-            f"{stored.version} of the state machine {self.name}: {problem}"
-        )
-
-    def problem_with_events(self, version: int, rows: Rows) -> str:
-        """Return why subscribers could not read the events that ``version`` has left in ``rows``; else ""."""
-        for data in rows[self.name + EVENT_TYPES].values():
-            old = msgspec.msgpack.decode(data, type=Shape)
-            if (name := old.name) not in self.event_shapes:
-                continue
-            stored = Schema(version, {name: old}, stored={name: Stored(name, old)})
-            plan = Plan(Schema(self.schema.version, {name: self.event_shapes[name]}), stored)
-            events = (msgspec.msgpack.decode(row, type=Event) for row in rows[self.name + EVENTS].values())
-            if plan.unreadable and any(one.type == name for one in events):
-                return (
-                    f"class {self.machine.__name__} cannot read the retained events of {self.name}: the "
-                    f"event {plan.unreadable[name]}. Start with a class that has the stored types, or "
-                    f"declare version={version + 1} and convert them with @tercet.convert"
-                )
-        return ""
+    def candidate(self, writes_max: int) -> Candidate:
+        """Describe this class on a member where one call may write ``writes_max`` bytes."""
+        return Candidate(self.machine.__name__, self.schema, self.has_upgrade, writes_max)
 
     def __deepcopy__(self, memo: object) -> Definition:
         return self  # copies of an instance share the definition of their class

@@ -23,10 +23,11 @@ from .attempts import GIVEN_UP, Attempts, Decision, Suspect, code_identity, susp
 from .call_log import CallLog, Job, unknown_method
 from .clock import TOLERANCE_SECONDS
 from .codec import encode
+from .compatibility import contents_of, why_unreadable
 from .definition import RESULT_BYTES_MAX, Definition, Function
 from .errors import NOT_HELD, RESPONSE_FULL, Failure, size_of, unexpected
 from .idempotency import IdempotencyKeys, KeyedCall
-from .layout import ATTEMPTS, EVENT_TYPES, EVENTS, TIME, PendingRows, Time, Timer, Write, stored_time
+from .layout import ATTEMPTS, EVENTS, NEWEST_EVENTS, TIME, PendingRows, Time, Timer, Write, stored_time
 from .lifecycle import Lifecycle
 from .requests import Action, Calls, Options, Request
 from .rewrite import Rewriter, TimerCall
@@ -214,6 +215,13 @@ class Evaluator:
 
     def _activate(self, batch: Batch, definition: Definition) -> Job:
         stored = self.schemas.get(definition.name)
+        if stored is not None:
+            # The vote was on the applied rows. A command may have set a timer or emitted an event since.
+            contents = contents_of(self._rows, definition.name, stored)
+            candidate = definition.candidate(self._writes_max)
+            if reason := why_unreadable(candidate, definition.name, stored, contents):
+                batch.problems[definition.name] = reason
+                return
         call = Activation(Scope(definition, self._rows, self.time, self._writes_max), stored=stored)
         upgrade = _upgrade_suspect(definition) if stored is not None and definition.has_upgrade else None
         outcome = yield from self._attempt(call, upgrade)
@@ -565,7 +573,9 @@ class Evaluator:
                 0 if old is None else len(key) + len(old)
             )
             events, state = (
-                (events + growth, state) if name.endswith((EVENTS, EVENT_TYPES)) else (events, state + growth)
+                (events + growth, state)
+                if name.endswith((EVENTS, NEWEST_EVENTS))
+                else (events, state + growth)
             )
         return state >= 0 and state + events > max(room, 0)
 

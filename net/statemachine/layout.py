@@ -6,9 +6,10 @@
 | `NAME.FIELD`  | see ``table_keys``      | the value of an item                         |
 | `NAME/timers` | derived from its name   | ``Timer``                                    |
 | `NAME/due`    | due time, key of a timer| nil; see ``timers``                          |
+| `NAME/timer-counts` | see ``timers``    | the number of timers of a command            |
 | `NAME/attempts` | a hash of a call      | ``attempts.Attempt``                         |
 | `NAME/events` | its number in 8 bytes   | ``Event``                                    |
-| `NAME/event-types` | its class name     | the ``Shape`` of an emitted event            |
+| `NAME/newest-events` | a class name     | the number of its newest event               |
 | `NAME/rewrites` | see ``Schema.stored`` | ``rewrite.Position``                         |
 | `*schemas`    | NAME                    | the active ``schema.Schema``                 |
 | `*sessions`   | see ``sessions``        |                                              |
@@ -38,9 +39,9 @@ __all__ = [
     "EVENTS",
     "EVENTS_MAX",
     "EVENT_BYTES_MAX",
-    "EVENT_TYPES",
     "INITIAL",
     "MACHINE_NAME",
+    "NEWEST_EVENTS",
     "NOT_EXPORTED",
     "OPERATIONS",
     "REWRITES",
@@ -48,6 +49,7 @@ __all__ = [
     "SESSIONS",
     "TIME",
     "TIMERS",
+    "TIMER_COUNTS",
     "Event",
     "EventLog",
     "PendingRows",
@@ -68,9 +70,11 @@ MACHINE_NAME: Final = re.compile(r"[a-z][a-z0-9_-]{0,99}")
 #: These follow the name of a state machine.
 TIMERS, EVENTS = "/timers", "/events"
 DUE, ATTEMPTS = "/due", "/attempts"
-#: An export omits these groups: an import rebuilds the first, and the second names members.
-NOT_EXPORTED: Final = (DUE, ATTEMPTS)
-EVENT_TYPES, REWRITES = "/event-types", "/rewrites"
+NEWEST_EVENTS: Final = "/newest-events"
+TIMER_COUNTS: Final = "/timer-counts"
+REWRITES: Final = "/rewrites"
+#: An export omits these groups: the attempts name members, and an import rebuilds the others.
+NOT_EXPORTED: Final = (ATTEMPTS, DUE, NEWEST_EVENTS, TIMER_COUNTS)
 #: The number of events that a state machine retains, and the size of one as JSON.
 EVENTS_MAX: Final = 10_000
 EVENT_BYTES_MAX: Final = 16 << 10

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from hashlib import blake2b
 from itertools import islice
 from math import isfinite
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -22,11 +22,13 @@ from tercet.core.machine_rows import GroupWrites, Writes, decode_writes
 from tercet.core.rpc_errors import NO_SPACE, RpcError, RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 
+from .compatibility import Candidate, contents_of, why_unreadable
 from .layout import (
     COMPLETED,
     EVENTS,
     INITIAL,
     MACHINE_NAME,
+    NEWEST_EVENTS,
     NOT_EXPORTED,
     OPERATIONS,
     REWRITES,
@@ -40,12 +42,12 @@ from .layout import (
 )
 from .operations import Operation, groups_of, require_stored, stored_operations
 from .rewrite import Position
-from .schema import Schema
+from .schema import Contents, Schema
 from .subscriptions import SUBSCRIPTIONS, without_consumer
 from .table_keys import decode_key
 from .timers import TimerQueue
 
-__all__ = ["ROWS_MAX", "SUPERSEDED", "Deployed", "Lifecycle"]
+__all__ = ["ROWS_MAX", "SUPERSEDED", "Lifecycle"]
 
 #: The rows that one entry imports, moves or deletes.
 ROWS_MAX: Final = 1000
@@ -59,14 +61,6 @@ SUPERSEDED: Final = RpcRejected(
 )
 
 _encode: Final = msgspec.msgpack.encode
-
-
-class Deployed(NamedTuple):
-    """A class that a member has announced."""
-
-    member: int
-    schema: Schema
-    has_upgrade: bool
 
 
 def _refused(text: str) -> RpcRejected:
@@ -83,8 +77,8 @@ class Lifecycle:
     def __init__(self, rows: PendingRows) -> None:
         self._rows = rows
         self.operations = stored_operations(rows)
-        #: The announced classes by state machine. The leader sets this before it submits a request.
-        self.deployed: Mapping[str, list[Deployed]] = {}
+        #: The announced classes by state machine and member. The leader sets this before each request.
+        self.deployed: Mapping[str, Mapping[int, Candidate]] = {}
         #: The leader must call ``advance`` in further entries.
         self.has_work = self._next() is not None
         #: A state machine has appeared or disappeared, so whatever was derived from the rows is outdated.
@@ -121,7 +115,7 @@ class Lifecycle:
         return self._progress(request)
 
     def _progress(self, request: rpc.ManageRequest) -> rpc.ManageResponse:
-        response = rpc.ManageResponse(members=[one.member for one in self.deployed.get(request.machine, ())])
+        response = rpc.ManageResponse(members=list(self.deployed.get(request.machine, ())))
         if request.id in self._completed():
             response.is_done = True
             return response
@@ -148,19 +142,22 @@ class Lifecycle:
                 require_stored(self._rows, name)
             self._take_name(name, Operation("delete", request.id, user))
         elif request.kind == request.IMPORT:
-            self._check_target(request, request.schema)
+            imported = _decode_schema(request.schema)
+            self._check_target(request, imported, imported.exported or Contents())
             if _cost(name, request.row_count, request.size) > room:
                 raise RpcRejected(
                     Status.RESOURCE_EXHAUSTED,
                     f"the file has {request.size:,} bytes of rows, which exceed the free database space: "
                     "free some and disarm any NOSPACE alarm, or raise --quota-backend-bytes",
                 )
-            self._take_name(name, Operation("import", request.id, user, "", request.schema, request.checksum))
+            schema = _encode(replace(imported, exported=None))
+            self._take_name(name, Operation("import", request.id, user, "", schema, request.checksum))
         else:
             if request.source == name:
                 raise _invalid(f"the new name must differ from {name}")
             schema = require_stored(self._rows, request.source)
-            self._check_target(request, schema)
+            active = _decode_schema(schema)
+            self._check_target(request, active, contents_of(self._rows, request.source, active))
             self._take_name(request.source, Operation("renamed", request.id, user, name))
             self._take_name(name, Operation("rename", request.id, user, request.source, schema))
 
@@ -173,21 +170,13 @@ class Lifecycle:
         elif current.kind != "import" or request.kind != request.DELETE:
             raise current.rejection(name)
 
-    def _check_target(self, request: rpc.ManageRequest, schema_row: bytes) -> None:
+    def _check_target(self, request: rpc.ManageRequest, stored: Schema, contents: Contents) -> None:
         """Refuse to overwrite data without ``replace``, and to store what a deployed class cannot read."""
         name = request.machine
-        try:
-            stored = msgspec.msgpack.decode(schema_row, type=Schema)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as problem:
-            raise _invalid(f"the schema is not valid: {problem}") from None
-        if not stored.is_complete():
-            raise _invalid("the schema is not valid: it does not describe how its fields are stored")
-        for one in self.deployed.get(name, ()):
-            if one.schema != stored and not one.schema.can_replace(stored, one.has_upgrade):
-                reasons = one.schema.problem_with(stored, one.has_upgrade)
+        for member, candidate in self.deployed.get(name, {}).items():
+            if reason := why_unreadable(candidate, name, stored, contents):
                 raise _refused(
-                    f"the class of {name} on the member {one.member:x} (version {one.schema.version}) cannot "
-                    f"read this state (version {stored.version}): {reasons[:1000]}. First deploy a class "
+                    f"the member {member:x} cannot read this state: {reason[:1500]}. First deploy a class "
                     "that can read or convert it, or choose another name"
                 )
         if not request.replace and self._has_data(name):
@@ -243,9 +232,17 @@ class Lifecycle:
                 if group == name + TIMERS:
                     timer = msgspec.msgpack.decode(value, type=Timer)
                     TimerQueue(self._rows, name).reorder({timer.name: timer})
+                elif group == name + EVENTS:
+                    self._index_event(name, msgspec.msgpack.decode(value, type=Event))
                 self._rows.write(group, key, value)
         if request.offset + len(request.rows) == request.row_count and request.is_last:
             self._finish(name, operation)
+
+    def _index_event(self, name: str, event: Event) -> None:
+        key = short_key(event.type.encode())
+        newest = self._rows[name + NEWEST_EVENTS].get(key)
+        if newest is None or msgspec.msgpack.decode(newest) < event.number:
+            self._rows.write(name + NEWEST_EVENTS, key, _encode(event.number))
 
     # ---- work that needs no client
 
@@ -308,6 +305,16 @@ class Lifecycle:
 
     def _count(self, name: str) -> int:
         return sum(len(self._rows[group]) for group in self._groups(name) if not group.endswith(NOT_EXPORTED))
+
+
+def _decode_schema(data: bytes) -> Schema:
+    try:
+        schema = msgspec.msgpack.decode(data, type=Schema)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as problem:
+        raise _invalid(f"the schema is not valid: {problem}") from None
+    if not schema.is_complete():
+        raise _invalid("the schema is not valid: it does not describe how its fields are stored")
+    return schema
 
 
 def _cost(name: str, rows: int, size: int) -> int:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import lru_cache
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -17,13 +17,13 @@ from msgspec.structs import replace
 from tercet.core.group import Group
 
 from .attempts import GIVEN_UP, Attempts, Suspect, code_identity, suspect
-from .codec import encode, to_json
+from .codec import encode
 from .conversion import StampedCodec, convert_json, needs_conversion
 from .definition import Definition, Function
 from .errors import MESSAGE_CHARACTERS_MAX
 from .layout import EVENT_BYTES_MAX, EVENTS, REWRITES, SCHEMAS, TIMERS, Event, PendingRows, Timer, Write
 from .schema import Schema, Step
-from .shape import TABLE, Outer, Shape, children, resolve
+from .shape import TABLE
 from .table_keys import decode_key
 from .transaction import Outcome, Scope, Transaction, event_readers
 
@@ -261,12 +261,8 @@ class Rewrite(Transaction):
         text = convert_json(steps, definition.conversions, event.type, event.version, event.data)
         if len(text.encode()) > EVENT_BYTES_MAX:
             raise TypeError(f"it would have more than {EVENT_BYTES_MAX:,} bytes as JSON")
-        if event.type in definition.events:  # the old form is about to be overwritten
-            read, _ = event_readers(definition.events[event.type])
-            read(text.encode())
-        else:
-            shapes = [one.shape.parts[event.type] for one in steps if event.type in one.shape.parts]
-            _read_converted_parts(definition, shapes[-1], msgspec.json.decode(text), ())
+        read, _ = event_readers(definition.events[event.type])
+        read(text.encode())  # the old form is about to be overwritten
         return encode(replace(event, data=text, version=definition.schema.version))
 
     def _convert_timer(self, data: bytes) -> bytes:
@@ -307,18 +303,6 @@ class TimerCall(Transaction):
         if name == self.timer.name:
             self.timers.setdefault(name, None)
         return super().cancel_timer(name)
-
-
-def _read_converted_parts(definition: Definition, shape: Shape, data: Any, outer: Outer) -> None:
-    """Raise an error unless each converted value in an event of an unknown class has its declared type."""
-    shape, outer = resolve(shape, data, outer)
-    known = definition.event_shapes.get(shape.name)
-    if known is not None and known.conversions:
-        read, _ = event_readers(definition.events[shape.name])
-        read(to_json(data))
-        return
-    for key, part in children(shape, data):
-        _read_converted_parts(definition, part, data[key], (*outer, shape) if shape.is_record else outer)
 
 
 def _arguments(definition: Definition, timer: Timer) -> str:

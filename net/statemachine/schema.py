@@ -1,4 +1,4 @@
-"""The stored types of a state machine, and whether a class can take over the state that another one wrote.
+"""The stored types of a state machine, and what becomes of them when another class takes over.
 
 A class can read a value if it has the value's attributes with the same types, or a conversion for it. A class
 of the same version may also lack fields and attributes, as after a rollback. They stay stored, but hidden.
@@ -18,7 +18,7 @@ from tercet.core.machine_rows import Group
 from .layout import EVENTS, SCHEMAS, TIMERS
 from .shape import TABLE, UNION, Shape
 
-__all__ = ["Plan", "Schema", "Step", "Stored", "stored_schemas"]
+__all__ = ["Contents", "Merger", "Mismatch", "Plan", "Schema", "Step", "Stored", "stored_schemas"]
 
 _WIDENINGS: Final = (("int", "float"),)
 
@@ -39,10 +39,19 @@ class Stored(msgspec.Struct, frozen=True, array_like=True):
     steps: tuple[Step, ...] = ()  # those that a stored value may still need, oldest first
 
 
-class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
-    """The version, fields and conversions of a class. Classes with equal schemas can serve the same state.
+class Contents(msgspec.Struct, array_like=True):
+    """What ``compatibility`` needs to know about the rows of a state machine."""
 
-    Only the active schema has ``stored`` and ``past_conversions``, which take no part in comparisons.
+    events: list[str] = []  # the names of the classes with retained events
+    timers_by_position: list[str] = []  # the commands with timers that pass their arguments by position
+    timers_by_name: list[str] = []
+    table_bytes: dict[str, int] = {}  # by ``Stored.row``: the approximate size of each table as a dict
+
+
+class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
+    """The version and the types of a class. Classes with equal schemas can serve the same state.
+
+    Only the active schema has the attributes from ``stored`` on, which take no part in comparisons.
     ``stored`` has an entry for each field, including hidden ones, and for ``layout.EVENTS`` and
     ``layout.TIMERS`` while they need conversions.
     """
@@ -51,14 +60,20 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
     fields: dict[str, Shape]
     conversions: tuple[tuple[int, str], ...] = ()  # the version and the name of each
     formerly: dict[str, str] = {}
+    events: dict[str, Shape] = {}  # by the name of the class
+    commands: dict[str, Shape] = {}  # the parameters of each, because a timer may store its arguments
     stored: dict[str, Stored] = {}
     past_conversions: tuple[tuple[int, str], ...] = ()  # of the classes that were active before
+    # Like ``events`` and ``commands``, plus what the events and timers of earlier classes may have.
+    stored_events: dict[str, Shape] = {}
+    stored_commands: dict[str, Shape] = {}
+    exported: Contents | None = None  # only in an export, so that an import is checked before it has rows
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Schema) and (
-            (self.version, self.fields, self.conversions, self.formerly)
-            == (other.version, other.fields, other.conversions, other.formerly)
-        )
+        return isinstance(other, Schema) and self._declared() == other._declared()
+
+    def _declared(self) -> tuple[object, ...]:
+        return self.version, self.fields, self.conversions, self.formerly, self.events, self.commands
 
     def __ne__(self, other: object) -> bool:
         return not self == other
@@ -79,60 +94,6 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
             for name, one in self.fields.items()
         )
 
-    def can_replace(self, active: Schema | None, has_upgrade: bool) -> bool:
-        """Return whether this schema can become active after ``active``; None: the state machine is new."""
-        return active is None or (self != active and not self.problem_with(active, has_upgrade))
-
-    def problem_with(self, active: Schema, has_upgrade: bool) -> str:
-        """Return why a class with this schema cannot take over the state, with the remedy; else ""."""
-        if self.version < active.version:
-            return (
-                f"a version cannot be rolled back. Start with the class of version {active.version}, or "
-                f"deploy this code as version={active.version + 1} with conversions back to its types"
-            )
-        for name, stored in active.stored.items():
-            needed = (one.conversions.items() for step in stored.steps for one in step.shape.nested())
-            for version, function in sorted({one for marks in needed for one in marks} - {*self.conversions}):
-                return (
-                    f"stored values of {name.lstrip('/')} still need the conversion {function} to version "
-                    f"{version}. Keep it until 'tercetctl machine show' lists no rewrite and this member has "
-                    "caught up"
-                )
-        if problem := self._ineffective_declaration(active):
-            return problem
-        if has_upgrade and self.version > active.version:
-            return ""
-        if reasons := Plan(self, active).unreadable.values():
-            return (
-                f"{'; '.join(f'the field {one}' for one in reasons)}. Start with a class that has the stored "
-                f"types, or declare version={active.version + 1} and convert them: with @tercet.convert "
-                "for the values of a class, with tercet.field(formerly=...) for a renamed field, or else in "
-                "upgrade"
-            )
-        skipped, converted = range(active.version + 1, self.version), dict(self.conversions)
-        if (missing := next((one for one in skipped if one not in converted), None)) is not None:
-            return f"it has no conversion to version {missing} and no upgrade. Deploy version {missing} first"
-        return ""
-
-    def _ineffective_declaration(self, active: Schema) -> str:
-        """Describe a new conversion or ``formerly`` that an activation would ignore; "" if there is none."""
-        for version, function in sorted(
-            {*self.conversions} - {*active.conversions, *active.past_conversions}
-        ):
-            if version <= active.version:
-                return (
-                    f"the conversion {function} would never run, because version {version} became active "
-                    f"without it. Remove it, or declare it and the class with version {active.version + 1}"
-                )
-        for name, former in self.formerly.items():
-            is_taken = name in active.stored and active.stored[name].row == name != former
-            if is_taken and former in active.stored and active.formerly.get(name) != former:
-                return (
-                    f"the fields {name} and {former} are both stored, so formerly={former!r} would have no "
-                    f"effect. First deploy a class that renames or removes {name}"
-                )
-        return ""
-
 
 def stored_schemas(groups: Mapping[str, Group]) -> dict[str, Schema]:
     """Return the active schema of each state machine."""
@@ -140,7 +101,7 @@ def stored_schemas(groups: Mapping[str, Group]) -> dict[str, Schema]:
     return {name.decode(): msgspec.msgpack.decode(data, type=Schema) for name, data in rows.items()}
 
 
-class _Mismatch(Exception):
+class Mismatch(Exception):
     """Stored values cannot be read as a type."""
 
 
@@ -148,8 +109,7 @@ class Plan:
     """What becomes of each stored field when ``schema`` replaces ``active``."""
 
     def __init__(self, schema: Schema, active: Schema | None) -> None:
-        self._is_same_version = active is None or schema.version == active.version
-        self._has_new_attribute = False
+        self._merger = Merger(is_same_version=active is None or schema.version == active.version)
         old = {name: one for name, one in active.stored.items() if name[0] != "/"} if active else {}
         renamed = {former: name for name, former in schema.formerly.items() if name not in old}
         #: The fields as they are stored now, by their new names.
@@ -167,9 +127,9 @@ class Plan:
                     assert active is not None
                     self.after[name] = self._carry(name, stored, schema.fields[name].after(active.version))
                 else:
-                    self._check_hidden(name, added if active and name in active.fields else [])
+                    self._merger.check_hidden(name, added if active and name in active.fields else [])
                     self.after[name] = stored
-            except _Mismatch as reason:
+            except Mismatch as reason:
                 self.unreadable[name] = str(reason)
         for name, shape in schema.fields.items():
             if name not in self.after:
@@ -178,53 +138,63 @@ class Plan:
                 self.after[name] = Stored(next(one for one in rows if one not in taken), shape)
 
     def _carry(self, name: str, stored: Stored, new: Shape) -> Stored:
-        self._has_new_attribute = False
+        self._merger.has_new_attribute = False
         if {stored.shape.kind, new.kind} == {"dict", TABLE}:
-            shape = self._merge(name, _as_dict(stored.shape), _as_dict(new), can_hide=False)
+            shape = self._merger.merge(name, _as_dict(stored.shape), _as_dict(new), can_hide=False)
             row = shape.parts["value"] if stored.shape.kind == TABLE else shape
             self.moved[name] = (*stored.steps, Step(stored.stamp + 1, row))
             return Stored(stored.row, new)
-        shape = self._merge(name, stored.shape, new)
-        if not (self._has_new_attribute or any(one.conversions for one in shape.nested())):
+        shape = self._merger.merge(name, stored.shape, new)
+        if not (self._merger.has_new_attribute or any(one.conversions for one in shape.nested())):
             return replace(stored, shape=shape)
         step = Step(stored.stamp + 1, shape.parts["value"] if shape.kind == TABLE else shape)
         return Stored(stored.row, shape, step.stamp, (*stored.steps, step))
 
-    def _check_hidden(self, path: str, added: list[str]) -> None:
+
+class Merger:
+    """Compares the stored shape of a value with the shape that a class declares for it."""
+
+    def __init__(self, *, is_same_version: bool) -> None:
+        #: Only a class with the stored version may lack attributes.
+        self._is_same_version = is_same_version
+        #: Set when a record has an attribute that stored values lack.
+        self.has_new_attribute = False
+
+    def check_hidden(self, path: str, added: list[str]) -> None:
         """Allow the class to lack a field or an attribute, unless that looks like a rename."""
         if added or not self._is_same_version:
             instead = f", and has the new {added[0]}" if added else ""
-            raise _Mismatch(f"{path} is stored, but the class does not have it{instead}")
+            raise Mismatch(f"{path} is stored, but the class does not have it{instead}")
 
-    def _merge(self, path: str, old: Shape, new: Shape, *, can_hide: bool = True) -> Shape:
-        """Return ``new`` with the hidden attributes of ``old``. Raises ``_Mismatch``."""
+    def merge(self, path: str, old: Shape, new: Shape, *, can_hide: bool = True) -> Shape:
+        """Return ``new`` with the hidden attributes of ``old``. Raises ``Mismatch``."""
         if old.kind == UNION and not new.conversions:
             for one in old.parts.values():
-                new = self._merge(path, one, new, can_hide=can_hide)
+                new = self.merge(path, one, new, can_hide=can_hide)
             return new
         if old.kind == TABLE != new.kind:
-            raise _Mismatch(f"{path} is stored as {TABLE}, but the class declares {new.kind}")
+            raise Mismatch(f"{path} is stored as {TABLE}, but the class declares {new.kind}")
         if new.kind == UNION:
             return self._merge_alternative(path, old, new, can_hide)
         if new.conversions:
             _check_order(path, old, new)
             return new
         if (old.kind != new.kind and (old.kind, new.kind) not in _WIDENINGS) or old.levels != new.levels:
-            raise _Mismatch(f"{path} is stored as {old.kind}, but the class declares {new.kind}")
+            raise Mismatch(f"{path} is stored as {old.kind}, but the class declares {new.kind}")
         can_hide &= not new.kind.startswith(("set", "frozenset"))  # an element has no place that it keeps
         parts, added = dict(new.parts), [name for name in new.parts if name not in old.parts]
         for name, part in new.parts.items():
             if not part.is_optional and (name in added or old.parts[name].is_optional):
-                raise _Mismatch(f"{path}.{name} is required, but stored values may lack it")
-        self._has_new_attribute |= bool(added) and new.is_record
+                raise Mismatch(f"{path}.{name} is required, but stored values may lack it")
+        self.has_new_attribute |= bool(added) and new.is_record
         for name, part in old.parts.items():
             if name in new.parts:
-                parts[name] = self._merge(f"{path}.{name}", part, parts[name], can_hide=can_hide)
+                parts[name] = self.merge(f"{path}.{name}", part, parts[name], can_hide=can_hide)
             elif can_hide and new.is_record and not new.is_array and part.is_optional:
-                self._check_hidden(f"{path}.{name}", [] if part.is_hidden else added)
+                self.check_hidden(f"{path}.{name}", [] if part.is_hidden else added)
                 parts[name] = replace(part.after(1 << 31), is_hidden=True)
             else:
-                raise _Mismatch(f"{path}.{name} is stored, but the class does not have it")
+                raise Mismatch(f"{path}.{name} is stored, but the class does not have it")
         return replace(new, parts=parts)
 
     def _merge_alternative(self, path: str, old: Shape, union: Shape, can_hide: bool) -> Shape:
@@ -233,13 +203,13 @@ class Plan:
             if old.kind == "none" != one.kind:
                 continue  # a conversion never receives None
             try:
-                merged = self._merge(path, old, one, can_hide=can_hide)
-            except _Mismatch as reason:
+                merged = self.merge(path, old, one, can_hide=can_hide)
+            except Mismatch as reason:
                 reasons.append(reason)
             else:
                 return replace(union, parts=union.parts | {name: merged})
         raise (
-            reasons[0] if reasons else _Mismatch(f"{path} is stored as none, but the class does not allow it")
+            reasons[0] if reasons else Mismatch(f"{path} is stored as none, but the class does not allow it")
         )
 
 
@@ -255,4 +225,4 @@ def _check_order(path: str, old: Shape, new: Shape) -> None:
     for name, part in new.parts.items():
         first = min((version for one in part.nested() for version in one.conversions), default=last)
         if first < last and name not in old.parts:
-            raise _Mismatch(f"{path}.{name} is not stored under this name, so deploy version {first} first")
+            raise Mismatch(f"{path}.{name} is not stored under this name, so deploy version {first} first")

@@ -6,7 +6,7 @@ type: a record is a dict, and a set or a tuple is a list.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final, TypeAlias, get_origin
 
 import msgspec
@@ -52,7 +52,6 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
     # These are only in stored shapes, never in the schema of a class.
     default: bytes | None = None  # of an attribute, encoded
     is_hidden: bool = False  # an attribute that is stored, but that the active class does not have
-    name: str = ""  # of the class, in the shape of an event
 
     @property
     def is_record(self) -> bool:
@@ -74,14 +73,13 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
         )
 
 
-def shape_of(kind: Any, marks: Marks | None = None, *, defaults: bool = False, names: bool = False) -> Shape:
+def shape_of(kind: Any, marks: Marks | None = None, *, defaults: bool = False) -> Shape:
     """Return the shape of a type annotation.
 
     Args:
         defaults: Include the defaults of attributes. This calls their factories.
-        names: Include the names of classes.
     """
-    return _Builder(marks or {}, defaults, names).shape(type_info(kind), ())
+    return _Builder(marks or {}, defaults).shape(type_info(kind), ())
 
 
 def table_shape(key: Any, value: Shape) -> Shape:
@@ -89,10 +87,16 @@ def table_shape(key: Any, value: Shape) -> Shape:
     return Shape(TABLE, {"key": _fixed(shape_of(key)), "value": value})
 
 
-def arguments_shape(parameters: Mapping[str, Any], marks: Marks) -> Shape:
-    """Return the shape of the arguments of a method, from the types of its parameters in order."""
-    numbered = enumerate(parameters.items())
-    parts = {f"{number}:{name}": shape_of(kind, marks) for number, (name, kind) in numbered}
+def arguments_shape(parameters: Mapping[str, Any], optional: Collection[str], marks: Marks) -> Shape:
+    """Return the shape of the arguments of a method, from the types of its parameters in order.
+
+    Args:
+        optional: The parameters that have a default.
+    """
+    parts = {
+        f"{number}:{name}": replace(shape_of(kind, marks), is_optional=name in optional)
+        for number, (name, kind) in enumerate(parameters.items())
+    }
     return Shape("record", parts, is_array=True)
 
 
@@ -108,7 +112,6 @@ def _fixed(shape: Shape) -> Shape:
 class _Builder(msgspec.Struct):
     marks: Marks
     has_defaults: bool
-    has_names: bool
 
     def shape(self, info: Any, records: tuple[object, ...]) -> Shape:
         if isinstance(info, types.Metadata):
@@ -121,8 +124,7 @@ class _Builder(msgspec.Struct):
         )
         if (cls := getattr(info, "cls", None)) is None:
             return shape
-        name = cls.__name__ if self.has_names else ""
-        return replace(shape, conversions=self._conversions(cls), name=name)
+        return replace(shape, conversions=self._conversions(cls))
 
     def _conversions(self, cls: Any) -> dict[int, str]:
         """Return those of a class, and for ``Box[int]`` also those of ``Box``. Raises ``TypeError``."""

@@ -1,7 +1,7 @@
 """The stored timers of a state machine. Only running or cancelling a timer removes it.
 
 The group ``NAME/due`` orders the timers by due time, so a new leader builds no index. A suspended timer has
-no row there.
+no row there. ``NAME/timer-counts`` counts the timers of each command, so that a deployment scans none.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from .layout import DUE, TIMERS, PendingRows, Rows, Timer, short_key
+from .layout import DUE, TIMER_COUNTS, TIMERS, PendingRows, Rows, Timer, short_key
 
-__all__ = ["TIMER_FAILURES_MAX", "TimerQueue", "suspended_count"]
+__all__ = ["TIMER_FAILURES_MAX", "TimerQueue", "has_timers", "suspended_count"]
 
 #: A timer is suspended after this many failures, which take about four minutes.
 TIMER_FAILURES_MAX: Final = 20
@@ -32,12 +32,18 @@ def suspended_count(groups: Rows, machine: str) -> int:
     return len(groups.get(machine + TIMERS, ())) - len(groups.get(machine + DUE, ()))
 
 
+def has_timers(groups: Rows, machine: str, command: str, *, by_name: bool) -> bool:
+    """Return whether a command has timers, also suspended ones, that pass their arguments in this way."""
+    return _count_key(command, by_name) in groups.get(machine + TIMER_COUNTS, ())
+
+
 class TimerQueue:
     """A view of the timers of one state machine in the leader's rows. Times are ``Time.elapsed``."""
 
     def __init__(self, rows: PendingRows, machine: str) -> None:
         self._rows = rows
         self._timers, self._due = machine + TIMERS, machine + DUE
+        self._counts = machine + TIMER_COUNTS
 
     def get(self, name: str) -> Timer | None:
         """Return the timer with this name, also a suspended one; None if there is none."""
@@ -57,12 +63,21 @@ class TimerQueue:
         return _decode(self._rows[self._timers][key[_DUE.size :]])
 
     def reorder(self, timers: Mapping[str, Timer | None]) -> None:
-        """Update the order for timers whose rows are about to be written. None stands for a deleted one."""
+        """Update the order and the counts for timers that are about to be written; None: deleted."""
         for name, timer in timers.items():
             if (old := self.get(name)) is not None:
                 self._rows.write(self._due, _due_key(old), None)
+                self._count(old, -1)
+            if timer is not None:
+                self._count(timer, 1)
             if timer is not None and not timer.is_suspended:
                 self._rows.write(self._due, _due_key(timer), b"\xc0")
+
+    def _count(self, timer: Timer, change: int) -> None:
+        key = _count_key(timer.method, timer.arguments.startswith("{"))
+        row = self._rows[self._counts].get(key)
+        count = change if row is None else msgspec.msgpack.decode(row) + change
+        self._rows.write(self._counts, key, msgspec.msgpack.encode(count) if count > 0 else None)
 
     def remove(self, timer: Timer) -> int:
         """Delete a stored timer, and return the size of its row in bytes."""
@@ -70,6 +85,7 @@ class TimerQueue:
         size = len(key) + len(self._rows[self._timers][key])
         self._rows.write(self._due, _due_key(timer), None)
         self._rows.write(self._timers, key, None)
+        self._count(timer, -1)
         return size
 
     def put(self, timer: Timer) -> None:
@@ -95,3 +111,7 @@ class TimerQueue:
 
 def _due_key(timer: Timer) -> bytes:
     return _DUE.pack(timer.due) + short_key(timer.name.encode())
+
+
+def _count_key(command: str, by_name: bool) -> bytes:
+    return (b"{" if by_name else b"[") + short_key(command.encode())

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from decimal import setcontext
 from functools import lru_cache
 from math import inf, isfinite
-from typing import Any
+from typing import Any, get_origin
 
 import msgspec
 
@@ -24,9 +24,9 @@ from .definition import Definition, Function
 from .errors import Failure, InvalidCall, describe, unexpected
 from .layout import (
     EVENT_BYTES_MAX,
-    EVENT_TYPES,
     EVENTS,
     EVENTS_MAX,
+    NEWEST_EVENTS,
     TIMERS,
     Rows,
     Time,
@@ -37,7 +37,6 @@ from .layout import (
     short_key,
 )
 from .models import has_models, reader
-from .shape import shape_of
 from .subscriptions import UNACKNOWLEDGED_MAX, slowest
 
 __all__ = ["Outcome", "Scope", "Transaction", "event_readers"]
@@ -76,8 +75,7 @@ class Transaction(msgspec.Struct):
     has_read_time: bool = False
     stored_models: StoredModels = msgspec.field(default_factory=StoredModels)
     timers: dict[str, Timer | None] = {}  # None: cancelled
-    events: list[bytes] = []  # rows without their numbers
-    event_types: tuple[Write, ...] = ()  # for the classes of events whose shapes are not stored yet
+    events: list[tuple[str, bytes]] = []  # the name of the class, and the row without its number
 
     @property
     def name(self) -> str:
@@ -245,40 +243,45 @@ class Transaction(msgspec.Struct):
             raise TypeError(
                 f"an event must be an instance of a dataclass, a Struct or a Pydantic model, got {event!r}"
             )
+        definition = self.scope.definition
+        name = f"{kind.__name__}"
+        declared = definition.events.get(name)
+        if (get_origin(declared) or declared) is not type(event):
+            raise TypeError(_undeclared_event(definition, kind))
         fill_defaults(event)
         data = to_json(event)
         if len(data) > EVENT_BYTES_MAX:
             raise ValueError(
-                f"the event {kind.__name__} has {len(data):,} bytes as JSON, more than {EVENT_BYTES_MAX:,}: "
+                f"the event {name} has {len(data):,} bytes as JSON, more than {EVENT_BYTES_MAX:,}: "
                 "store the data in a field and emit its key"
             )
         read, validate = event_readers(kind)
-        check_round_trip(event, read(data), f"the event {kind.__name__}")
+        check_round_trip(event, read(data), f"the event {name}")
         if validate is not None:
-            check_models(event, data, validate, f"the event {kind.__name__}", self.stored_models)
-        definition, (key, shape) = self.scope.definition, _event_type(kind)
-        group = definition.name + EVENT_TYPES
-        if self.scope.rows[group].get(key) != shape and (group, key, shape) not in self.event_types:
-            self.event_types += ((group, key, shape),)
-        self.events.append(encode((f"{kind.__name__}", data.decode(), definition.schema.version))[1:])
+            check_models(event, data, validate, f"the event {name}", self.stored_models)
+        self.events.append((name, encode((name, data.decode(), definition.schema.version))[1:]))
 
     def last_event(self) -> int:
         """Implement ``StateMachine.last_event``."""
         return last_number(self.scope.rows[self.scope.definition.name + EVENTS]) + len(self.events)
 
-    def _effects(self, timers: Mapping[str, Timer | None], events: list[bytes]) -> list[Write]:
+    def _effects(self, timers: Mapping[str, Timer | None], events: list[tuple[str, bytes]]) -> list[Write]:
         name = self.scope.definition.name
         writes: list[Write] = [
             (name + TIMERS, _timer_key(one), None if timer is None else encode(timer))
             for one, timer in timers.items()
         ]
         last = last_number(self.scope.rows[name + EVENTS])
-        for number, event in enumerate(events, last + 1):
+        newest = {}
+        for number, (kind, event) in enumerate(events, last + 1):
+            newest[kind] = number
             writes.append((name + EVENTS, event_key(number), b"\x94" + encode(number) + event))
         if events and last + len(events) > EVENTS_MAX:
             expired = self._expired_events(last, len(events))
             writes += [(name + EVENTS, event_key(number), None) for number in expired]
-        return [*writes, *self.event_types]
+        for kind, number in newest.items():
+            writes.append((name + NEWEST_EVENTS, short_key(kind.encode()), encode(number)))
+        return writes
 
     def _expired_events(self, last: int, count: int) -> range:
         """Return the numbers of the events to delete when ``count`` are emitted after the event ``last``."""
@@ -305,10 +308,15 @@ def _timer_key(name: object) -> bytes:
     return short_key(name.encode())
 
 
-@lru_cache(1024)
-def _event_type(kind: type) -> tuple[bytes, bytes]:
-    """Return the row that tells a later conversion which classes an event contains."""
-    return short_key(kind.__name__.encode()), encode(shape_of(kind, names=True))
+def _undeclared_event(definition: Definition, kind: type) -> str:
+    machine = definition.machine.__name__
+    if kind.__name__ in definition.events:
+        return (
+            f"{kind.__module__}.{kind.__qualname__} is not an event of {machine}, which has another class "
+            "with that name: events are stored by name, so rename one of them"
+        )
+    listed = ", ".join([*definition.events, kind.__name__]) if definition.events else f"{kind.__name__},"
+    return f"{kind.__name__} is not an event of {machine}: declare events = ({listed}) in the class"
 
 
 @lru_cache(1024)

@@ -203,6 +203,7 @@ DEFINITIONS: Mapping[str, Definition] = {
     "tercet_machine_call_seconds_total": _counter("Time spent in state machine calls, by method."),
     "tercet_machine_suspended_timers": _gauge("Timers that have failed and wait for an operator."),
     "tercet_machine_unavailable": _gauge("1 while no voter can run the calls of the named state machine."),
+    "tercet_machine_unreadable": _gauge("1 while this member's class cannot read the named state machine."),
     "process_start_time_seconds": _gauge("Process start time in Unix seconds."),
 }
 
@@ -214,6 +215,7 @@ _LABELED = (
     "etcd_server_apply_duration_seconds", "etcd_server_range_duration_seconds",
     "etcd_server_request_duration_seconds", "tercet_machine_calls_total", "tercet_machine_call_errors_total",
     "tercet_machine_call_seconds_total", "tercet_machine_suspended_timers", "tercet_machine_unavailable",
+    "tercet_machine_unreadable",
 )  # fmt: skip
 
 #: Unlabeled metrics that are exported as zero before their first sample.

@@ -53,7 +53,7 @@ groups:
           summary: "No member can run the calls of the state machine {{ $labels.machine }}."
           description: >-
             Its calls fail and its timers wait; keys still work. Either its upgrade has failed, or no running voter has
-            the active class. `tercetctl call` shows the reason. Deploy a corrected class or the previous one,
+            a class that can read its state. `tercetctl call` shows the reason. Deploy a corrected class or the previous one,
             or delete state that is no longer needed with `tercetctl machine delete`.
 
       - alert: TercetDatabaseFilling

@@ -260,8 +260,8 @@ class SimulatedWorld:
         """Restart the members one at a time with these classes instead of the present ones.
 
         Faults and programs go on meanwhile. Each member is killed, and the next one follows when it serves
-        clients again. A member that a fault restarts during the deployment gets the new classes too. If a
-        class cannot read the stored state, the member's error fails the test.
+        clients again. A member that a fault restarts during the deployment gets the new classes too. If the
+        new class cannot read the stored state, the calls of its state machine then raise ``Rejected``.
         """
         cluster = self._cluster
         if not cluster.names:
@@ -408,7 +408,7 @@ class SimulatedWorld:
         Raises:
             PropertyViolation: A member or Tercet's client broke one of its rules, or a member raised an
                 unexpected exception. If the test has also failed, its error is the cause.
-            Rejected: A member refused to start with the test's state machines.
+            Rejected: A member refused to start with the test's settings.
             SimTimeout, SimulationStuck, Livelock: The test did not finish.
             ValueError: A fault is malformed or starts after ``limit``. Or the test has passed, but a fault
                 names a host that it never had.
@@ -599,7 +599,7 @@ def _pass_to_harness(receiver: Callable[[bytes], None], data: bytes) -> None:
 def _is_bug_in_tercet(error: BaseException) -> bool:
     """Return whether Tercet is to blame for an exception in a member.
 
-    It is not if the member has refused the test's class or settings, or if the simulator or pytest has
+    It is not if the member has refused the test's settings, or if the simulator or pytest has
     interrupted the code of the test's state machine.
     """
     leaf = only_leaf(error)

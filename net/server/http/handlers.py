@@ -217,9 +217,10 @@ class Handlers:
         exclude = [name for name in request.query.get("exclude", []) if name]
         reason = await self._health.health(world, serializable=serializable, exclude=exclude)
         world.probe.count("etcd_server_health_failures" if reason else "etcd_server_health_success")
-        body = health_body(self.config, reason)
         if reason:
-            return plain_error(503, body)
+            return plain_error(503, health_body(self.config, reason, is_healthy=False))
+        warning = "" if "MACHINES" in exclude else self._health.warning()
+        body = health_body(self.config, warning, is_healthy=True)
         return Response(200, [TEXT], body.encode())
 
     async def _serve_checks(self, world: World, request: Request, endpoint: str, only: str) -> Response:

@@ -9,7 +9,8 @@ and they still serve keys, so it must neither restart them nor remove them from 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import json
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -52,8 +53,16 @@ class HealthChecks:
             return "RAFT NO LEADER"
         if reason := await self.linearizable_read(world):
             return f"RANGE ERROR:{reason}"
-        machines = () if "MACHINES" in excluded else self._node.unavailable_machines
-        return f"STATE MACHINE UNAVAILABLE: {', '.join(machines)}" if machines else ""
+        if "MACHINES" in excluded:
+            return ""
+        return _describe("STATE MACHINE UNAVAILABLE", self._node.unavailable_machines)
+
+    def warning(self) -> str:
+        """Describe the state machines that this member cannot read; "" if there is none.
+
+        That is no failure while another voter serves them, as at the end of every deployment of a version.
+        """
+        return _describe("STATE MACHINE UNREADABLE", self._node.unreadable_machines())
 
     async def run(self, world: World, endpoint: str, name: str) -> str:
         """Run the check ``name`` of ``endpoint``, a key of ``CHECKS``. A closed gate fails only readyz."""
@@ -84,9 +93,13 @@ class HealthChecks:
         return [ALARM_NAMES.get(int(alarm.kind), str(alarm.kind)) for alarm in self._node.machine.alarms]
 
 
-def health_body(config: MemberConfig, reason: str) -> str:
+def _describe(problem: str, causes: Mapping[str, str]) -> str:
+    return "; ".join(f"{problem}: {machine}: {cause}" for machine, cause in causes.items())
+
+
+def health_body(config: MemberConfig, reason: str, *, is_healthy: bool) -> str:
     """Return the JSON body of ``/health``. The reason field exists since etcd 3.5."""
-    state = "false" if reason else "true"
-    if not config.behavior.health_reason:
-        return f'{{"health":"{state}"}}'
-    return f'{{"health":"{state}","reason":"{reason}"}}'
+    body = {"health": "true" if is_healthy else "false"}
+    if config.behavior.health_reason:
+        body["reason"] = reason
+    return json.dumps(body, separators=(",", ":"))

@@ -50,6 +50,8 @@ __all__ = ["BACKLOG", "Leader", "Recipient"]
 
 #: How long a request waits for its state machine to become active here.
 WAIT_SECONDS: Final = 2.0
+#: The same if no voter can serve it. That allows one more poll, and ends before the client repeats the call.
+_UNAVAILABLE_SECONDS: Final = 0.3
 #: Beyond this total of results in the leader's memory, a request with several calls runs no further call.
 PARTIAL_BYTES_MAX: Final = 32 << 20
 #: A request was not started, because its recipient is behind. It can be submitted again.
@@ -311,9 +313,7 @@ class Leader:
             wall=(rollout.clock.offset or 0.0) + now,
             room=0 if node.alarms and self._has_alarm(rpc.NOSPACE) else self._quota.room(),
             requests=requests,
-            activations=[
-                one for one in ready if one.schema.can_replace(schemas.get(one.name), one.has_upgrade)
-            ],
+            activations=[one for one in ready if one.schema != schemas.get(one.name)],
         )
         seconds = self._call_seconds
         if ready and any(Plan(one.schema, schemas.get(one.name)).moved for one in batch.activations):
@@ -385,7 +385,8 @@ class Leader:
                 error = self.rollout.rejection(
                     calls.machine, evaluator.schemas.get(calls.machine), request.user
                 )
-                if error.code == Status.NOT_FOUND or now >= pending.arrived + WAIT_SECONDS:
+                seconds = _UNAVAILABLE_SECONDS if self.rollout.is_unavailable(calls.machine) else WAIT_SECONDS
+                if error.code == Status.NOT_FOUND or now >= pending.arrived + seconds:
                     self._reject(pending, error)
                 else:
                     self._held.append(pending)

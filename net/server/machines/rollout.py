@@ -5,6 +5,7 @@ majority of the voters has it. A leader that lacks a schema which is active, or 
 leadership to a member that has it. Every quorum contains such a member, unless its code was rolled back.
 
 Each poll also tells the member which state machines no voter can serve, for its health check and its metric.
+A member whose class cannot read the stored state reports that too, and otherwise acts as if it had no class.
 
 Announcements are not stored, because a member may come back with other code. They decide only where calls run
 and when ``upgrade`` runs. Safety does not depend on them: see ``core.machine_rows``.
@@ -13,6 +14,7 @@ and when ``upgrade`` runs. Safety does not depend on them: see ``core.machine_ro
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import lru_cache
 from math import inf
 from typing import Final, TypeAlias
 
@@ -26,10 +28,10 @@ from tercet.core.rpc_errors import RpcError, RpcRejected, Status
 from ...common.wakeup import Waker
 from ...parts import MemberParts
 from ...statemachine.clock import TOLERANCE_SECONDS, LeaderClock, agreed_offset
+from ...statemachine.compatibility import Candidate, contents_of, why_unreadable
 from ...statemachine.definition import Definition
 from ...statemachine.errors import NOT_ANNOUNCED, withhold_details
 from ...statemachine.layout import OPERATIONS, SCHEMAS, stored_time
-from ...statemachine.lifecycle import Deployed
 from ...statemachine.operations import stored_operations
 from ...statemachine.schema import Schema, stored_schemas
 from ...world import World
@@ -45,17 +47,30 @@ _RESPONSE_SECONDS: Final = 0.5
 RETRY_SECONDS: Final = 10.0
 _TRANSFER_SECONDS: Final = 2.0  # between transfers, each of which pauses all writes
 _LAG_MAX: Final = 1000  # entries by which the target of a transfer may lag
+_REASON_CHARACTERS_MAX: Final = 1500  # a gRPC status travels in a header
 
-#: The state machines that no voter can serve. False: no member has a class for it, so it may be retired.
-_Outages: TypeAlias = dict[str, bool]
+#: The health check needs no login, so with authentication it names no fields or types.
+_UNREADABLE: Final = (
+    "the deployed class cannot read the stored state: deploy one that can; 'tercetctl call' shows the details"
+)
+#: The error of an ``upgrade`` may quote stored values.
+_FAILED: Final = (
+    "its activation has failed: deploy a corrected class or the previous one; the log has the error"
+)
+
+#: The state machines that no voter can serve, each with the cause and the remedy for the health check.
+#: "": no member has a class for it, so it may be retired.
+_Outages: TypeAlias = dict[str, str]
 
 
 class _Class(msgspec.Struct, frozen=True, array_like=True):
     """A class that a member has."""
 
-    schema: Schema
-    has_upgrade: bool
+    candidate: Candidate
     problem: str  # why this member could not activate it; "": it has not failed
+
+
+_decode_schema: Final = lru_cache(64)(msgspec.msgpack.Decoder(Schema).decode)
 
 
 class _Announcement(msgspec.Struct, frozen=True, array_like=True):
@@ -96,13 +111,17 @@ class Rollout:
         self._warnings: set[str] = set()  # those that still apply
         self._seen: set[bytes] = set()  # the names of stored state machines
         self._outages: _Outages = {}  # as the leader has last found them
+        self._reasons: dict[str, str] = {}  # by state machine: why an announced class cannot read it
+        self._logged: dict[str, str] = {}  # by state machine: the last ``why_unreadable``
         self._waker = Waker()
+        self._node.unreadable_machines = self._unreadable_machines
         parts.peer_calls.register(_METHOD, self._announce)
 
     def reset(self) -> None:
         """Forget the responses, because the role or the term has changed."""
         self._classes, self._offsets, self.activations = {}, {}, []
         self.clock.offset, self._has_polled = None, False
+        self._reasons = {}
         self.wake()
 
     def wake(self, *, urgent: bool = False) -> None:
@@ -116,13 +135,37 @@ class Rollout:
         is_used = bool(self._definitions) or SCHEMAS in groups or OPERATIONS in groups
         return (is_used or self._is_urgent) and node.is_leader
 
-    def deployed(self) -> dict[str, list[Deployed]]:
-        """Return the classes that the members have announced to this leader, by state machine."""
-        found: dict[str, list[Deployed]] = {}
+    def deployed(self) -> dict[str, dict[int, Candidate]]:
+        """Return the classes that have been announced to this leader, by state machine and member."""
+        deployed: dict[str, dict[int, Candidate]] = {}
         for member_id, classes in sorted(self._classes.items()):
-            for name, one in classes.items():
-                found.setdefault(name, []).append(Deployed(member_id, one.schema, one.has_upgrade))
-        return found
+            for name, announced in classes.items():
+                deployed.setdefault(name, {})[member_id] = announced.candidate
+        return deployed
+
+    def why_unreadable(self, machine: str) -> str:
+        """Return why this member's class cannot read the applied state; "" if it can, or has no class."""
+        if machine not in self._definitions:
+            return ""
+        return self._check(machine, self._definitions[machine].candidate(self._node.limits.max_request_bytes))
+
+    def _check(self, machine: str, candidate: Candidate) -> str:
+        """Return why a class cannot read the applied state; "" if it can, or if there is none."""
+        groups = self._node.machine.custom.groups
+        row = groups[SCHEMAS].get(machine.encode()) if SCHEMAS in groups else None
+        if row is None:
+            return ""
+        active = _decode_schema(row)
+        if candidate.schema == active:
+            return ""
+        return why_unreadable(candidate, machine, active, contents_of(groups, machine, active))
+
+    def _unreadable_machines(self) -> dict[str, str]:
+        reasons = {name: self.why_unreadable(name) for name in self._definitions}
+        return {name: self._for_anyone(reason) for name, reason in reasons.items() if reason}
+
+    def _for_anyone(self, reason: str) -> str:
+        return _UNREADABLE if self._node.machine.auth.enabled else reason
 
     def warn_about_missing_classes(self) -> None:
         """Log once for each stored state machine whose class this member lacks."""
@@ -166,15 +209,28 @@ class Rollout:
             text = f"cannot be activated: {problem}"
         elif active is None:
             text = f"{NOT_ANNOUNCED}: check that the members are running, {remedy}"
+        elif machine in self._reasons and self.is_unavailable(machine):
+            text = f"is unavailable: {self._reasons[machine]}"
         else:
             text = f"{NOT_ANNOUNCED}: start the members with the class of version {active.version}"
+            if machine in self._reasons:
+                text += f"; {self._reasons[machine]}"
         return RpcRejected(Status.FAILED_PRECONDITION, f"{machine[:100]} {text}")
+
+    def is_unavailable(self, machine: str) -> bool:
+        """Return whether all voters have responded, and only another deployment can help a state machine."""
+        if not self._has_polled or not self._outages.get(machine):
+            return False
+        # A voter that is restarting may have the active class.
+        return all(voter.id in self._classes for voter in self._node.machine.members.voters())
 
     # ---- polling
 
     def _announcement(self) -> _Announcement:
         classes = {
-            name: _Class(one.schema, one.has_upgrade, self._problems.get(name, ("",))[0])
+            name: _Class(
+                one.candidate(self._node.limits.max_request_bytes), self._problems.get(name, ("",))[0]
+            )
             for name, one in self._definitions.items()
         }
         return _Announcement(self._world.clock.wall(), classes)
@@ -188,7 +244,18 @@ class Rollout:
         for name in {**self._definitions, **self._outages, **outages}:
             self._world.probe.gauge("tercet_machine_unavailable", float(name in outages), machine=name)
         self._outages = outages
-        self._node.unavailable_machines = [name for name, has_class in outages.items() if has_class]
+        self._node.unavailable_machines = {name: cause for name, cause in outages.items() if cause}
+        for name in self._definitions:
+            reason = self.why_unreadable(name)
+            self._world.probe.gauge("tercet_machine_unreadable", float(bool(reason)), machine=name)
+            if reason and reason != self._logged.get(name):
+                message = "this member cannot run a state machine, and goes on without it"
+                self._world.probe.log("warn", message, machine=name, error=reason)
+            self._logged[name] = reason
+            if reason:
+                # After a restart, the vote may have been on rows that lacked the end of the log.
+                # The activation has then failed only for this reason.
+                self._problems.pop(name, None)
 
     async def run(self) -> None:
         """Poll until cancelled."""
@@ -238,7 +305,7 @@ class Rollout:
         voters = [one.id for one in self._node.machine.members.voters()]
         self._agree_on_time(voters, is_complete)
         active = stored_schemas(self._node.machine.custom.groups)
-        targets = active | self._successors(voters, active)
+        targets = active | self._successors(voters, active, self._check_announced())
         for name in stored_operations(self._node.machine.custom.groups):
             targets.pop(name, None)
         self.activations = [
@@ -263,18 +330,39 @@ class Rollout:
             if name in active and any(self._schema_of(one, name) == active[name] for one in voters):
                 continue
             # A new class that only a minority has is the normal state of a rolling deployment.
-            if self._problem(name) or (name in active and targets.get(name) == active[name]):
-                outages[name] = name in known
+            if self._problem(name) and name not in self._reasons:
+                outages[name] = _FAILED if name in known else ""
+            elif self._problem(name) or (name in active and targets.get(name) == active[name]):
+                outages[name] = self._cause_of_outage(name) if name in known else ""
         return outages
 
-    def _successors(self, voters: list[int], active: dict[str, Schema]) -> dict[str, Schema]:
+    def _cause_of_outage(self, machine: str) -> str:
+        if machine in self._reasons:
+            return self._for_anyone(self._reasons[machine])
+        return "no running voter has the active class: deploy the same class to a majority"
+
+    def _check_announced(self) -> set[tuple[int, str]]:
+        """Update ``_reasons``, and return the member and the name of each unreadable class."""
+        unreadable = set()
+        self._reasons = {}
+        for name, candidates in self.deployed().items():
+            for member_id, candidate in candidates.items():
+                if reason := self._check(name, candidate):
+                    unreadable.add((member_id, name))
+                    self._reasons.setdefault(name, reason[:_REASON_CHARACTERS_MAX])
+        return unreadable
+
+    def _successors(
+        self, voters: list[int], active: dict[str, Schema], unreadable: set[tuple[int, str]]
+    ) -> dict[str, Schema]:
         """Return the schemas that a majority of the voters has, and that can replace the active ones."""
-        votes = [
-            (name, one.schema)
-            for voter in voters
-            for name, one in self._classes.get(voter, {}).items()
-            if one.schema.can_replace(active.get(name), one.has_upgrade) and self._counts(voter, name, one)
-        ]
+        votes = []
+        for voter in voters:
+            for name, announced in self._classes.get(voter, {}).items():
+                schema = announced.candidate.schema
+                is_successor = schema != active.get(name) and (voter, name) not in unreadable
+                if is_successor and self._counts(voter, name, announced):
+                    votes.append((name, schema))
         return {name: schema for name, schema in votes if 2 * votes.count((name, schema)) > len(voters)}
 
     def _counts(self, voter: int, machine: str, one: _Class) -> bool:
@@ -286,7 +374,7 @@ class Rollout:
         own = self._node.member_id
         if voter != own and not one.problem:
             return True
-        return self._schema_of(own, machine) == one.schema and self._may_retry(machine)
+        return self._schema_of(own, machine) == one.candidate.schema and self._may_retry(machine)
 
     def _may_retry(self, machine: str) -> bool:
         _, failed_at = self._problems.get(machine, ("", -inf))
@@ -294,7 +382,7 @@ class Rollout:
 
     def _schema_of(self, member_id: int, machine: str) -> Schema | None:
         found = self._classes.get(member_id, {}).get(machine)
-        return None if found is None else found.schema
+        return None if found is None else found.candidate.schema
 
     def _transfer_leadership(self, voters: list[int], targets: dict[str, Schema]) -> None:
         node, now = self._node, self._world.clock.monotonic()

@@ -6,15 +6,19 @@ from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Final
 
+import msgspec
 import trio
+from msgspec.structs import replace
 
 from tercet.core.machine_rows import Group
 from tercet.core.rpc_errors import TOO_MANY_REQUESTS
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.node.future import wait_for
 from tercet.net.node.node import Node
+from tercet.net.statemachine.compatibility import contents_of
 from tercet.net.statemachine.layout import NOT_EXPORTED, stored_time
 from tercet.net.statemachine.operations import groups_of, require_stored
+from tercet.net.statemachine.schema import Schema
 
 from .caller import StreamCaller
 from .declare import Access, server_stream
@@ -53,8 +57,9 @@ class MachineExportService:
 def export_messages(groups: Mapping[str, Group], machine: str) -> Iterator[rpc.ExportResponse]:
     """Yield the schema and then the rows. Raises ``RpcRejected`` if the state machine is not available."""
     names = [name for name in groups_of(machine, groups) if not name.endswith(NOT_EXPORTED)]
+    schema = msgspec.msgpack.decode(require_stored(groups, machine), type=Schema)
     yield rpc.ExportResponse(
-        schema=require_stored(groups, machine),
+        schema=msgspec.msgpack.encode(replace(schema, exported=contents_of(groups, machine, schema))),
         row_count=sum(len(groups[name]) for name in names),
         time_shift=stored_time(groups).shift,
     )

@@ -268,9 +268,9 @@ class MachineService:
             info.version, info.description = definition.schema.version, definition.description
             info.is_active = definition.schema == active
             if not info.is_active:
-                info.problem = self._leader.rollout.problem(name, user) or (
-                    definition.problem_with(active) if active else ""
-                )
+                info.problem = self._leader.rollout.problem(
+                    name, user
+                ) or self._leader.rollout.why_unreadable(name)
             for one in definition.methods.values():
                 info.methods.add(
                     name=one.name, signature=one.signature, query=one.is_query, description=one.description

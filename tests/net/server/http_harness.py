@@ -71,7 +71,8 @@ class Node:
     leader_changes: int = 1
     slow_reads: int = 0
     failed_reads: int = 0
-    unavailable_machines: list[str] = field(default_factory=list)
+    unavailable_machines: dict[str, str] = field(default_factory=dict)
+    unreadable_machines: Any = dict
     committer: Any = field(default_factory=lambda: SimpleNamespace(backend=SimpleNamespace(readers=int)))
     machine: Machine = field(default_factory=Machine)
     read_error: Exception | None = None

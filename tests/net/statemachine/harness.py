@@ -14,6 +14,7 @@ from tercet.core.auth.values import Identity
 from tercet.core.command import Command, encode_command
 from tercet.core.machine import Machine
 from tercet.core.raft.types import Entry
+from tercet.net.statemachine.compatibility import contents_of, why_unreadable
 from tercet.net.statemachine.definition import Definition, definition_of
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.evaluator import Batch, Evaluator, Progress
@@ -41,6 +42,13 @@ class Harness:
         while batch.postponed:
             batch = self.run(activations=[self.definition])
         return batch.problems.get(name, "")
+
+    def why_unreadable(self, machine: type[Any], writes_max: int = 1 << 20) -> str:
+        """Return why a class cannot read the applied state, or ""."""
+        name = self.definition.name
+        active = self.evaluator.schemas[name]
+        contents = contents_of(self.member.custom.groups, name, active)
+        return why_unreadable(definition_of(machine).candidate(writes_max), name, active, contents)
 
     def restart(self) -> None:
         """Load the rows from the backend, check that they equal those in memory, and start a new term."""

@@ -180,20 +180,25 @@ class WithoutCommand(Jobs, name="jobs"):
     work = None  # type: ignore[assignment]
 
 
-class WithoutParameter(Jobs, name="jobs"):
+class WithParameter(Jobs, name="jobs"):
     @tercet.command
-    def work(self) -> None: ...  # type: ignore[override]
+    def later(self, name: str, seconds: float) -> None:
+        self.set_timer(name, seconds, self.work, name, True)
+
+    @tercet.command
+    def work(self, name: str, is_urgent: bool = False) -> None:
+        self.done.append(name)
 
 
-@pytest.mark.parametrize("older", [WithoutCommand, WithoutParameter])
-def test_timer_survives_a_leader_whose_class_cannot_run_it(older: type[Jobs]) -> None:
-    harness = Harness(Jobs)
+@pytest.mark.parametrize(("newer", "older"), [(Jobs, WithoutCommand), (WithParameter, Jobs)])
+def test_timer_survives_a_leader_whose_class_cannot_run_it(newer: type[Jobs], older: type[Jobs]) -> None:
+    harness = Harness(newer)
     harness.call("later", "a", 1)
     harness.time += 2
     harness.deploy(older)
     assert harness.call("read") == [] and stored(harness, "a").failures == 1
     harness.time += 1
-    harness.deploy(Jobs)
+    harness.deploy(newer)
     assert harness.call("read") == ["a"]
 
 

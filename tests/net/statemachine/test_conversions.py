@@ -22,7 +22,6 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.core.wire.proto.machines_pb2 import ManageRequest
 from tercet.net.server.http.health import CHECKS, HealthChecks
 from tercet.net.statemachine.attempts import FAILURES_MAX, GIVEN_UP
-from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.errors import Failure
 from tercet.net.statemachine.inspection import inspect
 from tercet.net.statemachine.layout import SCHEMAS
@@ -69,7 +68,7 @@ def deploy(harness: Harness, machine: type[Any]) -> None:
 
 
 def problem(harness: Harness, machine: type[Any]) -> str:
-    return definition_of(machine).problem_with(harness.evaluator.schemas["shop"])
+    return harness.why_unreadable(machine)
 
 
 def rewrites(harness: Harness) -> list[rpc.InspectedRewrite]:
@@ -418,9 +417,13 @@ def test_subscriber_gets_converted_events_and_an_error_for_one_that_fails(functi
 
 def test_only_health_fails_on_each_member_while_no_class_can_serve() -> None:
     working, broken = release({}), release({}, 2, upgrade=lambda *_: 1 / 0)
+    failed = (
+        "STATE MACHINE UNAVAILABLE: shop: its activation has failed: deploy a corrected class or the "
+        "previous one; the log has the error"
+    )
 
     async def test(world: tercet.SimulatedWorld) -> None:
-        for machine, expected in ((broken, "STATE MACHINE UNAVAILABLE: shop"), (working, "")):
+        for machine, expected in ((broken, failed), (working, "")):
             await trio.sleep(3)
             await world.deploy(machine)
             await trio.sleep(15)

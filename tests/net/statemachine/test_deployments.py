@@ -142,7 +142,7 @@ def test_failed_upgrade_on_all_members_is_reported_to_callers() -> None:
     tercet.SimulatedWorld(1, members=3, machines=[Votes]).run(test)
 
 
-def test_class_that_cannot_read_the_state_fails_at_startup_even_right_after_a_crash() -> None:
+def test_class_that_cannot_read_the_state_fails_only_its_calls() -> None:
     class Renamed(tercet.StateMachine, name="votes"):
         voters: list[str]
 
@@ -150,9 +150,12 @@ def test_class_that_cannot_read_the_state_fails_at_startup_even_right_after_a_cr
         async with tercet.connect() as db:
             await db.call(Votes.add, "ann")
         await world.deploy(Renamed)
+        async with tercet.connect() as db:
+            await db.put("keys", "still work")
+            with pytest.raises(tercet.Rejected, match=r"votes: the field names is stored.*version=2"):
+                await db.call(Votes.add, "bob")
 
-    with pytest.raises(tercet.Rejected, match=r"state machine votes: the field names is stored.*version=2"):
-        tercet.SimulatedWorld(1, members=1, machines=[Votes]).run(test)
+    tercet.SimulatedWorld(1, members=1, machines=[Votes]).run(test)
 
 
 class Seats(tercet.StateMachine):

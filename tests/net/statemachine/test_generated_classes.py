@@ -244,7 +244,12 @@ def build(
     namespace = {
         name: one for name, one in defaults.items() if get_origin(fields[name][0]) is not tercet.Table
     }
-    namespace |= {"run": tercet.command(run), "read": tercet.query(read), "upgrade": upgrade}
+    namespace |= {
+        "run": tercet.command(run),
+        "read": tercet.query(read),
+        "upgrade": upgrade,
+        "events": (Event,),
+    }
     namespace["__annotations__"] = {name: kind for name, (kind, _) in fields.items()}
     return type("Generated", (tercet.StateMachine,), namespace, version=version)
 

@@ -26,6 +26,7 @@ from tercet.core.wire.proto.machines_pb2 import (
     ManageRequest,
     ManageResponse,
 )
+from tercet.net.server.services.machine_export import export_messages
 from tercet.net.statemachine import lifecycle
 from tercet.net.statemachine.conversion import stamp_prefix
 from tercet.net.statemachine.definition import definition_of
@@ -295,7 +296,8 @@ def test_consumer_from_before_an_import_cannot_acknowledge_the_new_events_with_i
 
 def test_members_without_any_class_import_warn_and_delete() -> None:
     async def test(setting: ClusterEnv) -> None:
-        first = ExportResponse(schema=encode(Harness(Votes).evaluator.schemas["votes"]), row_count=12)
+        first = next(export_messages(Harness(Votes).member.custom.groups, "votes"))
+        first.row_count = 12
         rows = [MachineRow(key=b"%02d" % number, value=b"\x01") for number in range(12)]
         async with setting.connect() as db:
             await send_rows(db, importing(first, "votes"), rows)

@@ -72,6 +72,7 @@ class Order(BaseModel):
 class Shop(tercet.StateMachine):
     orders: tercet.Table[int, Order]
     last: Order | str = "none"
+    events = (Order,)
 
     @tercet.command
     def place(self, order: Order) -> Order:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from dataclasses import dataclass, make_dataclass
 from pathlib import Path
-from types import FunctionType
 from typing import Any, Generic, TypeVar
 
 import pydantic
@@ -13,7 +13,6 @@ import pytest
 
 import tercet
 from tercet.net.real.user_code import ThreadedUserCode
-from tercet.net.startup.state_machine_loader import check_classes
 from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.layout import EVENTS_MAX, EventLog
 
@@ -35,14 +34,13 @@ from .test_conversions import (
 )
 
 T = TypeVar("T")
-Paid: Any = None  # ``emitting`` gives each release its own class
 
 
 def emitting(event: type, version: int = 1, **members: Any) -> type[Any]:
     def pay(self: Any, *attributes: Any) -> None:
-        self.emit(Paid(*attributes))
+        self.emit(event(*attributes))
 
-    return release({}, version, pay=FunctionType(pay.__code__, {"Paid": event}), **members)
+    return release({}, version, pay=pay, **members)
 
 
 def events(harness: Harness) -> list[str]:
@@ -50,7 +48,6 @@ def events(harness: Harness) -> list[str]:
 
 
 def start(harness: Harness, machine: type[Any]) -> None:
-    check_classes([definition_of(machine)], harness.member, [], writes_max=1000)
     deploy(harness, machine)
     harness.rewrite()
 
@@ -60,7 +57,9 @@ def storing(kind: Any, version: int = 1, **members: Any) -> type[Any]:
         self.data[2] = order
 
     store.__annotations__ = {"order": kind}
-    return release({"data": Table[int, kind]}, version, store=tercet.command(store), **members)
+    return release(
+        {"data": Table[int, kind]}, version, store=tercet.command(store), events=(kind,), **members
+    )
 
 
 @pytest.mark.parametrize(("mistake", "text"), [
@@ -147,12 +146,11 @@ def test_field_cannot_take_the_name_of_another_stored_field() -> None:
 
 @pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize("attribute", [("address", str), ("address", str, ""), ("email", int)])
-def test_class_that_cannot_read_a_retained_event_does_not_start(version: int, attribute: Any) -> None:
+def test_class_that_cannot_read_a_retained_event_is_not_activated(version: int, attribute: Any) -> None:
     harness = Harness(emitting(make_dataclass("Paid", [("email", str)])))
     run(harness, lambda self: self.pay("a"))
     changed = emitting(make_dataclass("Paid", [attribute]), version, upgrade=lambda *_: None)
-    with pytest.raises(tercet.Rejected, match=r"the event Paid\..*@tercet.convert"):
-        start(harness, changed)
+    assert re.search(r"the event Paid\..*@tercet.convert", harness.deploy(changed))
 
 
 def test_event_can_gain_an_attribute_and_can_change_freely_once_it_has_expired() -> None:
@@ -161,7 +159,10 @@ def test_event_can_gain_an_attribute_and_can_change_freely_once_it_has_expired()
     for machine in (first, emitting(make_dataclass("Paid", [("email", str), ("n", int, 0)])), first):
         start(harness, machine)
         run(harness, lambda self: self.pay("a"))
-    run(harness, lambda self: any(self.emit(Euros(1)) for _ in range(EVENTS_MAX)))
+    start(harness, release({}, events=(*definition_of(first).events.values(), Euros)))
+    run(harness, lambda self: any(self.emit(Euros(1)) for _ in range(EVENTS_MAX - 1)))
+    assert "the event Paid" in problem(harness, emitting(make_dataclass("Paid", [("address", str)])))
+    run(harness, lambda self: self.emit(Euros(1)))
     start(harness, emitting(make_dataclass("Paid", [("address", str)])))
 
 
@@ -173,11 +174,11 @@ def test_renamed_class_inside_an_event_is_converted() -> None:
     assert events(harness) == ['{"amount":{"price":100}}']
 
 
-def test_rollback_to_a_dict_does_not_start_once_the_table_is_too_large() -> None:
+def test_rollback_to_a_dict_is_rejected_once_the_table_is_too_large() -> None:
     previous = release({"data": dict[int, Euros]})
-    start(filled(100), previous)
-    with pytest.raises(tercet.Rejected, match=r"keep it a tercet\.Table"):
-        start(filled(120), previous)
+    assert not filled(100).why_unreadable(previous, writes_max=1000)
+    assert "keep it a tercet.Table" in filled(120).why_unreadable(previous, writes_max=1000)
+    assert "keep it a tercet.Table" in filled(1000).why_unreadable(previous, writes_max=8000)
 
 
 async def test_dict_that_becomes_a_table_gets_more_time_than_a_command(

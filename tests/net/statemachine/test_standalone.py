@@ -108,6 +108,7 @@ class Pool(StateMachine):
     pair: tuple[int, int] = (0, 0)
     ratio: float = 0.5
     when: datetime | None = None
+    events = (Holder,)
 
     @command
     def fill(self) -> None:

@@ -10,7 +10,6 @@ import msgspec
 import pytest
 
 import tercet
-from tercet.net.statemachine.definition import definition_of
 
 from .harness import Harness
 
@@ -47,26 +46,22 @@ Tree = msgspec.defstruct("Tree", [("children", "list[Tree]")], module=__name__)
     (tercet.Table[int, int], tercet.Table[float, int], "holds.key is stored as int"),
 ])  # fmt: skip
 def test_class_that_cannot_read_a_field_is_named_with_the_remedy(old: Any, new: Any, problem: str) -> None:
-    stored = Harness(machine(old)).evaluator.schemas["seats"]
+    harness = Harness(machine(old))
     for version in (1, 2):
-        found = definition_of(machine(new, version)).problem_with(stored)
+        found = harness.why_unreadable(machine(new, version))
         if version == 1 and problem == "holds.value.price is stored":  # a rollback keeps it
             assert not found
         else:
             assert problem in found
             assert bool(problem) == ("state machine seats" in found and "version=2" in found)
-    assert not definition_of(machine(new, 2, upgrade=lambda *_: None)).problem_with(stored)
+    assert not harness.why_unreadable(machine(new, 2, upgrade=lambda *_: None))
 
 
 def test_renamed_field_and_rollback_are_rejected() -> None:
     old, new = machine(list[int]), machine(list[int], 2, "seats")
-    stored = Harness(old).evaluator.schemas["seats"]
     for renamed in (new, machine(list[int], 1, "seats")):
-        assert "holds is stored, but the class does not have it" in definition_of(renamed).problem_with(
-            stored
-        )
-    stored = Harness(machine(list[int], 2)).evaluator.schemas["seats"]
-    assert "version=3" in definition_of(old).problem_with(stored)
+        assert "holds is stored, but the class does not have it" in Harness(old).why_unreadable(renamed)
+    assert "version=3" in Harness(machine(list[int], 2)).why_unreadable(old)
 
 
 @dataclass

@@ -1,4 +1,4 @@
-"""Generated releases, rollbacks, calls, timers and faults on a simulated cluster, compared with a model.
+"""Generated releases, rollbacks, canaries, imports and faults on a simulated cluster, compared with a model.
 
 ``RELEASE_EXAMPLES=500 pytest tests/sim/testbed/test_release_model.py`` searches longer, with fresh examples.
 """
@@ -8,11 +8,12 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
+from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from itertools import count
 from types import ModuleType
-from typing import Any
+from typing import Any, TypeVar
 
 import pytest
 import trio
@@ -22,7 +23,13 @@ from hypothesis.stateful import initialize, precondition, rule, run_state_machin
 
 import tercet
 from tercet.net.statemachine import rewrite
+from tercet.net.statemachine.definition import definition_of
+from tercet.sim.cluster import Cluster
 from tercet.strategies import ClusterMachine
+
+from ...net.statemachine.test_lifecycle import export, importing, send_rows
+
+T = TypeVar("T")
 
 MODULE = "generated_release"
 RECORDS = {
@@ -31,16 +38,17 @@ RECORDS = {
     "pydantic": "class Item(pydantic.BaseModel):",
 }
 SOURCE = """
-import dataclasses, json, msgspec, pydantic, tercet
+import dataclasses, json, msgspec, pydantic, tercet, typing
 
 {record}
     {amount}: int
 {attributes}
 
 @dataclasses.dataclass
-class Delivered:
+class {event}:
     timer: int
     item: Item
+    channel: typing.Literal[{channels}] = 0
 
 class Store(tercet.StateMachine, version={version}):
     {table}: tercet.Table[int, Item]{formerly}
@@ -63,6 +71,9 @@ class Store(tercet.StateMachine, version={version}):
         elif kind == "schedule":
             delay = {delays}[key % 3]
             self.set_timer(str(number), delay, self.deliver, number, Item({amount}=key), self.now() + delay)
+        elif kind == "park":
+            self.set_timer("parked", 1e9, self.deliver, 0, Item({amount}=0), 0.0)
+            self.emit({event}(0, Item({amount}=0)))
         elif key not in table:
             pass
         elif kind == "add":
@@ -78,10 +89,10 @@ class Store(tercet.StateMachine, version={version}):
         return {number}, result
 
     @tercet.command
-    def deliver(self, timer: int, item: Item, due: float) -> None:
+    def deliver(self, {parameters}) -> None:
         self.was_early |= self.now() < due
         self.delivered[timer] = (self.delivered.get(timer, (0,))[0] + 1, item)
-        self.emit(Delivered(timer, item))
+        self.emit({event}(timer, item))
 
     @tercet.query
     def dump(self) -> str:
@@ -106,6 +117,8 @@ CONVERSION = """
         return old
 """
 DELAYS = (0.2, 3.0, 20.0)
+#: A class with one of these cannot read a retained event or a pending timer.
+MISTAKES = ("renamed event", "narrowed event", "swapped parameters")
 
 
 @dataclass(frozen=True)
@@ -118,6 +131,8 @@ class Release:
     record: str = "dataclass"
     attributes: dict[str, int] = field(default_factory=dict)  # of an item, with their defaults
     counters: dict[str, int] = field(default_factory=dict)  # ordinary fields, with their initial values
+    channels: int = 1  # the number of allowed values of an attribute of the event
+    mistake: str = ""  # one of ``MISTAKES``
 
     @property
     def amount(self) -> str:
@@ -125,7 +140,12 @@ class Release:
 
     def load(self) -> Any:
         """Return a module with the classes ``Store`` and ``Delivered``."""
+        parameters = ["timer: int", "item: Item", "due: float"]
+        channels = [-1] if self.mistake == "narrowed event" else range(self.channels)
         source = SOURCE.format(
+            event="Shipped" if self.mistake == "renamed event" else "Delivered",
+            channels=", ".join(map(str, channels)),
+            parameters=", ".join(parameters[::-1] if self.mistake == "swapped parameters" else parameters),
             number=self.number,
             version=self.version,
             amount=self.amount,
@@ -179,7 +199,7 @@ class Model:
             self.counters |= {name: self.counters[name] + number for name in release.counters}
         elif kind == "schedule":
             self.timers[number] = key
-        elif key not in self.items:
+        elif kind == "park" or key not in self.items:
             return None
         elif kind == "add":
             self.items[key]["amount"] += number
@@ -205,10 +225,27 @@ class Model:
         ]
 
 
+async def retry(function: Callable[[tercet.Client], Awaitable[T]]) -> T:
+    """Call an idempotent function until no fault makes it fail, for up to a minute."""
+    deadline = trio.current_time() + 60
+    while True:
+        try:
+            async with tercet.connect(timeout=10) as db:
+                return await function(db)
+        except tercet.TercetError:
+            if trio.current_time() > deadline:
+                raise
+        await trio.sleep(1)
+
+
+#: The number of a release that must never run a call. It is no valid index.
+UNUSED = 1_000_000
 Call = tuple[str, int]
 KINDS = ("put", "add", "mark", "schedule", "shelve", "count", "move", "delete")
 CALLS = st.lists(st.tuples(st.sampled_from(KINDS), st.integers(0, 3)), max_size=6)
-EDITS = st.sets(st.sampled_from(("version", "attribute", "default", "rename", "counter")), min_size=1)
+EDITS = st.sets(
+    st.sampled_from(("version", "attribute", "default", "rename", "counter", "event")), min_size=1
+)
 
 
 class Releases(ClusterMachine):
@@ -223,12 +260,17 @@ class Releases(ClusterMachine):
         self.module: Any = None
         self.numbers = count(1)
         self.answered: list[tuple[tuple[str, int, int], object]] = []
+        #: The last export, and the release, the model and ``answered`` at that time.
+        self.backup: tuple[Any, Release, Model, list[Any]] | None = None
 
     @initialize(record=st.sampled_from(list(RECORDS)))
     def first_release(self, record: str) -> None:
         self.releases = [Release(record=record)]
         self.run(self.deploy, self.releases[0], [])
-        self.run(self.make_calls, [("shelve", 0), ("schedule", 2), *(("put", key) for key in range(4))])
+        # After "park", there is always a retained event and a pending timer.
+        calls = [("park", 0), ("shelve", 0), ("schedule", 2), *(("put", key) for key in range(4))]
+        self.run(self.make_calls, calls)
+        self.save()
 
     @rule(edits=EDITS, record=st.sampled_from(list(RECORDS)), calls=CALLS)
     def release(self, edits: set[str], record: str, calls: list[Call]) -> None:
@@ -240,6 +282,7 @@ class Releases(ClusterMachine):
             number=number,
             record=record,
             version=last.version + ("version" in edits),
+            channels=last.channels + ("event" in edits),
             table=last.table + ("rename" in edits),
             attributes=attributes | ({f"extra{number}": -100 * number} if "attribute" in edits else {}),
             counters=last.counters | ({f"counter{number}": number} if "counter" in edits else {}),
@@ -262,13 +305,89 @@ class Releases(ClusterMachine):
         return [
             one
             for one in self.releases
-            if one != now and (one.version, one.table) == (now.version, now.table)
+            if one != now and (one.version, one.table, one.channels) == (now.version, now.table, now.channels)
         ]
 
     @precondition(lambda self: self.compatible())
     @rule(choice=st.integers(0, 9), calls=CALLS)
     def roll_back_or_forward(self, choice: int, calls: list[Call]) -> None:
         self.run(self.deploy, self.compatible()[choice % len(self.compatible())], calls)
+
+    def unreadable(self) -> list[Release]:
+        """Return releases that cannot read the stored state."""
+        readable = [self.deployed, *self.compatible()]
+        mistaken = [replace(self.deployed, number=UNUSED, mistake=mistake) for mistake in MISTAKES]
+        return [*mistaken, *(release for release in self.releases if release not in readable)]
+
+    @rule(choice=st.integers(0, 9), calls=CALLS)
+    def canary(self, choice: int, calls: list[Call]) -> None:
+        """Make one member with other types the leader. It must run no call, and so store none of them."""
+        wider = replace(self.deployed, number=UNUSED, channels=self.deployed.channels + 1)
+        candidates = [wider, *self.unreadable()]
+        self.run(self.lead_with, candidates[choice % len(candidates)])
+        self.run(self.make_calls, [("schedule", 0), *calls])
+        self.run(self.deploy, self.deployed, [])
+
+    @rule(choice=st.integers(0, 9))
+    def restart_with_unreadable_release(self, choice: int) -> None:
+        self.run(self.serve_only_keys, self.unreadable()[choice % len(self.unreadable())])
+        self.run(self.deploy, self.deployed, [])
+
+    @rule()
+    def save(self) -> None:
+        exported = self.run(retry, lambda db: export(db, "store"))
+        self.backup = exported, self.deployed, deepcopy(self.model), list(self.answered)
+
+    @rule()
+    def restore(self) -> None:
+        """Import the last export, whichever release has written it."""
+        assert self.backup is not None
+        (first, rows), writer, model, answered = self.backup
+        number = next(self.numbers)
+        # A class knows only the last former name of its table.
+        is_readable = self.deployed.table - writer.table <= 1
+
+        async def attempt(db: tercet.Client) -> bool:
+            try:
+                await send_rows(db, importing(first, "store", number, replace=True), rows)
+            except tercet.Rejected as error:
+                if is_readable or "cannot read this state" not in str(error):
+                    raise  # the leader may not have heard yet that a canary is gone
+                return False
+            return True
+
+        self.run(self.wait_for_all_members)
+        assert self.run(retry, attempt) == is_readable
+        if is_readable:
+            self.model = deepcopy(model)
+            self.answered = list(answered)
+        self.run(self.compare)
+
+    async def wait_for_all_members(self) -> None:
+        """Wait until the leader has the classes of the members, with which it checks an import."""
+        await self.world.wait_until_healed()
+        await trio.sleep(5)
+
+    async def lead_with(self, release: Release) -> None:
+        cluster = self.world._cluster
+        await self.wait_for_all_members()
+        cluster.reconfigure("n1", machines=(definition_of(release.load().Store),))
+        self.world._sim.kill("n1")
+        cluster.start_one("n1")
+        await trio.sleep(4)
+        if leader := self.world.leader:
+            cluster.nodes[leader].transfer_leadership(cluster.nodes["n1"].member_id)
+
+    async def serve_only_keys(self, release: Release) -> None:
+        await self.world.deploy(release.load().Store)
+        await self.wait_for_all_members()
+        for member in self.world.members:
+            async with tercet.connect(Cluster.client_url(member), timeout=60) as db:
+                await db.put("alive", member)
+                with pytest.raises(
+                    tercet.Rejected, match=r"store is unavailable: class Store .* cannot read"
+                ):
+                    await db.call("store.dump")
 
     @rule(calls=CALLS)
     def call(self, calls: list[Call]) -> None:
@@ -319,7 +438,8 @@ class Releases(ClusterMachine):
             found: list[tuple[int, int]] = []
             async with tercet.connect(timeout=60) as db:
                 async for _, event in db.subscribe(self.module.Store, self.module.Delivered, since=0):
-                    found.append((event.timer, getattr(event.item, self.deployed.amount)))
+                    if event.timer:  # not the one of "park"
+                        found.append((event.timer, getattr(event.item, self.deployed.amount)))
                     if len(found) == len(self.model.timers):
                         break
         assert sorted(found) == list(self.model.timers.items())
@@ -329,6 +449,7 @@ class Releases(ClusterMachine):
             if sys.exception() is None and self.module is not None:
                 self.run(self.deploy, self.releases[-1], [])  # shows the data that a rollback has kept
                 self.run(self.check_timers_and_events)
+                self.run(self.serve_only_keys, self.unreadable()[-1])
         finally:
             super().teardown()
 

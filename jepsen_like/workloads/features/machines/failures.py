@@ -79,6 +79,7 @@ class _Fragile(StateMachine):
     runs: int = 0  # of the command, the timer or the upgrade of this check
     upgrade_mistake: str = ""
     jobs: Table[int, Job]
+    events = (Prepared, Job)
 
     @command
     def run(self, job: Job) -> None:

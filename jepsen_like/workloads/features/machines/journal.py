@@ -58,6 +58,7 @@ class Journal(StateMachine):
     """Counts the runs of each call, and emits events."""
 
     runs: Table[int, int]
+    events = (Story, Comment)
 
     @command
     def credit(self, token: int, padding: str = "") -> Receipt:

@@ -131,6 +131,7 @@ MISTAKES: Final[dict[str, Callable[[Any], object]]] = {
     "large error": _raise_large_error,
     "shallow copy": lambda self: copy(self.numbers),
     "event type": lambda self: self.emit(1),
+    "undeclared event": lambda self: self.emit(Statement()),
     "large event": lambda self: self.emit(Account(0, ["x" * (16 << 10)])),
     "timer name": lambda self: self.cancel_timer(1),
     "timer delay": lambda self: self.set_timer("t", -1, self.run, 0, 0, ""),
@@ -173,6 +174,7 @@ class Ledger(StateMachine):
     instants: set[float]
     statement: Statement = Statement()
     note: Any = None
+    events = (Account,)
 
     @command
     def run(self, seed: int, since: int, ending: str) -> Report:

@@ -14,7 +14,7 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.statemachine import lifecycle
 from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.layout import EVENTS, TIMERS, Event, Timer
-from tercet.net.statemachine.schema import Step, Stored
+from tercet.net.statemachine.schema import Schema, Step, Stored
 from tercet.net.statemachine.shape import Shape, shape_of, table_shape
 
 from ..base import FeatureClient, Indeterminate
@@ -142,7 +142,7 @@ async def check_operations(feature: FeatureClient, exported: rpc.ExportResponse)
         await retry(partial(finish, feature, resumed, given.rows))
         await expect(feature, "Manage", _changed(request, id=new_id(), replace=False), Status.ALREADY_EXISTS)
         found = await export(feature, name)
-        feature.check_equal("the schema after an import", found.schema, exported.schema)
+        feature.check_equal("the schema after an import", _stored_schema(found), _stored_schema(exported))
         feature.check_equal("the rows after an import", _rows(feature, found), _rows(feature, expected))
     events = (msgpack.decode(row.value, type=Event) for row in given.rows if row.group == EVENTS)
     last_event = max(event.number for event in events)
@@ -168,6 +168,11 @@ def _with_subscription(exported: rpc.ExportResponse, consumer: object) -> rpc.Ex
     return rpc.ExportResponse(
         schema=exported.schema, time_shift=exported.time_shift, row_count=len(rows), rows=rows
     )
+
+
+def _stored_schema(exported: rpc.ExportResponse) -> bytes:
+    """Return the schema without the summary of the rows, which ``_with_subscription`` does not update."""
+    return msgpack.encode(replace(msgpack.decode(exported.schema, type=Schema), exported=None))
 
 
 def _rows(feature: FeatureClient, exported: rpc.ExportResponse) -> list[tuple[str, bytes, bytes]]:

@@ -14,7 +14,7 @@ a deployment does, but needs no restart. No conversion is idempotent, so a value
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from enum import Enum
 from typing import Annotated, Any, ClassVar, Final
 
@@ -84,11 +84,9 @@ ItemB: Any = _item("ItemB", "cents", Part, ("height", int, 7))
 ItemC: Any = _item("ItemC", "cents", ColoredPart, ("height", int, 7))
 
 
-@dataclass
-class Stocked:
-    """An event that contains a converted class."""
-
-    item: ItemA
+def _events(item: Any) -> tuple[Any, Any]:
+    """Return the events of a release: one that contains a converted class, and that class itself."""
+    return make_dataclass("Stocked", [("item", item)]), item
 
 
 class Grade(Enum):
@@ -157,6 +155,7 @@ class StockA(Stock):
     """The first release."""
 
     item_type = ItemA
+    events = _events(ItemA)
     goods: Table[int, ItemA]
     best: ItemA | None = None
     growing: dict[int, ItemA]
@@ -174,9 +173,10 @@ class StockA(Stock):
             self.growing[1], self.shrinking[2], self.obsolete[3] = self._new(21), self._new(22), 6
             self.grade, self.shelves = "good", [{Shelf((1, 2)): {"title": "top"}}]
             self.goods.clear()
+            stocked, _ = self.events
             for key, price in enumerate(prices):
                 self.goods[key] = self._new(price)
-                self.emit(Stocked(self.goods[key]) if key % 2 else self.goods[key])
+                self.emit(stocked(self.goods[key]) if key % 2 else self.goods[key])
             for key, delay in enumerate(delays):
                 if key % 2:
                     self.set_timer(str(key), delay, self.ship, key=key, item=self.goods[key])
@@ -249,6 +249,7 @@ class StockB(_Upgraded, version=2):
     """The second release."""
 
     item_type = ItemB
+    events = _events(ItemB)
     items: Table[int, ItemB] = field(formerly="goods")
     best: ItemB | None = None
     growing: Table[int, ItemB]
@@ -270,6 +271,7 @@ class StockC(_Upgraded, version=2):
     """The third release."""
 
     item_type, has_color = ItemC, True
+    events = _events(ItemC)
     items: Table[int, ItemC] = field(formerly="goods")
     best: ItemC | None = None
     growing: Table[int, ItemC]

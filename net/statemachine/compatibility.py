@@ -1,0 +1,264 @@
+"""Decide whether a class can read the stored state of a state machine.
+
+``why_unreadable`` makes that decision everywhere: a member calls it for its own classes, and the leader for
+the vote, the activation, an import and a renaming. It needs no class and runs no user code.
+
+Fields are compared whether or not they have values. Events and the arguments of timers are compared only
+while some are stored, so a class of event or a command can change freely once those are gone.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from tercet.core.group import Group
+
+from .codec import encode
+from .conversion import split_stamp
+from .layout import EVENTS, NEWEST_EVENTS, EventLog, Rows, short_key
+from .schema import Contents, Merger, Mismatch, Plan, Schema
+from .shape import TABLE, Shape
+from .table_keys import decode_key
+from .timers import has_timers
+
+__all__ = ["Candidate", "contents_of", "merged_commands", "merged_events", "why_unreadable"]
+
+#: The size of a table as a dict is extrapolated from this many items.
+_SAMPLED_ITEMS: Final = 256
+_EMPTY: Final = Group()
+
+
+class Candidate(msgspec.Struct, frozen=True, array_like=True):
+    """What the leader needs to know about a class on one member."""
+
+    class_name: str
+    schema: Schema
+    has_upgrade: bool
+    writes_max: int  # the bytes that one call may write on that member
+
+
+def why_unreadable(candidate: Candidate, machine: str, active: Schema, contents: Contents) -> str:
+    """Return why a class can neither read nor upgrade a stored state, with the remedy; "" if it can.
+
+    The text names fields, events, commands and types. It never quotes a stored value.
+
+    Args:
+        machine: The name of the state machine.
+        active: The schema under which the state is stored.
+    """
+    schema = candidate.schema
+    if schema == active:
+        return ""
+    reason = (
+        _check_version(schema, active)
+        or _check_declarations(schema, active)
+        or _check_fields(candidate, active, contents)
+        or _check_events_and_timers(schema, active, contents)
+    )
+    if not reason:
+        return ""
+    return (
+        f"class {candidate.class_name} (version {schema.version}) cannot read version {active.version} of "
+        f"the state machine {machine}: {reason}"
+    )
+
+
+def contents_of(rows: Rows, machine: str, active: Schema) -> Contents:
+    """Summarize the rows of a state machine. The work does not depend on their number."""
+    oldest = EventLog(rows.get(machine + EVENTS, _EMPTY)).first
+    newest = rows.get(machine + NEWEST_EVENTS, _EMPTY)
+    contents = Contents()
+    for name in active.stored_events:
+        number = newest.get(short_key(name.encode()))
+        if number is not None and msgspec.msgpack.decode(number) >= oldest:
+            contents.events.append(name)
+    for command in active.stored_commands:
+        if has_timers(rows, machine, command, by_name=False):
+            contents.timers_by_position.append(command)
+        if has_timers(rows, machine, command, by_name=True):
+            contents.timers_by_name.append(command)
+    for stored in active.stored.values():
+        if stored.shape.kind == TABLE:
+            contents.table_bytes[stored.row] = _bytes_as_dict(rows.get(f"{machine}.{stored.row}", _EMPTY))
+    return contents
+
+
+def _bytes_as_dict(table: Group) -> int:
+    row_bytes = 0
+    dict_bytes = 0
+    for key, value in islice(table.items(), _SAMPLED_ITEMS):
+        row_bytes += len(key) + len(value)
+        dict_bytes += len(encode(decode_key(key))) + len(split_stamp(value)[1])
+    return table.size * dict_bytes // max(row_bytes, 1)
+
+
+# ---- fields
+
+
+def _check_version(schema: Schema, active: Schema) -> str:
+    if schema.version >= active.version:
+        return ""
+    return (
+        f"a version cannot be rolled back. Deploy the class of version {active.version}, or deploy this "
+        f"code as version={active.version + 1} with conversions back to its types"
+    )
+
+
+def _check_declarations(schema: Schema, active: Schema) -> str:
+    """Describe a conversion that is missing, or a conversion or ``formerly`` that would be ignored."""
+    for name, stored in active.stored.items():
+        needed = (part.conversions.items() for step in stored.steps for part in step.shape.nested())
+        for version, function in sorted({mark for marks in needed for mark in marks} - {*schema.conversions}):
+            return (
+                f"stored values of {name.lstrip('/')} still need the conversion {function} to version "
+                f"{version}. Keep it until 'tercetctl machine show' lists no rewrite"
+            )
+    for version, function in sorted({*schema.conversions} - {*active.conversions, *active.past_conversions}):
+        if version <= active.version:
+            return (
+                f"the conversion {function} would never run, because version {version} became active "
+                f"without it. Remove it, or declare it and the class with version {active.version + 1}"
+            )
+    for name, former in schema.formerly.items():
+        is_taken = name in active.stored and active.stored[name].row == name != former
+        if is_taken and former in active.stored and active.formerly.get(name) != former:
+            return (
+                f"the fields {name} and {former} are both stored, so formerly={former!r} would have no "
+                f"effect. First deploy a class that renames or removes {name}"
+            )
+    return ""
+
+
+def _check_fields(candidate: Candidate, active: Schema, contents: Contents) -> str:
+    schema = candidate.schema
+    plan = Plan(schema, active)
+    for name in plan.moved:
+        # A rollback to a dict after its table has grown: no activation could write that dict.
+        if contents.table_bytes.get(plan.before[name].row, 0) > candidate.writes_max:
+            return (
+                f"the field {name} is a dict, but its stored items have more than "
+                f"{candidate.writes_max:,} bytes (--max-request-bytes): keep it a tercet.Table"
+            )
+    if candidate.has_upgrade and schema.version > active.version:
+        return ""
+    if plan.unreadable:
+        reasons = "; ".join(f"the field {reason}" for reason in plan.unreadable.values())
+        return (
+            f"{reasons}. Deploy a class that has the stored types, or declare version={active.version + 1} "
+            "and convert them: with @tercet.convert for the values of a class, with "
+            "tercet.field(formerly=...) for a renamed field, or else in upgrade"
+        )
+    converted = dict(schema.conversions)
+    for skipped in range(active.version + 1, schema.version):
+        if skipped not in converted:
+            return f"it has no conversion to version {skipped} and no upgrade. Deploy version {skipped} first"
+    return ""
+
+
+# ---- events and timers
+
+
+def _check_events_and_timers(schema: Schema, active: Schema, contents: Contents) -> str:
+    try:
+        merged_events(schema, active, contents)
+        merged_commands(schema, active, contents)
+    except Mismatch as reason:
+        return str(reason)
+    return ""
+
+
+def merged_events(schema: Schema, active: Schema, contents: Contents) -> dict[str, Shape]:
+    """Return ``Schema.stored_events`` for when ``schema`` replaces ``active``. Raises ``Mismatch``."""
+    merger = Merger(is_same_version=schema.version == active.version)
+    shapes = dict(schema.events)
+    for name, stored in active.stored_events.items():
+        if name not in contents.events:
+            continue
+        if name not in schema.events:
+            _check_omitted_event(name, schema, active)
+            shapes[name] = stored
+            continue
+        try:
+            shapes[name] = merger.merge(name, stored, schema.events[name].after(active.version))
+        except Mismatch as reason:
+            raise Mismatch(
+                f"the event {reason}. Deploy a class that has the stored types, or declare "
+                f"version={active.version + 1} and convert them with @tercet.convert"
+            ) from None
+    return shapes
+
+
+def _check_omitted_event(name: str, schema: Schema, active: Schema) -> None:
+    """Allow a class to lack retained events, as after a rollback, unless subscribers would be misled."""
+    remedy = f"List {name} in the attribute events of the class while they are retained"
+    added = [other for other in schema.events if other not in active.stored_events]
+    if added and name in active.events:
+        raise Mismatch(
+            f"events of the class {name} are retained, but the class has the new event {added[0]} instead. "
+            f"{remedy}, and subscribe to both. A subscriber of only {added[0]} would skip them"
+        )
+    steps = active.stored[EVENTS].steps if EVENTS in active.stored else ()
+    is_being_converted = any(name in step.shape.parts for step in steps)
+    if is_being_converted or any(version > active.version for version, _ in schema.conversions):
+        raise Mismatch(
+            f"events of the class {name} are retained, and cannot be converted without that class. {remedy}"
+        )
+
+
+def merged_commands(schema: Schema, active: Schema, contents: Contents) -> dict[str, Shape]:
+    """Return ``Schema.stored_commands`` for when ``schema`` replaces ``active``. Raises ``Mismatch``."""
+    merger = Merger(is_same_version=schema.version == active.version)
+    shapes = dict(schema.commands)
+    for command, stored in active.stored_commands.items():
+        if command not in contents.timers_by_position and command not in contents.timers_by_name:
+            continue
+        if command not in schema.commands:
+            shapes[command] = stored  # its timers are suspended, and a later class may have it again
+            continue
+        declared = schema.commands[command].after(active.version)
+        try:
+            shapes[command] = _merge_parameters(merger, command, stored, declared, contents)
+        except Mismatch as reason:
+            raise Mismatch(
+                f"{command} has pending timers, and its parameter {reason}. Keep the command as it is until "
+                "those timers have fired or are cancelled, and add another command for new timers. To change "
+                f"the class of an argument, declare version={active.version + 1} and use @tercet.convert"
+            ) from None
+    return shapes
+
+
+def _merge_parameters(merger: Merger, command: str, old: Shape, new: Shape, contents: Contents) -> Shape:
+    """Return ``new``, followed by the optional parameters that only ``old`` has. Raises ``Mismatch``."""
+    parameters = _by_name(new)
+    order = list(parameters)
+    always_given = set()
+    for position, (name, stored) in enumerate(_by_name(old).items()):
+        target = name
+        if command in contents.timers_by_position and name in order:
+            if order.index(name) != position:
+                raise Mismatch(f"{name} has moved from position {position + 1} to {order.index(name) + 1}")
+        elif command in contents.timers_by_position and position < len(order):
+            target = order[position]
+            if command in contents.timers_by_name or stored.is_hidden:
+                raise Mismatch(f"{name} is stored, but the class has {target} in its place")
+        if target in order:
+            parameters[target] = merger.merge(target, stored, parameters[target])
+        elif stored.is_optional:
+            parameters[name] = replace(stored, is_hidden=True)  # only the timers that pass it will fail
+        else:
+            raise Mismatch(f"{name} is stored, but the class does not have it")
+        if not stored.is_optional:
+            always_given.add(target)
+    for name, parameter in parameters.items():
+        if not parameter.is_optional and name not in always_given:
+            raise Mismatch(f"{name} is required, but stored values may lack it")
+    numbered = enumerate(parameters.items())
+    return replace(new, parts={f"{number}:{name}": part for number, (name, part) in numbered})
+
+
+def _by_name(arguments: Shape) -> dict[str, Shape]:
+    return {key.partition(":")[2]: part for key, part in arguments.parts.items()}
