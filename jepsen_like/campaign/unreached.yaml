@@ -148,6 +148,8 @@ net/statemachine/base.py:
   StateMachine.__delattr__: These mistakes are two of many that machines draws.
 net/statemachine/codec.py:
   Codec.check: No workload uses Pydantic, which is optional.
+  StoredModels.__contains__: No workload uses Pydantic, which is optional.
+  _content: No workload uses Pydantic, which is optional.
   check_models: No workload uses Pydantic, which is optional.
   _declared_names: No workload uses Pydantic, which is optional.
 net/statemachine/compatibility.py:

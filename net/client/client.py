@@ -471,7 +471,8 @@ class Client:
             Rejected: The call is invalid or was not sent, or the method raised ``Rejected``. A subclass keeps
                 its class and attributes. The state is unchanged.
             Conflict: ``held`` was lost. The state is unchanged.
-            StateMachineError: The method raised another exception. The state is unchanged.
+            StateMachineError: The method raised another exception. The state is unchanged. The text of that
+                exception needs permission to read the state.
             OutcomeUnknown: No attempt got a response in time. The command is applied at most once.
                 Also raised if it was applied, but another release has returned a result of another type.
             SessionExpired: The command has run before, but its outcome is no longer stored.

@@ -85,7 +85,7 @@ class Failure(msgspec.Struct, frozen=True, array_like=True):
     summary: str = ""  # replaces a message that may quote stored values; "": the message is for any caller
 
     def redacted(self, machine: str) -> Failure:
-        """Return this failure as a user gets it who may not read the state of ``machine``."""
+        """Return this failure for a user that may not read the state of ``machine``."""
         if not self.summary:
             return self
         return Failure(self.code, withhold_details(self.summary, machine), self.cause)
@@ -123,7 +123,7 @@ def unexpected(message: str, summary: str = "") -> Failure:
 
 
 def withhold_details(summary: str, machine: str) -> str:
-    """Return the text of an error for a user who may not read the state of ``machine``."""
+    """Return the text of an error for a user that may not read the state of ``machine``."""
     return f"{summary}; the details need read permission on the prefix machine/{machine}/, and are in the log"
 
 

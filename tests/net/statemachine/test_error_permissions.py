@@ -1,4 +1,4 @@
-"""An error that may quote stored values shows its details only to a user who may read the state."""
+"""An error that may quote stored values shows its details only to a user that may read the state."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Staff(tercet.StateMachine):
         raise ValueError(self.salaries)
 
     @tercet.command
-    def refuse(self) -> None:
+    def deny(self) -> None:
         raise tercet.Rejected("the budget is used up")
 
     @tercet.query
@@ -86,7 +86,7 @@ def test_failed_call_shows_its_details_only_to_a_reader_of_the_state() -> None:
                 ]
                 assert [SECRET in text for text in texts] == [user == "auditor"] * len(texts), texts
                 assert "Staff.reorganize: ValueError" in texts[0]
-                assert await error_text(partial(db.call, Staff.refuse)) == "the budget is used up"
+                assert await error_text(partial(db.call, Staff.deny)) == "the budget is used up"
 
     tercet.SimulatedWorld(1, members=2, machines=[Staff]).run(test)
 
