@@ -325,7 +325,7 @@ def test_attempt_of_a_dead_leader_does_not_block_later_calls_without_arguments(
             await db.call(Ticker.tick)
             db._client.commands._suspects.add(("ticker", method.name))  # as after a lost response
             nursery.start_soon(crash_leader)
-            with pytest.raises(tercet.OutcomeUnknown):
+            with pytest.raises((tercet.OutcomeUnknown, tercet.Unreachable)):  # this request does wait
                 await db.call(method)
             assert await db.call(method) == (1 if method.is_query else 2)
 
