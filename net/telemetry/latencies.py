@@ -8,10 +8,14 @@ from __future__ import annotations
 
 import io
 import re
+import warnings
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from hdrh.histogram import HdrHistogram
+# Since Python 3.14, ctypes warns about hdrhistogram's structures. With -W error, that would fail a test.
+with warnings.catch_warnings():
+    warnings.filterwarnings("ignore", "Due to '_pack_'", DeprecationWarning)
+    from hdrh.histogram import HdrHistogram
 
 __all__ = ["PERCENTILES", "Latencies", "latency_log", "merged"]
 

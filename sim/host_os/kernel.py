@@ -180,6 +180,7 @@ class ProcessState:
         self.wakeup_descriptor = -1
         self.has_disk_error = False  # a fault has failed one of its file calls
         self.runs_command = False  # it has its own modules
+        self.is_starting = False  # it prepares to run the main module of a command
         self.is_logging = False  # one of its threads is in the handlers of a log record
 
     def or_signal(self, ready: Callable[[], object]) -> Callable[[], object]:

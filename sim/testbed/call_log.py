@@ -29,16 +29,19 @@ from ..host_os.preemption import ORIGINS, TESTED, tested_frame
 from ..host_os.process.thread_locks import current_locks
 from ..timeline import NoteEvent, ProgramCallEvent, RequestEvent, Timeline, TimelineEvent
 from ..world.host import CURRENT_PROCESS, Process, ProcessDied
+from ..world.network import ConnectionAttempt
 from .own_code import own_frame, responsible_line, source_line
 from .protocols.exchange import abbreviate
 from .request_events import request_events
 from .traffic import Author, Moment, RecordedConnection, Traffic
+from .wrong_addresses import explain_refusal, explain_unknown_name
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = ["CallLog", "name_of_caller"]
 
 _CALLS_MAX: Final = 20_000  # older ones are discarded
+_WRONG_ADDRESSES_MAX: Final = 100  # later ones are discarded
 _VALUE_CHARS: Final = 60
 _SQL_CHARS: Final = 200
 _TASK_NAME_CHARS: Final = 30
@@ -92,6 +95,8 @@ class CallLog:
         self._order = count()
         #: The bytes of the programs' connections.
         self.traffic = Traffic(self._moment, self._sender)
+        #: The first failure to reach a wrong address, by its host, process, call and outcome.
+        self._wrong_addresses: dict[tuple[str, str, str, str], _Entry] = {}
         #: When the test ended, and the links that delivered nothing then.
         self._end: tuple[float, list[tuple[str, str]]] = (0.0, [])
         #: The threads that are in a recorded call, whose inner calls are left out. None: the Trio thread.
@@ -118,6 +123,8 @@ class CallLog:
         speakers = {
             host for item in self.traffic.connections for host in (item.client.host, item.server.host)
         }
+        speakers.update(entry.event.host for entry in self._wrong_addresses.values())
+        requests += self._wrong_addresses.values()
         calls = [
             call
             for call in self._calls
@@ -144,6 +151,40 @@ class CallLog:
         if not self.traffic.is_stopped:
             self.traffic.is_stopped = True
             self._end = (self._timeline.now(), self._kernel.sim.network.blocked_links())
+
+    def add_unknown_name(self, name: str) -> None:
+        """Record that the calling program has looked up a name that no host has."""
+        thread = self._kernel.thread
+        process = CURRENT_PROCESS.get(None) if thread is None else thread.process
+        if process is not None:
+            outcome = explain_unknown_name(self._kernel.sim.network)
+            self._add_wrong_address(process, f"lookup {_describe_value(name)}", outcome)
+
+    def add_refusal(self, attempt: ConnectionAttempt) -> None:
+        """Record a connection to an address without a socket, if that looks like a mistake."""
+        outcome = explain_refusal(attempt)
+        if outcome is not None:
+            self._add_wrong_address(attempt.process, f"connect {attempt.target.name}:{attempt.port}", outcome)
+
+    def _add_wrong_address(self, process: Process, call: str, outcome: str) -> None:
+        """A client that retries hides these errors, and the test then only reaches its time limit."""
+        if self.traffic.is_stopped:
+            return
+        key = (process.host.name, process.name, call, outcome)
+        if key in self._wrong_addresses:
+            self._wrong_addresses[key].event.count += 1
+        elif len(self._wrong_addresses) < _WRONG_ADDRESSES_MAX:
+            moment = self._moment()
+            event = ProgramCallEvent(
+                at=moment.at,
+                host=process.host.name,
+                thread=process.name,
+                began=moment.at,
+                call=call,
+                outcome=outcome,
+                has_failed=True,
+            )
+            self._wrong_addresses[key] = _Entry(moment, event)
 
     def _sender(self) -> Author | None:
         """Return the code that is sending on a connection, or None if it is no program's."""
@@ -340,6 +381,8 @@ class CallLog:
         thread = self._kernel.thread
         process = CURRENT_PROCESS.get(None) if thread is None else thread.process
         if process is None or not process.alive or thread in self._busy or is_importing():
+            return perform()
+        if thread is not None and thread.state.is_starting:
             return perform()
         event = self._describe_start(process, call)
         is_by_library = event.line is None or event.library_line is not None

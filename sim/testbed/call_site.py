@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import sys
 from functools import cache
-from pathlib import PurePath
 from types import FrameType
 from typing import Final
+
+from .own_code import is_own, own_frame, source_line
 
 __all__ = ["call_site", "describe_call_site"]
 
@@ -40,9 +41,14 @@ def call_site() -> int:
 
 
 def describe_call_site() -> str:
-    """Return text such as " in save at store.py:31, called from main at app.py:7", or "" for a library."""
-    lines = [
-        f"{frame.f_code.co_name} at {PurePath(frame.f_code.co_filename).name}:{frame.f_lineno}"
-        for frame in _callers()[:2]
-    ]
+    """Return text such as " in save at store.py:31, called from main at app.py:7", or "" for a library.
+
+    If the innermost line is in an installed package, the second one is the user's own, if there is one.
+    """
+    frames = _callers()[:2]
+    if frames and not is_own(frames[0]):
+        own = own_frame(frames[0])
+        if own is not None:
+            frames = [frames[0], own]
+    lines = [str(source_line(frame)) for frame in frames]
     return f" in {', called from '.join(lines)}" if lines else ""

@@ -25,7 +25,7 @@ from tercet.net.common.exception_groups import only_leaf
 from tercet.net.world import World
 
 from ..engine.escape_guard import harness
-from ..host_os.commands.command_line import default_environment, find_target, parse_command
+from ..host_os.commands.command_line import default_environment, find_target, parse_command, reject_launcher
 from ..host_os.commands.main import run_command
 from ..host_os.commands.output import Output, open_standard_streams
 from ..host_os.kernel import current_kernel, current_process
@@ -214,6 +214,7 @@ class CommandProgram(Program[str]):
     def __init__(self, host: SimulatedHost, line: CommandLine) -> None:
         environment = default_environment(host.name) | host._sim.environment | host.env
         self._command = parse_command(line, environment, host.directory)
+        reject_launcher(self._command)
         self._target = find_target(self._command)
         self._stdout = Output(self._on_line)
         self._stderr = Output(self._on_line)

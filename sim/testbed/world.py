@@ -44,6 +44,7 @@ from ..violation import PropertyViolation
 from ..world.connection import Endpoint
 from ..world.host import CURRENT_PROCESS, Host
 from ..world.journal import MODELS, Model
+from ..world.network import ConnectionAttempt
 from .call_log import CallLog, name_of_caller
 from .client_calls import ADDRESS, describe_error, report_client_calls
 from .fault_handle import FaultHandle
@@ -398,7 +399,13 @@ class SimulatedWorld:
             if server.process.host.name not in self._cluster.nodes:  # those calls are on the timeline already
                 log.traffic.watch(client, server)
 
+        def on_unbound_address(attempt: ConnectionAttempt) -> None:
+            if attempt.target.name not in self._cluster.nodes:  # a member opens its ports one by one
+                log.add_refusal(attempt)
+
         self._sim.network.on_connect = on_connect
+        self._sim.network.on_unbound_address = on_unbound_address
+        self._sim.network.on_unknown_name = log.add_unknown_name
         self._on_test_end = log.stop_traffic
         return log
 

@@ -24,13 +24,23 @@ from .datagram import SimDatagramSocket
 from .host import DeferredWakeup, Host, Process, Waiter
 from .link import Link, LinkEnd
 
-__all__ = ["ANY", "LOOPBACK", "ConnectionAttempt", "NetworkPort", "SimListener", "SimNetwork", "unix_port"]
+__all__ = [
+    "ANY",
+    "LOOPBACK",
+    "PORT_MAX",
+    "ConnectionAttempt",
+    "NetworkPort",
+    "SimListener",
+    "SimNetwork",
+    "unix_port",
+]
 
 T = TypeVar("T")
 
 _NOTE_CONNECT = 0x22
 ANY = "0.0.0.0"
 LOOPBACK = "127.0.0.1"
+PORT_MAX = 65_535  # of TCP; see ``unix_port``
 _ALIASES = {"": ANY, "::": ANY, "localhost": LOOPBACK, "::1": LOOPBACK}
 
 
@@ -60,6 +70,10 @@ class SimNetwork:
         self.tap: Callable[[Process, int], Callable[[bytes], None] | None] = _no_tap
         #: Called with the client's and the server's end of each new connection.
         self.on_connect: Callable[[Endpoint, Endpoint], None] | None = None
+        #: Called with a name that no host has, in the context of the program that looks it up.
+        self.on_unknown_name: Callable[[str], None] | None = None
+        #: Called when a connection is refused because no socket is bound to its address.
+        self.on_unbound_address: Callable[[ConnectionAttempt], None] | None = None
         #: The TCP ports to which a program has connected with the ``socket`` module. Tercet's own code
         #: connects through its ``World`` instead.
         self.socket_api_ports: set[int] = set()
@@ -94,6 +108,8 @@ class SimNetwork:
         """Return the IPv4 address of a name or address. Raises ``socket.gaierror`` for an unknown name."""
         address = self.hosts[name].address if name in self.hosts else _ALIASES.get(name.strip("[]"), name)
         if not address.replace(".", "").isdigit():
+            if self.on_unknown_name is not None:
+                self.on_unknown_name(name)
             raise gaierror(EAI_NONAME, f"lookup {name}: no such host")
         return address
 
@@ -117,6 +133,11 @@ class SimNetwork:
     def unbind(self, listener: SimListener) -> None:
         if others := [one for one in self._listeners.pop(listener.key, ()) if one is not listener]:
             self._listeners[listener.key] = others
+
+    def listeners(self) -> list[SimListener]:
+        """Return the listening TCP sockets of all hosts."""
+        sockets = (listener for listeners in self._listeners.values() for listener in listeners)
+        return [listener for listener in sockets if listener.backlog and listener.key[1] <= PORT_MAX]
 
     def bound(self, host: Host, address: str, port: int) -> SimListener | None:
         """Return a socket of ``host`` on ``port`` whose address overlaps with ``address``, or None."""
@@ -278,6 +299,8 @@ class ConnectionAttempt:
             return self.lost()
         listener = self.network.bound(self.target, self.ip, self.port)
         engine = self.network.engine
+        if listener is None and self.network.on_unbound_address is not None:
+            self.network.on_unbound_address(self)
         if listener is None or not listener.backlog or self.target.refuses:
             engine.after(self.back.delay(), self.refused)
             return False

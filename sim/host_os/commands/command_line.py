@@ -25,6 +25,7 @@ __all__ = [
     "default_environment",
     "find_target",
     "parse_command",
+    "reject_launcher",
 ]
 
 #: A quoted string, an escaped character, or a character that has a meaning for the shell.
@@ -36,6 +37,8 @@ _PYTHON: Final = re.compile(r"python(3(\.\d+)?)?")
 #: Python's options that make no difference in the simulator, without and with a value.
 _IGNORED_FLAGS: Final = re.compile(r"-[bBdEIPqsSu]+|-[WX].+")
 _IGNORED_OPTIONS: Final = ("-W", "-X")
+#: Their subcommand ``run`` only selects a virtual environment.
+_LAUNCHERS: Final = ("uv", "poetry", "pipenv", "pdm", "hatch")
 _SCRIPTS_DIRECTORY: Final = sysconfig.get_path("scripts")
 _HEADER_BYTES: Final = 512  # pip writes a header of three lines if the interpreter's path is long
 
@@ -133,6 +136,15 @@ def _expand(word: str, environment: Mapping[str, str]) -> str:
         return environment[name]
 
     return _VARIABLE.sub(value_of, word).replace(_LITERAL_DOLLAR, "$")
+
+
+def reject_launcher(command: Command) -> None:
+    """Raise ``ValueError`` if a command begins with a prefix such as ``uv run``."""
+    program = os.path.basename(command.arguments[0])
+    if program in _LAUNCHERS and command.arguments[1:2] == ("run",):
+        raise ValueError(
+            f"a command uses the test's Python and packages, so remove '{program} run' and its options"
+        )
 
 
 def find_target(command: Command) -> Target:

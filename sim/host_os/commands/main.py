@@ -92,6 +92,8 @@ def run_command(command: Command, target: Target, open_streams: Callable[[], tup
         BaseException: Whatever the program raises, including ``SystemExit``.
     """
     inherited_path = list(filter(os.path.isabs, sys.path))
+    state = current_kernel().state()
+    state.is_starting = True
     current_commands().begin(command)
     os.chdir(command.directory)
     _set_standard_streams(open_streams())
@@ -103,10 +105,12 @@ def run_command(command: Command, target: Target, open_streams: Callable[[], tup
     if target.kind is TargetKind.MODULE:
         sys.argv = ["-m", *target.arguments]
         sys.path.insert(0, command.directory)
+        state.is_starting = False
         vars(runpy)["_run_module_as_main"](target.source)
     elif target.kind is TargetKind.CODE:
         sys.argv = ["-c", *target.arguments]
         sys.path.insert(0, "")
+        state.is_starting = False
         exec(compile(target.source, "<string>", "exec", dont_inherit=True), namespace)
     else:
         sys.argv = [target.source, *target.arguments]
@@ -135,4 +139,5 @@ def _run_script(path: str, namespace: dict[str, Any]) -> None:
         code = compile(file.read(), path, "exec", dont_inherit=True)
     namespace["__file__"] = path
     namespace["__cached__"] = None
+    current_kernel().state().is_starting = False
     exec(code, namespace)

@@ -21,7 +21,7 @@ from tercet.jepsen_like.testing.plan import read_plan
 from tercet.jepsen_like.testing.runs import Setup, SimulationResult, run_test
 from tercet.reports.run.simulated_test import render_test_page
 from tercet.sim.testbed import traffic
-from tercet.sim.timeline import FaultEvent, RequestEvent, TimelineEvent, relevant_events
+from tercet.sim.timeline import FaultEvent, ProgramCallEvent, RequestEvent, TimelineEvent, relevant_events
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -103,6 +103,71 @@ def test_library_reads_only_of_changed_files_appear_among_requests() -> None:
     result = run(lambda world: world.host("shop").start(pay).wait())
     report = format_failure(result, [], result)
     assert [name for name in (".netrc", "state", "own") if f"stat('{name}')" in report] == ["state", "own"]
+
+
+@pytest.mark.parametrize(
+    ("address", "line"),
+    [
+        (("bnak", 80), "lookup 'bnak' -> no such host (the hosts are bank, private, shop, test)"),
+        (
+            ("localhost", 80),
+            "connect shop:80 -> refused (localhost is shop itself; bank listens on this port)",
+        ),
+        (
+            ("private", 81),
+            "connect private:81 -> refused (private listens only on 127.0.0.1, not on 0.0.0.0)",
+        ),
+        (("bank", 8000), "connect bank:8000 -> refused (bank listens on port 80)"),
+    ],
+)
+def test_wrong_address_is_explained_although_the_client_hides_its_errors(
+    address: tuple[str, int], line: str
+) -> None:
+    def listen_privately() -> None:
+        with socket.create_server(("127.0.0.1", 81)) as listener:
+            listener.accept()
+
+    def retry() -> None:
+        for _ in range(3):
+            time.sleep(1)
+            exec(
+                "os.path.exists('.netrc')", {"__name__": "lib", "__file__": "/site-packages/lib.py", "os": os}
+            )
+            with suppress(OSError):
+                socket.create_connection(address)
+
+    async def scenario(world: tercet.SimulatedWorld) -> None:
+        world.host("private", listen_privately)
+        await world.host("shop").run(retry)
+
+    result = run(scenario)
+    report = format_failure(result, [], result)
+    assert f"{line}, 3 times" in report
+    assert ".netrc" not in report
+
+
+def test_start_of_a_command_is_not_among_its_calls(tmp_path: Path) -> None:
+    (tmp_path / "main.py").write_text("import os; os.path.exists('own')")
+    result = run(lambda world: world.host("shop", directory=tmp_path).run("python main.py"))
+    events = result.timeline_with_calls or ()
+    assert [event.call for event in events if isinstance(event, ProgramCallEvent)] == ["stat('own')"]
+
+
+def test_fault_inside_a_library_names_the_users_line() -> None:
+    library = {"__name__": "library", "__file__": "/site-packages/library.py", "Path": Path}
+    exec(
+        compile("def write(): Path('a').write_text('x')\ndef save(): write()", "library.py", "exec"), library
+    )
+
+    def work() -> None:
+        library["save"]()  # type: ignore[operator]
+
+    async def test(world: tercet.SimulatedWorld) -> None:
+        await world.host("a").run(work)
+
+    result = run_test(test, Setup(members=0, clients=0, limit=60), read_plan("0,kill@0+20:a~write1:a"))
+    (fault,) = [event for event in result.timeline if isinstance(event, FaultEvent)]
+    assert " in write at library.py:1, called from work at test_request_reports.py:" in fault.description
 
 
 def test_notes_leave_out_colors_and_the_addresses_of_objects() -> None:

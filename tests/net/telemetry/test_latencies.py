@@ -6,8 +6,6 @@ import re
 from pathlib import Path
 
 import pytest
-from hdrh.histogram import HdrHistogram
-from hdrh.log import HistogramLogReader
 
 from tercet.net.cli.ctl.latency_files import write_latencies
 from tercet.net.telemetry.latencies import Latencies, merged
@@ -31,6 +29,10 @@ def test_percentiles_cover_merged_and_clamped_values() -> None:
 
 
 def test_files_are_readable_by_hdrhistogram(tmp_path: Path) -> None:
+    # On Python 3.14, the first import of hdrh warns. Tercet makes that one, and must hide the warning.
+    from hdrh.histogram import HdrHistogram
+    from hdrh.log import HistogramLogReader
+
     write_latencies(tmp_path / "new" / "run", {"put": latencies(1, 3), "get": latencies(2)}, 1000.0)
     written = {path.name for path in (tmp_path / "new").iterdir()}
     assert written == {"run-put.hgrm", "run-get.hgrm", "run.hlog", "run.svg"}

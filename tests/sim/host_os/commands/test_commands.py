@@ -66,6 +66,8 @@ def test_line_has_the_words_that_the_shell_finds(line: str) -> None:
         ("python", ValueError, "needs a script"),
         ("python -O a.py", ValueError, "-O is not simulated"),
         ("env", ValueError, "env is not a Python program"),
+        ("uv run --no-sync uvicorn a:app", ValueError, "remove 'uv run' and its options"),
+        ("poetry run python a.py", ValueError, "remove 'poetry run'"),
         ("no-such-program", FileNotFoundError, "install its package.*no-such-program"),
     ],
 )

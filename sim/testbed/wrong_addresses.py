@@ -1,0 +1,35 @@
+"""Explain why a program cannot reach an address, if the likely cause is a mistake in its settings."""
+
+from __future__ import annotations
+
+from ..world.network import ANY, PORT_MAX, ConnectionAttempt, SimNetwork
+from .protocols.exchange import join_some
+
+__all__ = ["explain_refusal", "explain_unknown_name"]
+
+
+def explain_unknown_name(network: SimNetwork) -> str:
+    """Return the outcome of a failed lookup, for people."""
+    return f"no such host (the hosts are {join_some(sorted(network.hosts))})"
+
+
+def explain_refusal(attempt: ConnectionAttempt) -> str | None:
+    """Return the outcome of a connection to an address without a socket, for people.
+
+    None means that no listener has a similar address, as when the server is starting or has been killed.
+    """
+    if attempt.port > PORT_MAX:  # a Unix socket
+        return None
+    target = attempt.target.name
+    listeners = attempt.network.listeners()
+    on_port = [listener for listener in listeners if listener.key[1] == attempt.port]
+    for listener in on_port:
+        if listener.key[0] == target:
+            return f"refused ({target} listens only on {listener.ip}, not on {ANY})"
+    if on_port and attempt.ip.startswith("127."):
+        return f"refused (localhost is {target} itself; {on_port[0].key[0]} listens on this port)"
+    ports = sorted({listener.key[1] for listener in listeners if listener.key[0] == target})
+    if ports:
+        numbers = join_some([str(port) for port in ports])
+        return f"refused ({target} listens on port{'s' * (len(ports) > 1)} {numbers})"
+    return None
