@@ -2,7 +2,8 @@
 
 A member that cannot open its next WAL segment must stop, and one that cannot accept its leader's connection
 stalls. ``divide_descriptors`` therefore divides the descriptors among the connection types up front, and a
-``ConnectionLimiter`` closes connections beyond each share.
+``ConnectionLimiter`` closes connections beyond each share. At that limit, a host with few connections takes
+one from the host with the most.
 """
 
 from __future__ import annotations
@@ -57,8 +58,8 @@ def divide_descriptors(descriptors: int) -> FdBudget:
     return FdBudget(min(clients, CLIENTS_MAX), peers, scrapers)
 
 
-def _never_evict() -> bool:
-    return False
+def _host_of(connection: Connection) -> str:
+    return connection.remote.rpartition(":")[0]
 
 
 class ConnectionLimiter:
@@ -75,18 +76,21 @@ class ConnectionLimiter:
         self._limit = limit
         self._warned = False
         self.active = 0
+        # The connections that can be evicted, by remote host and oldest first. No entry is empty.
+        self._by_host: dict[str, dict[Connection, None]] = {}
 
     async def accept_loop(
         self,
         listener: Listener,
         serve: Callable[[Connection], Awaitable[None]],
-        evict: Callable[[], bool] = _never_evict,
+        evict: Callable[[], bool] | None = None,
     ) -> None:
         """Accept and serve connections until cancelled, or until the listener and all of them are closed.
 
         Args:
             serve: Handles one connection, which is closed afterwards.
-            evict: Called at the limit; returns True if it evicted a connection.
+            evict: Called at the limit; returns True if it evicted a connection. None evicts the newest
+                connection of the host that has the most.
         """
         async with trio.open_nursery() as nursery:
             while True:
@@ -94,21 +98,37 @@ class ConnectionLimiter:
                     connection = await listener.accept()
                 except trio.ClosedResourceError:
                     return
-                if self.active < self._limit or evict():
+                host = _host_of(connection)
+                if self.active < self._limit or (evict() if evict else self._evict_for(host)):
                     self.active += 1
-                    nursery.start_soon(self._serve_connection, connection, serve)
+                    self._by_host.setdefault(host, {})[connection] = None
+                    nursery.start_soon(self._serve_connection, connection, host, serve)
                 else:
                     connection.close()
                     self._warn_once(connection)
 
+    def _evict_for(self, host: str) -> bool:
+        """Close a connection of the host with the most, unless ``host`` would then have more."""
+        most = max(self._by_host.values(), key=len, default={})
+        if len(most) <= len(self._by_host.get(host, ())) + 1:
+            return False
+        connection, _ = most.popitem()
+        connection.close()
+        self._warn_once(connection)
+        return True
+
     async def _serve_connection(
-        self, connection: Connection, serve: Callable[[Connection], Awaitable[None]]
+        self, connection: Connection, host: str, serve: Callable[[Connection], Awaitable[None]]
     ) -> None:
         try:
             await serve(connection)
         finally:
             connection.close()
             self.active -= 1
+            connections = self._by_host.get(host, {})
+            connections.pop(connection, None)
+            if not connections:
+                self._by_host.pop(host, None)
             if self.active < self._limit // 2:
                 self._warned = False
 

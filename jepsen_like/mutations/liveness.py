@@ -21,7 +21,7 @@ _fail = PendingProposals.fail
 
 def _fail_and_keep_bytes(self: PendingProposals, sequences: Iterable[int], error: RpcError) -> int:
     failed = [sequence for sequence in sequences if sequence in self]
-    self.total_bytes += sum(self._proposals[sequence][2] for sequence in failed)
+    self.sizes.total += sum(self._proposals[sequence][2] for sequence in failed)
     return _fail(self, failed, error)
 
 

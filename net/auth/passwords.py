@@ -2,21 +2,26 @@
 
 A hash deliberately takes tens of milliseconds, so it runs through the ``Compute`` interface. The log and the
 store contain only hashes. Few hashes are submitted at a time, so that a burst of logins does not delay the
-interface's other users, such as ``/metrics``.
+interface's other users, such as ``/metrics``. One client has only as many in the queue for them, so that its
+burst does not delay the logins of the others.
 """
 
 from __future__ import annotations
 
 from base64 import b64encode
+from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 import bcrypt
 import trio
 
+from ..common.fairness import Slots
 from ..world import World
 
 __all__ = ["COST_DEFAULT", "COST_MAX", "COST_MIN", "PASSWORD_BYTES_MAX", "Passwords"]
+
+T = TypeVar("T")
 
 COST_MIN: Final = 4
 COST_MAX: Final = 31
@@ -34,6 +39,8 @@ _BCRYPT_ALPHABET = bytes.maketrans(
 class Passwords:
     """Hashes and verifies passwords for one member.
 
+    The argument ``client`` identifies the connection; None is for one that has no concurrent requests.
+
     Args:
         cost: 4 to 31; each step doubles the work. Other values select the default.
     """
@@ -41,23 +48,31 @@ class Passwords:
     def __init__(self, world: World, cost: int) -> None:
         self._compute = world.compute
         self._slots = trio.Semaphore(_CONCURRENT_HASHES, max_value=_CONCURRENT_HASHES)
+        self._client_slots = Slots(_CONCURRENT_HASHES)
         self._salts = world.rng.stream("secret/auth-salts")
         self._cost = cost if COST_MIN <= cost <= COST_MAX else COST_DEFAULT
 
-    async def hash(self, password: str) -> str:
+    async def hash(self, password: str, client: object = None) -> str:
         """Return the base64-encoded hash, as requests carry it."""
         secret = password.encode()[:PASSWORD_BYTES_MAX]
         raw = self._salts.getrandbits(128).to_bytes(16, "big")
         salt = b"$2a$%02d$" % self._cost + b64encode(raw)[:22].translate(_BCRYPT_ALPHABET)
-        async with self._slots:
-            hashed = await self._compute.run(partial(bcrypt.hashpw, secret, salt))
+        hashed = await self._run(partial(bcrypt.hashpw, secret, salt), client)
         return b64encode(hashed).decode()
 
-    async def matches(self, password: str, hashed: bytes) -> bool:
+    async def matches(self, password: str, hashed: bytes, client: object = None) -> bool:
         """Return whether the password matches the hash; False if the hash is malformed."""
         secret = password.encode()[:PASSWORD_BYTES_MAX]
-        async with self._slots:
-            return await self._compute.run(partial(_matches, secret, hashed))
+        return await self._run(partial(_matches, secret, hashed), client)
+
+    async def _run(self, function: Callable[[], T], client: object) -> T:
+        party = object() if client is None else client
+        await self._client_slots.acquire(party)
+        try:
+            async with self._slots:
+                return await self._compute.run(function)
+        finally:
+            self._client_slots.release(party)
 
 
 def _matches(secret: bytes, hashed: bytes) -> bool:

@@ -93,15 +93,16 @@ class Slots:
 
 
 class Shares:
-    """The amounts of a resource that parties hold, such as calls or bytes, and a limit on their sum.
+    """The amounts of a resource that parties hold, such as calls or bytes.
 
-    Below the limit, every party is admitted. From the limit on, a party is admitted only while it holds less
-    than a quarter of an equal share, and while all parties but the largest hold less than the limit together.
-    So the total stays below twice the limit plus two requests.
+    Up to a limit on their sum, every party is admitted. Beyond it, a party is admitted only while it holds
+    less than a quarter of an equal share, and while all parties but the largest stay within the limit
+    together. So the total stays within about twice the limit.
     """
 
-    def __init__(self, limit: int) -> None:
-        self.limit = limit
+    __slots__ = ("_held", "total")
+
+    def __init__(self) -> None:
         #: The amount that all parties hold.
         self.total = 0
         # The amount of each party that holds any.
@@ -111,13 +112,17 @@ class Shares:
         """Return the number of parties that hold anything."""
         return len(self._held)
 
-    def admits(self, party: object) -> bool:
-        """Return whether the party may take more."""
-        if self.total < self.limit:
+    def __contains__(self, party: object) -> bool:
+        """Return whether the party holds anything."""
+        return party in self._held
+
+    def admits(self, party: object, limit: int, amount: int = 1) -> bool:
+        """Return whether the party may take ``amount``. With the default, it may overshoot by one request."""
+        if self.total + amount <= limit:
             return True
-        if self._held.get(party, 0) * _SHARE_DIVISOR * len(self._held) >= self.limit:
+        if self._held.get(party, 0) * _SHARE_DIVISOR * len(self._held) >= limit:
             return False
-        return self.total - max(self._held.values()) < self.limit
+        return self.total + amount - max(self._held.values(), default=0) <= limit
 
     def add(self, party: object, amount: int) -> None:
         """Record that the party has taken ``amount``, or has returned it if it is negative."""

@@ -239,7 +239,9 @@ class Node:
 
     # Requests from services.
 
-    def propose(self, kind: int, payload: bytes, done: Done, deadline: float | None = None) -> None:
+    def propose(
+        self, kind: int, payload: bytes, done: Done, deadline: float | None = None, client: object = None
+    ) -> None:
         """Replicate a command and call ``done`` exactly once, with its result or an error.
 
         Args:
@@ -248,21 +250,34 @@ class Node:
             done: Called in the node's task, or immediately if the proposal is rejected.
             deadline: Monotonic seconds; defaults to and is capped by the member's request timeout. After a
                 timeout, the outcome is unknown.
+            client: The connection that the limits count it against. All proposals with None count as one.
         """
         size = len(payload)
         pending = self._pending
         if kind in INTRODUCED_IN and (error := self.machine.apply_version.rejection(kind)):
             done(error)
             return
-        if size > self._proposal_limit or pending.total_bytes + size > self.limits.waiting_bytes:
+        is_allowed = size <= self._proposal_limit or self._is_exempt_from_gap(size, client)
+        if not (is_allowed and pending.sizes.admits(client, self.limits.waiting_bytes, size)):
             done(self._rejection(size))
             return
         if deadline is None or deadline > self._default_deadline:
             deadline = self._default_deadline
-        sequence = pending.add(done, deadline, size)
+        sequence = pending.add(done, deadline, size, client)
         self._proposals.entries.append(HEADER.pack(kind, self.member_id, sequence) + payload)
         if self._waker.task is not None:
             self._waker.wake()
+
+    def _is_exempt_from_gap(self, size: int, client: object) -> bool:
+        """Return whether to admit a proposal although too many entries are not applied.
+
+        A client that has no other proposal in progress has not caused the backlog.
+        """
+        if client is None or client in self._pending.sizes:
+            return False
+        if self._stopped or self.is_learner or size > self.limits.max_request_bytes:
+            return False
+        return self._state.commit_index <= self._applier.applied_index + 2 * self.limits.apply_gap
 
     def _rejection(self, size: int) -> RpcError:
         """Return the error with which to reject a proposal of ``size`` bytes."""

@@ -12,6 +12,8 @@ from typing import TypeAlias
 from tercet.core.machine import ApplyResult
 from tercet.core.rpc_errors import RpcError
 
+from ..common.fairness import Shares
+
 __all__ = ["Done", "PendingProposals"]
 
 #: Receives the result of a proposal. An ``ApplyResult`` means that the entry is committed and durable here.
@@ -21,15 +23,15 @@ Done: TypeAlias = Callable[[ApplyResult | RpcError], None]
 class PendingProposals:
     """Pending proposals by sequence number. The first one gets the number ``last_sequence + 1``.
 
-    ``total_bytes`` is the sum of their sizes; only this class writes it. Times are in monotonic seconds.
+    ``sizes`` has their bytes by client; only this class writes it. Times are in monotonic seconds.
     """
 
-    __slots__ = ("_last_sequence", "_proposals", "total_bytes")
+    __slots__ = ("_last_sequence", "_proposals", "sizes")
 
     def __init__(self, last_sequence: int = 0) -> None:
-        self.total_bytes = 0
+        self.sizes = Shares()
         self._last_sequence = last_sequence
-        self._proposals: dict[int, tuple[Done, float, int]] = {}  # callback, deadline and size
+        self._proposals: dict[int, tuple[Done, float, int, object]] = {}  # callback, deadline, size, client
 
     def __len__(self) -> int:
         return len(self._proposals)
@@ -37,11 +39,16 @@ class PendingProposals:
     def __contains__(self, sequence: int) -> bool:
         return sequence in self._proposals
 
-    def add(self, done: Done, deadline: float, size: int) -> int:
+    @property
+    def total_bytes(self) -> int:
+        """The sum of their sizes."""
+        return self.sizes.total
+
+    def add(self, done: Done, deadline: float, size: int, client: object = None) -> int:
         """Register a proposal of ``size`` bytes and return its sequence number."""
         self._last_sequence = sequence = self._last_sequence + 1
-        self._proposals[sequence] = (done, deadline, size)
-        self.total_bytes += size
+        self._proposals[sequence] = (done, deadline, size, client)
+        self.sizes.add(client, size)
         return sequence
 
     def complete(self, sequence: int, result: ApplyResult | RpcError) -> bool:
@@ -49,7 +56,7 @@ class PendingProposals:
         proposal = self._proposals.pop(sequence, None)
         if proposal is None:
             return False
-        self.total_bytes -= proposal[2]
+        self.sizes.add(proposal[3], -proposal[2])
         proposal[0](result)
         return True
 

@@ -26,6 +26,7 @@ from tercet.core.mvcc.incremental import Steps
 from tercet.core.rpc_errors import TOO_MANY_REQUESTS, RpcError, RpcRejected, Status
 
 from ..call import Client, UnaryCall
+from ..common.fairness import Shares
 from ..common.wakeup import Waker
 from ..node.cooperative import restarting
 from ..node.future import Future
@@ -43,8 +44,8 @@ _Job: TypeAlias = tuple[UnaryCall, Steps[Any], Callable[[Any], None], int]
 
 #: Approximate limit on response bytes per iteration; further reads wait for the next one.
 ITERATION_BYTES: Final = 4 << 20
-#: Limit on the total size of the queued requests. Further ones are rejected unless they are small, because
-#: one client can fill the queue. The limit on streams per connection bounds the small ones.
+#: Limit on the total size of the queued requests. Small ones are exempt; the limit on streams per connection
+#: bounds those.
 QUEUED_BYTES_MAX: Final = 64 << 20
 _SMALL_BYTES: Final = 1024
 
@@ -80,7 +81,7 @@ class ReadScheduler:
         self._budget = budget
         self._memory = memory
         self._needed: dict[Client, int] = {}  # bytes of memory that the client's next job waits for
-        self._queued_bytes = 0
+        self._queued_bytes = Shares()  # of the requests, by client
         self._response_bytes = 0  # in this iteration
         self._waker = Waker()
 
@@ -181,11 +182,11 @@ class ReadScheduler:
 
         An exception fails the call, and so does a full queue. The job ends if the client disconnects.
         """
-        if self._queued_bytes > QUEUED_BYTES_MAX and len(call.message) > _SMALL_BYTES:
+        if len(call.message) > _SMALL_BYTES and not self._queued_bytes.admits(call.client, QUEUED_BYTES_MAX):
             steps.close()
             call.fail(TOO_MANY_REQUESTS.code, TOO_MANY_REQUESTS.message)
             return
-        self._queued_bytes += len(call.message)
+        self._queued_bytes.add(call.client, len(call.message))
         if call.client not in self._queues:
             self._queues[call.client] = deque()
             self._schedule(call.client)
@@ -254,7 +255,7 @@ class ReadScheduler:
         call, steps, done, size = queue[0]
         if not self._advance(call, steps, done):
             queue.popleft()
-            self._queued_bytes -= size
+            self._queued_bytes.add(client, -size)
         if queue:
             self._order.append(client)
         else:

@@ -305,7 +305,7 @@ class _Member:
             yield _Wait("a renewal holds its leases", next(iter(expirer._renewing)), renewal_seconds)
         if expirer._blocking:
             yield _Wait("a renewal waits for the log", expirer._blocking[0], renewal_seconds)
-        for sequence, (_, deadline, _) in node._pending._proposals.items():
+        for sequence, (_, deadline, _, _) in node._pending._proposals.items():
             if deadline < node._now:
                 yield _Wait("a proposal is past its deadline", sequence)
             break  # only the oldest
@@ -347,7 +347,7 @@ class _Member:
     def queue_counters(self) -> Iterator[tuple[str, int, int]]:
         """Yield the name and the value of each counter of queued work, and the sum over its holders."""
         pending = self._node._pending
-        sizes = [size for _, _, size in pending._proposals.values()]
+        sizes = [size for _, _, size, _ in pending._proposals.values()]
         yield "PendingProposals.total_bytes", pending.total_bytes, sum(sizes)
         admitted = [admission.size for account in self._requests._holders for admission in account._admitted]
         yield "RequestMemory.total", self._requests.total, sum(admitted)
@@ -356,9 +356,11 @@ class _Member:
         yield "ResponseMemory.total", self._responses.total, sum(account.held for account in accounts)
         yield "ResponseMemory.counted", self._responses.counted, sum(account.counted for account in accounts)
         jobs = chain.from_iterable(self._reads._queues.values())
-        yield "ReadScheduler._queued_bytes", self._reads._queued_bytes, sum(job[-1] for job in jobs)
+        yield "ReadScheduler._queued_bytes", self._reads._queued_bytes.total, sum(job[-1] for job in jobs)
         router = self._router
-        yield "Router._queued_bytes", router._queued_bytes, sum(call[0].size for call in router._queue)
+        if not router._forwards and not self._leader._queued_bytes:
+            sizes = [call[0].size for call in router._queue]
+            yield "Router._request_bytes", router._request_bytes.total, sum(sizes)
         queued = self._renewals
         if not queued._calls.total():
             singles = len(queued._singles) + queued._single_calls.total()
@@ -367,7 +369,11 @@ class _Member:
         leader = self._leader
         if leader._waker.task is not None and not pending:  # no call is being evaluated or replicated
             waiting = [call for call in (*leader._queue, *leader._held, *leader._suspects) if call.done]
-            yield "Leader._queued_bytes", leader._queued_bytes, sum(call.request.size for call in waiting)
+            yield (
+                "Leader._queued_bytes",
+                leader._queued_bytes.total,
+                sum(call.request.size for call in waiting),
+            )
             yield "Leader._partial_bytes", leader._partial_bytes, sum(call.counted for call in waiting)
             yield "Leader._in_flight", leader._in_flight, 0
         if not pending:

@@ -101,7 +101,7 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     "MachineExportService": "_exports",
     "Queries": "_queues _queued_bytes",
     "Rollout": "activations",
-    "Router": "_queue _queued_bytes _forwards _held_results.size",
+    "Router": "_queue _request_bytes _forwards _held_results.size",
 })  # fmt: skip
 
 #: The tasks that may remain besides ``BACKGROUND_TASKS``: those of optional features and of peer connections.

@@ -30,6 +30,7 @@ from tercet.core.command import ApplyResult, Command
 from tercet.core.rpc_errors import RpcError, RpcRejected, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
+from ...common.fairness import Shares
 from ...common.wakeup import Waker
 from ...parts import MemberParts
 from ...statemachine.attempts import Decision
@@ -54,12 +55,13 @@ WAIT_SECONDS: Final = 2.0
 _UNAVAILABLE_SECONDS: Final = 0.3
 #: Beyond this total of results in the leader's memory, a request with several calls runs no further call.
 PARTIAL_BYTES_MAX: Final = 32 << 20
-#: A request was not started, because its recipient is behind. It can be submitted again.
+#: A request was not started, because its recipient is behind or the queue is full. It can be submitted again.
 BACKLOG: Final = RpcRejected(Status.RESOURCE_EXHAUSTED, "earlier results have not been delivered yet")
 #: Moving a dict into a table takes several times as long as the last command that could still write it.
 _MOVE_TIME_FACTOR: Final = 10
 _REQUESTS_PER_ENTRY: Final = 256
 _POLL_SECONDS: Final = 0.05  # while requests are waiting
+_BACKLOG_SECONDS: Final = 0.1  # once a request has waited this long, the recipients take turns
 _TIMER_SECONDS_MIN: Final = 0.001  # bounds the rate of entries if a timer keeps setting itself
 _TIMER_SECONDS_MAX: Final = 1.0
 
@@ -135,7 +137,7 @@ class Leader:
         self._checks = AttemptChecks(
             world, parts, lambda: self._evaluator.attempts if self._evaluator else None
         )
-        self._queued_bytes = 0
+        self._queued_bytes = Shares()  # of the unfinished requests, by recipient
         self._partial_bytes = 0
         self._time_row: bytes | None = None
         world.probe.add_source(self._samples)
@@ -150,10 +152,10 @@ class Leader:
 
         ``on_results`` receives the size of new results in bytes, as soon as they exist.
         """
-        if self._queued_bytes + request.size > QUEUED_BYTES_MAX:
-            done(rpc_errors.TOO_MANY_REQUESTS)
+        if not self._queued_bytes.admits(recipient, QUEUED_BYTES_MAX, request.size):
+            done(BACKLOG)  # the member that has admitted the request keeps it
             return
-        self._queued_bytes += request.size
+        self._queued_bytes.add(recipient, request.size)
         now = self._world.clock.monotonic()
         self._queue.append(_Pending(request, now, deadline, done, recipient, on_results))
         if self._in_flight < ENTRIES_IN_FLIGHT:
@@ -169,7 +171,7 @@ class Leader:
     def _finish(self, pending: _Pending, outcome: Response | RpcError) -> None:
         done, pending.done = pending.done, None
         if done is not None:
-            self._queued_bytes -= pending.request.size
+            self._queued_bytes.add(pending.recipient, -pending.request.size)
             self._partial_bytes -= pending.counted
             done(outcome)
 
@@ -327,6 +329,8 @@ class Leader:
             started = [one for one in started if not one.waits]
             self._postpone(waiting)
         self._queue.extend(one for one in started if not one.is_complete)  # last, so that others get a turn
+        if self._queue and self._world.clock.monotonic() - self._queue[0].arrived > _BACKLOG_SECONDS:
+            self._take_turns(started)
         for pending in started:
             if pending.on_results is not None or not pending.is_complete:
                 self._count_results(pending)
@@ -341,6 +345,14 @@ class Leader:
             self._quota.count(len(payload))
             done = partial(self._on_result, evaluator, parts, evaluator.attempts.take_written())
             node.propose_internal(Command.MACHINE_WRITES, payload, done)
+
+    def _take_turns(self, started: list[_Pending]) -> None:
+        """Move the queued requests of the recipients that have just had a turn behind all others.
+
+        Otherwise the slow commands of one client would make the requests of every other client time out.
+        """
+        served = {pending.recipient for pending in started}
+        self._queue = deque(sorted(self._queue, key=lambda pending: pending.recipient in served))
 
     def _postpone(self, waiting: list[_Pending]) -> None:
         """Keep retries whose attempts cannot run yet. They are in no entry, so they can still be rejected."""

@@ -22,6 +22,7 @@ from tercet.core.group import Group
 from tercet.core.rpc_errors import RpcError
 
 from ...call import Client, UnaryCall
+from ...common.fairness import Shares
 from ...common.wakeup import Waker
 from ...parts import MemberParts
 from ...response_memory import SMALL_BYTES, account_of
@@ -74,7 +75,7 @@ class Queries:
         self._forward = forward
         self._call_seconds = call_seconds
         self._queues: dict[Client, deque[_Query]] = {}
-        self._queued_bytes = 0
+        self._queued_bytes = Shares()  # of the requests, by client
         #: By state machine: its schema row, and the class bound to it if that is the active one.
         self._bound: dict[str, tuple[bytes | None, Definition | None]] = {}
         self._is_closed = False  # the current job takes no further query
@@ -82,10 +83,10 @@ class Queries:
 
     def submit(self, call: UnaryCall, request: Request, done: Done) -> None:
         """Queue a request with one query of a class that this member has, and call ``done`` at most once."""
-        if self._queued_bytes + request.size > QUEUED_BYTES_MAX:
+        if not self._queued_bytes.admits(call.client, QUEUED_BYTES_MAX, request.size):
             done(rpc_errors.TOO_MANY_REQUESTS)
             return
-        self._queued_bytes += request.size
+        self._queued_bytes.add(call.client, request.size)
         self._enqueue(_Query(call, request, done))
 
     def _enqueue(self, query: _Query) -> None:
@@ -96,7 +97,7 @@ class Queries:
         """Queue a query again, once ``size`` bytes are reserved for its result."""
         account = account_of(query.call.client)
         if query.call.responded or account.is_closed:
-            self._queued_bytes -= query.request.size
+            self._queued_bytes.add(query.call.client, -query.request.size)
             query.done(rpc_errors.TOO_MANY_REQUESTS)
         elif account.try_add(size):
             query.reserved = size
@@ -127,7 +128,8 @@ class Queries:
                 del self._queues[client]
                 if queue:
                     self._queues[client] = queue
-        self._queued_bytes -= sum(one.request.size for one in queries)
+        for query in queries:
+            self._queued_bytes.add(query.call.client, -query.request.size)
         return queries
 
     def _admit(self, query: _Query) -> bool:
@@ -162,7 +164,7 @@ class Queries:
         log.publish(self._world.probe)
         for query in queries:
             if query.outcome is None:
-                self._queued_bytes += query.request.size
+                self._queued_bytes.add(query.call.client, query.request.size)
                 self._enqueue(query)
             else:
                 self._respond(query, revision, query.outcome)
@@ -173,7 +175,7 @@ class Queries:
             if not account_of(query.call.client).try_add(size - query.reserved):
                 query.release()
                 query.outcome = None
-                self._queued_bytes += query.request.size
+                self._queued_bytes.add(query.call.client, query.request.size)
                 self._retry(query, size)
                 return
             query.reserved = size

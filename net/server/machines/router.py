@@ -20,6 +20,7 @@ from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError, RpcRejected, RpcUnknown, Status
 
 from ...channel import RESPONSE_CHANNEL, Channel
+from ...common.fairness import Shares
 from ...common.wakeup import Waker
 from ...parts import MemberParts
 from ...statemachine.requests import QUEUED_BYTES_MAX, Done, Request, Response
@@ -90,7 +91,7 @@ class Router:
         self._parts = parts
         self._leader = leader
         self._queue: deque[_Waiting] = deque()
-        self._queued_bytes = 0
+        self._request_bytes = Shares()  # of the requests without an outcome, by client
         self._forwards = 0
         self._held_results = _Total()
         self._should_pause = False  # the last attempt has not reached a leader, or must wait for memory
@@ -99,18 +100,27 @@ class Router:
 
     def submit(self, request: Request, deadline: float | None, done: Done, client: Recipient) -> None:
         """Call ``done`` once. ``deadline`` is in monotonic seconds, and is capped by the request timeout."""
-        latest = self._clock.monotonic() + self._node.limits.request_timeout
-        waiting = request, latest if deadline is None else min(deadline, latest), done, client
-        if self._node.is_leader:
-            self._leader.submit(request, waiting[1], partial(self._on_outcome, waiting), client)
-        elif self._queued_bytes + request.size > QUEUED_BYTES_MAX:
+        if not self._request_bytes.admits(client, QUEUED_BYTES_MAX, request.size):
             done(rpc_errors.TOO_MANY_REQUESTS)
+            return
+        self._request_bytes.add(client, request.size)
+
+        def finish(outcome: Response | RpcError) -> None:
+            self._request_bytes.add(client, -request.size)
+            done(outcome)
+
+        latest = self._clock.monotonic() + self._node.limits.request_timeout
+        self._route((request, latest if deadline is None else min(deadline, latest), finish, client))
+
+    def _route(self, waiting: _Waiting) -> None:
+        request, deadline, _, client = waiting
+        if self._node.is_leader:
+            self._leader.submit(request, deadline, partial(self._on_outcome, waiting), client)
         else:
             self._enqueue(waiting)
 
     def _enqueue(self, waiting: _Waiting) -> None:
         self._queue.append(waiting)
-        self._queued_bytes += waiting[0].size
         self._waker.wake()
 
     def _on_outcome(self, waiting: _Waiting, outcome: Response | RpcError) -> None:
@@ -136,7 +146,7 @@ class Router:
                     )
                     if node.is_leader:
                         for waiting in batch:
-                            self.submit(*waiting)
+                            self._route(waiting)
                     elif batch:
                         self._forwards += 1
                         nursery.start_soon(self._forward, node.leader_id, batch)
@@ -149,7 +159,6 @@ class Router:
         batch, behind, now = [], [], self._clock.monotonic()
         while self._queue and (size > 0 or self._queue[0][1] <= now):
             request, deadline, done, client = waiting = self._queue.popleft()
-            self._queued_bytes -= request.size
             if deadline <= now:
                 done(rpc_errors.NOT_PROPOSED)
             elif client.is_behind:

@@ -110,7 +110,9 @@ class AuthService:
     @unary(_SERVICE + "UserAdd", access=Access.BY_REQUEST, calls_max=_PASSWORD_CALLS_MAX)
     async def user_add(self, request: rpc.AuthUserAddRequest, caller: Caller) -> Reply:
         """Add a user. The password is hashed first, so it never enters the log."""
-        request.hashedPassword = "" if request.options.no_password else await self._hash(request.password)
+        request.hashedPassword = (
+            "" if request.options.no_password else await self._hash(request.password, caller)
+        )
         request.ClearField("password")
         return await self.propose(request, caller)
 
@@ -118,21 +120,21 @@ class AuthService:
     async def user_change_password(self, request: rpc.AuthUserChangePasswordRequest, caller: Caller) -> Reply:
         """Change a password, hashing it as in ``user_add``, or to the given hash if it is empty."""
         if request.password or not self._behavior.checks_new_password:
-            request.hashedPassword = await self._hash(request.password)
+            request.hashedPassword = await self._hash(request.password, caller)
             request.ClearField("password")
         return await self.propose(request, caller)
 
-    async def _hash(self, password: str) -> str:
+    async def _hash(self, password: str, caller: Caller) -> str:
         if len(password.encode()) > PASSWORD_BYTES_MAX and self._behavior.checks_new_password:
             raise _PASSWORD_TOO_LONG.with_traceback(None)
-        return await self._passwords.hash(password)
+        return await self._passwords.hash(password, caller.call.client)
 
     @unary(_SERVICE + "Authenticate", access=Access.ANYONE, calls_max=_PASSWORD_CALLS_MAX)
     async def authenticate(self, request: rpc.AuthenticateRequest, caller: Caller) -> Reply:
         """Verify a user's password against the latest state and issue a token."""
         await caller.read_index()
         for _ in range(_ATTEMPTS):
-            revision = await self._verify_password(request)
+            revision = await self._verify_password(request, caller)
             if not self._behavior.ignores_unneeded_token:
                 await self._authenticator.authenticate(caller.call)
             self._tokens.require_signing()
@@ -150,7 +152,7 @@ class AuthService:
             return Reply(applied.revision, [rpc.AuthenticateResponse(token=token).SerializeToString()])
         raise rpc_errors.AUTH_OLD_REVISION.with_traceback(None)
 
-    async def _verify_password(self, request: rpc.AuthenticateRequest) -> int:
+    async def _verify_password(self, request: rpc.AuthenticateRequest, caller: Caller) -> int:
         """Verify the password and return the auth revision that was used. Raises ``RpcError``."""
         auth = self._node.machine.auth
         if not auth.enabled:
@@ -159,7 +161,8 @@ class AuthService:
         user = auth.users.get(request.name)
         if user is not None and user.no_password:
             raise _NO_PASSWORD_USER.with_traceback(None)
-        if user is None or not await self._passwords.matches(request.password, user.password):
+        client = caller.call.client
+        if user is None or not await self._passwords.matches(request.password, user.password, client):
             self._probe.log("warn", "invalid authentication request", user=request.name)
             raise rpc_errors.AUTH_FAILED.with_traceback(None)
         return revision

@@ -72,7 +72,9 @@ class Caller(Permission):
     async def propose(self, kind: int, payload: bytes) -> Reply:
         """Replicate a command that only this member authorizes. After a timeout, the outcome is unknown."""
         self.recheck()
-        propose = partial(self._node.propose, kind, payload, deadline=self.call.deadline)
+        propose = partial(
+            self._node.propose, kind, payload, deadline=self.call.deadline, client=self.call.client
+        )
         return Reply.of(await wait_applied(propose))
 
     async def propose_as_user(self, kind: int, payload: bytes) -> Reply:

@@ -9,7 +9,7 @@ the deadline passes or the client disconnects.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -22,6 +22,7 @@ from tercet.core.auth.authorize import check_admin, check_user
 from tercet.core.rpc_errors import RpcError, RpcRejected, Status
 from tercet.core.wire.services import METHODS
 from tercet.net.auth.authenticator import Authenticator, Credentials, Permission
+from tercet.net.common.fairness import Shares
 from tercet.net.common.tasks import in_background
 from tercet.net.node.node import Node
 from tercet.net.response_memory import SMALL_BYTES
@@ -37,8 +38,8 @@ from .declare import Access, Kind, Rule, rules_of
 
 __all__ = ["Dispatcher"]
 
-#: Limit on the total size of the requests whose handlers are running. Small ones are exempt, so that one
-#: client cannot block the others; ``Rule.calls_max`` bounds those.
+#: Limit on the total size of the requests whose handlers are running. Small ones are exempt;
+#: ``Rule.calls_max`` bounds those.
 REQUEST_BYTES_MAX: Final = 32 << 20
 #: Only a request of this size is validated before its caller is known.
 _SMALL_BYTES: Final = 4096
@@ -60,8 +61,8 @@ class Dispatcher:
         self._behavior = authenticator.behavior
         self._responses = responses
         self._reads = reads
-        self._calls: Counter[str] = Counter()  # running handlers, by path
-        self._request_bytes = 0
+        self._calls: defaultdict[str, Shares] = defaultdict(Shares)  # running handlers, by path and client
+        self._request_bytes = Shares()  # of their large requests, by client
 
     def add(self, *services: object) -> None:
         """Serve the methods that these services declare."""
@@ -85,7 +86,7 @@ class Dispatcher:
         caller = Caller(call, self._node, self._authenticator, self._reads)
         try:
             self._admit(rule, call)
-            with self._counted(rule, len(call.message)):
+            with self._counted(rule, call):
                 request = await self._authorize_and_parse(rule, caller, call.message)
                 response = await handler(request, caller)
             self._responses.reply_in_parts(call, *self._as_reply(response))
@@ -146,18 +147,23 @@ class Dispatcher:
             raise rpc_errors.NO_LEADER.with_traceback(None)
 
     @contextmanager
-    def _counted(self, rule: Rule, size: int) -> Iterator[None]:
-        """Count a call for the duration of the block. Raises ``RpcError`` if it exceeds a limit."""
-        size = size if size > _SMALL_BYTES else 0
-        if self._calls[rule.path] >= rule.calls_max or (size and self._request_bytes >= REQUEST_BYTES_MAX):
+    def _counted(self, rule: Rule, call: UnaryCall) -> Iterator[None]:
+        """Count a call for the duration of the block. Raises ``RpcError`` if its client exceeds a limit."""
+        client = call.client
+        calls = self._calls[rule.path]
+        size = len(call.message) if len(call.message) > _SMALL_BYTES else 0
+        has_room = not size or self._request_bytes.admits(client, REQUEST_BYTES_MAX)
+        if not (has_room and calls.admits(client, rule.calls_max)):
             raise rpc_errors.TOO_MANY_REQUESTS.with_traceback(None)
-        self._calls[rule.path] += 1
-        self._request_bytes += size
+        calls.add(client, 1)
+        self._request_bytes.add(client, size)
         try:
             yield
         finally:
-            self._calls[rule.path] -= 1
-            self._request_bytes -= size
+            calls.add(client, -1)
+            self._request_bytes.add(client, -size)
+            if not calls:
+                del self._calls[rule.path]
 
     async def _authorize_and_parse(self, rule: Rule, caller: Permission, message: bytes) -> Message:
         parse = METHODS[rule.path].request.FromString

@@ -161,7 +161,7 @@ class KvService:
         payload = call.message
         if self._node.machine.auth.enabled or self._always_authenticates:
             kind, payload = as_user(self._authenticator.identify(call), kind, payload)
-        self._node.propose(kind, payload, partial(self._finish, call), call.deadline)
+        self._node.propose(kind, payload, partial(self._finish, call), call.deadline, call.client)
 
     def _read_txn(self, call: UnaryCall, machine: Machine) -> Steps[tuple[int, list[bytes]]]:
         request = rpc.TxnRequest.FromString(call.message)

@@ -13,8 +13,10 @@ from msgspec.structs import replace
 from tercet.core.machine_rows import Group
 from tercet.core.rpc_errors import TOO_MANY_REQUESTS
 from tercet.core.wire.proto import machines_pb2 as rpc
+from tercet.net.common.fairness import Shares
 from tercet.net.node.future import wait_for
 from tercet.net.node.node import Node
+from tercet.net.response_memory import account_of
 from tercet.net.statemachine.compatibility import contents_of
 from tercet.net.statemachine.layout import NOT_EXPORTED, stored_time
 from tercet.net.statemachine.operations import groups_of, require_stored
@@ -36,22 +38,23 @@ class MachineExportService:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._exports = 0
+        self._exports = Shares()  # by connection
 
     @server_stream("/tercetpb.Machines/Export", access=Access.ADMIN)
     async def export(self, request: rpc.ExportRequest, caller: StreamCaller) -> None:
         """Stream a linearizable snapshot of the rows, as fast as the client reads it."""
         await wait_for(partial(self._node.read_index, deadline=None))
         caller.recheck()
-        if self._exports >= EXPORTS_MAX:
+        account = account_of(caller.call)
+        if not self._exports.admits(account, EXPORTS_MAX):
             raise TOO_MANY_REQUESTS.with_traceback(None)
-        self._exports += 1
+        self._exports.add(account, 1)
         try:
             for message in export_messages(self._node.machine.custom.groups, request.machine):
                 await caller.send(message.SerializeToString())
                 await trio.lowlevel.checkpoint()
         finally:
-            self._exports -= 1
+            self._exports.add(account, -1)
 
 
 def export_messages(groups: Mapping[str, Group], machine: str) -> Iterator[rpc.ExportResponse]:

@@ -89,9 +89,10 @@ class Renewals:
         self._leader = leader
         self._read_scheduler = read_scheduler
         self._window = limits.peer_calls
+        self._pending_max = limits.pending_renewals
         self._queue = FairQueue[_Part]()  # authorized, but not forwarded yet
         self._singles = FairQueue[tuple[_Progress, int]]()  # to be repeated alone
-        self._pending = Shares(limits.pending_renewals)  # renewals in either queue or in a call
+        self._pending = Shares()  # renewals in either queue or in a call
         # The calls in flight, by the leader at their start. Calls to a leader that has become unreachable
         # take seconds to fail, and must not fill the window of its successor.
         self._calls: Counter[int] = Counter()
@@ -159,7 +160,7 @@ class Renewals:
             self._enqueue(progress, permitted)
 
     def _enqueue(self, progress: _Progress, positions: Sequence[int]) -> None:
-        if not self._pending.admits(progress.party):
+        if not self._pending.admits(progress.party, self._pending_max):
             self._fail(progress, positions, rpc_errors.TOO_MANY_REQUESTS)
             return
         self._pending.add(progress.party, len(positions))

@@ -20,7 +20,9 @@ from tercet.core.rpc_errors import SNAPSHOT_TOO_SLOW, TOO_MANY_REQUESTS
 from tercet.core.versions import storage_version
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
+from ...common.fairness import Shares
 from ...parts import MemberParts
+from ...response_memory import Account, account_of
 from ...storage.views import ViewRevoked
 from ...world import World
 from .caller import Caller, Reply, StreamCaller
@@ -30,7 +32,8 @@ __all__ = ["SNAPSHOT_CHUNK_BYTES", "VIEWS_MAX", "SnapshotService", "SnapshotView
 
 #: Bytes per snapshot message, as in etcd.
 SNAPSHOT_CHUNK_BYTES: Final = 32_768
-#: Concurrent Snapshot and Hash calls. The backend has 126 readers, and a commit fails without a free one.
+#: Concurrent Snapshot and Hash calls; all connections together can have twice as many. The backend has 126
+#: readers, and a commit fails without a free one.
 VIEWS_MAX: Final = 16
 
 
@@ -82,30 +85,30 @@ class SnapshotService:
     def __init__(self, world: World, open_view: OpenView) -> None:
         self._world = world
         self._open_view = open_view
-        self._views = 0
+        self._views = Shares()  # by connection
 
     @contextmanager
-    def _counted(self) -> Iterator[None]:
+    def _counted(self, account: Account) -> Iterator[None]:
         """Count a view for the duration of the block.
 
         Raises:
             RpcError: Too many views are open, or the member has revoked this one.
         """
-        if self._views >= VIEWS_MAX:
+        if not self._views.admits(account, VIEWS_MAX):
             raise TOO_MANY_REQUESTS.with_traceback(None)
-        self._views += 1
+        self._views.add(account, 1)
         try:
             yield
         except ViewRevoked:
             raise SNAPSHOT_TOO_SLOW.with_traceback(None) from None
         finally:
-            self._views -= 1
+            self._views.add(account, -1)
 
     @server_stream("/etcdserverpb.Maintenance/Snapshot", access=Access.ADMIN_PLAIN_ERRORS, on_learner=True)
     async def snapshot(self, request: rpc.SnapshotRequest, caller: StreamCaller) -> None:
         """Stream the database in chunks, each with the remaining byte count, followed by its hash."""
         started = self._world.clock.monotonic()
-        with self._counted(), await self._open_view() as view:
+        with self._counted(account_of(caller.call)), await self._open_view() as view:
             export = Export(view.buckets)
             await self._world.budget.run(export.measure())
             left, version = export.size, storage_version(view.cluster_version)
@@ -121,7 +124,7 @@ class SnapshotService:
     async def hash(self, request: rpc.HashRequest, caller: Caller) -> Reply:
         """Respond with the hash that etcd computes for a database with the same entries."""
         started = self._world.clock.monotonic()
-        with self._counted(), await self._open_view() as view:
+        with self._counted(account_of(caller.call.client)), await self._open_view() as view:
             caller.recheck()
             summed = DatabaseHash(view.buckets)
             await self._world.budget.run(summed.compute())

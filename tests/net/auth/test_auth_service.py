@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 import trio
 from google.protobuf.message import Message
@@ -230,11 +232,11 @@ def test_password_change_during_login_yields_no_token() -> None:
         propose = harness.member.propose
         entered: list[int] = []
 
-        def late(kind: int, payload: bytes, done: object, deadline: float | None = None) -> None:
+        def late(kind: int, payload: bytes, done: object, **options: Any) -> None:
             if kind == AUTH_COMMANDS["Authenticate"] and not entered:
                 entered.append(kind)
                 harness.member.machine.auth.change_password("alice", b"another hash")
-            propose(kind, payload, done, deadline)  # type: ignore[arg-type]
+            propose(kind, payload, done, **options)  # type: ignore[arg-type]
 
         harness.member.propose = late  # type: ignore[method-assign]
         request = rpc.AuthenticateRequest(name="alice", password=PASSWORDS["alice"])

@@ -41,3 +41,18 @@ def test_burst_of_logins_delays_other_computations_by_a_few_hashes() -> None:
             assert not scope.cancelled_caught
 
     run_in_world(test)
+
+
+def test_burst_of_logins_of_one_client_delays_another_login_by_a_few_hashes() -> None:
+    async def test(world: World) -> None:
+        world = replace(world, compute=OneThread(world))
+        passwords = Passwords(world, 4)
+        async with trio.open_nursery() as nursery:
+            for _ in range(30):
+                nursery.start_soon(passwords.matches, "guess", b"", "busy")
+            await world.clock.sleep(0.5)
+            with world.clock.timeout(6) as scope:
+                await passwords.hash("password", "other")
+            assert not scope.cancelled_caught
+
+    run_in_world(test)

@@ -81,6 +81,7 @@ class FakeMember:
         payload: bytes,
         done: Callable[[ApplyResult | RpcError], None],
         deadline: float | None = None,
+        client: object = None,
     ) -> None:
         self.proposed.append(kind)
         if not self.leader_id:

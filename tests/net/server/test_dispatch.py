@@ -154,22 +154,28 @@ def test_waiting_calls_are_bounded_in_bytes_and_block_no_small_call(monkeypatch:
         async with in_background(harness.services.run):
             calls = [harness.call("/v3lockpb.Lock/Lock", lockpb.LockRequest(name=name))]
             await calls[0].finished.wait()
-            calls += [harness.call("/v3lockpb.Lock/Lock", lockpb.LockRequest(name=name)) for _ in range(3)]
+            request, client = lockpb.LockRequest(name=name), calls[0].client
+            calls += [harness.call("/v3lockpb.Lock/Lock", request, client) for _ in range(3)]
             await world.clock.sleep(1)
             assert [call.status for call in calls[1:]].count(None) == 2
             assert (8, "etcdserver: too many requests") in [call.status for call in calls]
             await harness.wait("Maintenance/Status", rpc.StatusRequest())
+            await harness.wait("/v3lockpb.Lock/Lock", lockpb.LockRequest(name=b"y" * 6000))  # another client
 
     run_in_world(test)
 
 
-def test_calls_of_one_method_are_bounded_in_number() -> None:
+def test_calls_of_one_method_are_bounded_in_number_only_for_the_client_that_has_them() -> None:
     async def test(world: World) -> None:
         harness = ServiceHarness(world)
         limit, held = harness.services.rules["/etcdserverpb.Auth/Authenticate"].calls_max, []
         harness.member.read_index = lambda done, deadline: held.append(done)
         async with trio.open_nursery() as nursery:
-            calls = [harness.call("Auth/Authenticate", rpc.AuthenticateRequest()) for _ in range(limit + 1)]
+            request = rpc.AuthenticateRequest()
+            calls = [harness.call("Auth/Authenticate", request)]
+            calls += [harness.call("Auth/Authenticate", request, calls[0].client) for _ in range(limit)]
+            await world.clock.sleep(1)
+            calls.append(harness.call("Auth/Authenticate", request))
             await world.clock.sleep(1)
             assert [call.status for call in calls if call.status] == [(8, "etcdserver: too many requests")]
             nursery.cancel_scope.cancel()

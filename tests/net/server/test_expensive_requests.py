@@ -162,17 +162,20 @@ def test_large_transaction_is_authenticated_before_it_is_validated() -> None:
 
 def test_full_queue_rejects_requests_until_it_has_drained(monkeypatch: pytest.MonkeyPatch) -> None:
     request = large_txn(lambda number: b"%d" % number)
-    monkeypatch.setattr(read_scheduler, "QUEUED_BYTES_MAX", request.ByteSize())
+    monkeypatch.setattr(read_scheduler, "QUEUED_BYTES_MAX", request.ByteSize() + 1)
 
     async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
         for _ in range(2):
-            calls = [harness.call("KV/Txn", request) for _ in range(3)]
+            calls = [harness.call("KV/Txn", request)]
+            calls += [harness.call("KV/Txn", request, calls[0].client) for _ in range(2)]
+            calls.append(harness.call("KV/Txn", request))  # of another client
             small = harness.call("KV/Range", rpc.RangeRequest(key=b"0", range_end=b"\0"))
             await trio.testing.wait_all_tasks_blocked()
             assert [call.status for call in calls] == [
                 (0, ""),
                 (0, ""),
                 status_of(rpc_errors.TOO_MANY_REQUESTS),
+                (0, ""),
             ]
             assert small.status == (0, ""), "one client's large requests must not fail everyone's reads"
 

@@ -41,7 +41,7 @@ NOT_PENDING_WORK = {
     "WaitList": "_tasks",
     # The checker has its own rules for these.
     "Channel": "_pending _pending_bytes _sending",
-    "ConnectionLimiter": "_warned active",
+    "ConnectionLimiter": "_by_host _warned active",
     "LogRetention": "_tracked",
     "Node": "_proposal_limit",
     "Peer": "_attempt calls unknown",
