@@ -156,6 +156,7 @@ net/statemachine/compatibility.py:
   _check_fields: Every release that skips a version has an upgrade, and no table outgrows a dict.
   merged_events: Only the model test of releases has classes that cannot read their events.
   _check_omitted_event: No release of a workload omits a class of event.
+  _check_omitted_command: The only command that a release of a workload omits has no parameters.
   merged_commands: Only the model test of releases has classes that cannot read their timers.
   _merge_parameters: No release of a workload renames, moves, adds or removes a parameter.
 net/statemachine/conversion.py:

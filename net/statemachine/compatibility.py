@@ -33,7 +33,7 @@ _EMPTY: Final = Group()
 
 
 class Candidate(msgspec.Struct, frozen=True, array_like=True):
-    """What the leader needs to know about a class on one member."""
+    """A class on one member, as that member announces it."""
 
     class_name: str
     schema: Schema
@@ -203,7 +203,7 @@ def _check_omitted_event(name: str, schema: Schema, active: Schema) -> None:
         )
     steps = active.stored[EVENTS].steps if EVENTS in active.stored else ()
     is_being_converted = any(name in step.shape.parts for step in steps)
-    if is_being_converted or any(version > active.version for version, _ in schema.conversions):
+    if is_being_converted or _has_new_conversion(schema, active):
         raise Mismatch(
             f"events of the class {name} are retained, and cannot be converted without that class. {remedy}"
         )
@@ -217,6 +217,7 @@ def merged_commands(schema: Schema, active: Schema, contents: Contents) -> dict[
         if command not in contents.timers_by_position and command not in contents.timers_by_name:
             continue
         if command not in schema.commands:
+            _check_omitted_command(command, schema, active)
             shapes[command] = stored  # its timers are suspended, and a later class may have it again
             continue
         declared = schema.commands[command].after(active.version)
@@ -229,6 +230,22 @@ def merged_commands(schema: Schema, active: Schema, contents: Contents) -> dict[
                 f"the class of an argument, declare version={active.version + 1} and use @tercet.convert"
             ) from None
     return shapes
+
+
+def _check_omitted_command(command: str, schema: Schema, active: Schema) -> None:
+    """Allow a class to lack the command of a timer, unless its arguments could miss a conversion."""
+    parts = (
+        part for parameter in active.stored_commands[command].parts.values() for part in parameter.nested()
+    )
+    if _has_new_conversion(schema, active) and any(part.is_record or part.kind == "enum" for part in parts):
+        raise Mismatch(
+            f"{command} has pending timers, whose arguments cannot be converted without that command. Keep "
+            "it until those timers have fired or are cancelled"
+        )
+
+
+def _has_new_conversion(schema: Schema, active: Schema) -> bool:
+    return any(version > active.version for version, _ in schema.conversions)
 
 
 def _merge_parameters(merger: Merger, command: str, old: Shape, new: Shape, contents: Contents) -> Shape:

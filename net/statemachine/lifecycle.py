@@ -22,6 +22,7 @@ from tercet.core.machine_rows import GroupWrites, Writes, decode_writes
 from tercet.core.rpc_errors import NO_SPACE, RpcError, RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 
+from .codec import encode
 from .compatibility import Candidate, contents_of, why_unreadable
 from .layout import (
     COMPLETED,
@@ -337,7 +338,7 @@ def _imported(row: rpc.MachineRow, shift: float) -> bytes:
             # acknowledgment would skip the new events with those numbers.
             return without_consumer(row.value)
         elif row.group.startswith("."):
-            decode_key(row.key)
+            encode(decode_key(row.key))  # as ``contents_of`` does; it fails for an integer beyond 64 bits
         elif row.group == REWRITES:
             msgspec.msgpack.decode(row.value, type=Position)
         elif row.group == TIMERS:
@@ -348,6 +349,6 @@ def _imported(row: rpc.MachineRow, shift: float) -> bytes:
                 raise ValueError("its due time is not finite")
             if shift or timer.due <= 0:
                 return _encode(replace(timer, due=max(0.0, timer.due + shift)))
-    except (msgspec.MsgspecError, ValueError, LookupError, OverflowError) as problem:
+    except (msgspec.MsgspecError, ValueError, LookupError, OverflowError, RecursionError) as problem:
         raise _invalid(f"the row {row.key[:100]!r} of {row.group} is not valid: {problem}") from None
     return row.value

@@ -21,6 +21,8 @@ from .shape import TABLE, UNION, Shape
 __all__ = ["Contents", "Merger", "Mismatch", "Plan", "Schema", "Step", "Stored", "stored_schemas"]
 
 _WIDENINGS: Final = (("int", "float"),)
+#: The levels of a shape in an imported schema. A stored value has at most ``codec.NESTING_MAX`` levels.
+_DEPTH_MAX: Final = 150
 
 
 class Step(msgspec.Struct, frozen=True, array_like=True):
@@ -40,7 +42,7 @@ class Stored(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Contents(msgspec.Struct, array_like=True):
-    """What ``compatibility`` needs to know about the rows of a state machine."""
+    """A summary of the rows of a state machine, for ``compatibility``."""
 
     events: list[str] = []  # the names of the classes with retained events
     timers_by_position: list[str] = []  # the commands with timers that pass their arguments by position
@@ -80,6 +82,8 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
 
     def is_complete(self) -> bool:
         """Return whether ``stored`` fits the fields, as it does after every activation."""
+        if self._depth() > _DEPTH_MAX:
+            return False  # comparing it with a class would exceed the recursion limit on every member
         for name, one in self.stored.items():
             is_misnamed = not name or (name[0] == "/" and name not in (EVENTS, TIMERS))
             is_table = one.shape.kind == TABLE
@@ -93,6 +97,17 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
             name in self.stored and self.stored[name].shape.kind == one.kind
             for name, one in self.fields.items()
         )
+
+    def _depth(self) -> int:
+        level = [*self.fields.values(), *self.events.values(), *self.commands.values()]
+        level += [*self.stored_events.values(), *self.stored_commands.values()]
+        for stored in self.stored.values():
+            level += [stored.shape, *(step.shape for step in stored.steps)]
+        depth = 0
+        while level:
+            depth += 1
+            level = [part for shape in level for part in shape.parts.values()]
+        return depth
 
 
 def stored_schemas(groups: Mapping[str, Group]) -> dict[str, Schema]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
@@ -15,6 +16,8 @@ from functools import partial
 from itertools import count, cycle
 from pathlib import Path
 from typing import Any
+from urllib.error import HTTPError
+from urllib.request import urlopen
 
 import pytest
 
@@ -115,7 +118,9 @@ def test_calls_that_loop_or_sleep_are_interrupted(tmp_path: Path) -> None:
         assert db.call("hostile.add") == 1
 
 
-def test_class_that_cannot_read_the_state_is_rejected_at_startup(tmp_path: Path, machine: str) -> None:
+def test_class_that_cannot_read_the_state_is_reported_and_the_member_runs(
+    tmp_path: Path, machine: str
+) -> None:
     with Cluster(tmp_path / "data", flags=("--machine", machine)) as cluster:
         (member,) = cluster.members
         assert ctl(member, "call", "counter.add", "ann") == "1\n"
@@ -123,8 +128,16 @@ def test_class_that_cannot_read_the_state_is_rejected_at_startup(tmp_path: Path,
         source = tmp_path / "counter.py"
         source.write_text(source.read_text().replace("[str, int]", "[str, bytes]"))
         member.start()
-        assert member.process is not None and member.process.wait(TIMEOUT) == 1
-        assert "counter: the field votes.value is stored as int, but the class declares bytes" in member.log
+        cause = "counter: the field votes.value is stored as int, but the class declares bytes"
+        wait_until("the log record", lambda: cause in member.log)
+        assert ctl(member, "put", "key", "value") == "OK\n"
+        assert cause in ctl(member, "call", "counter.add", "ann")
+        with pytest.raises(HTTPError) as health:
+            urlopen(f"{member.client_url}/health", timeout=TIMEOUT)
+        with health.value as response:
+            assert cause in json.load(response)["reason"]
+        with urlopen(f"{member.client_url}/metrics", timeout=TIMEOUT) as response:
+            assert b'tercet_machine_unreadable{machine="counter"} 1' in response.read()
 
 
 _BUDGET = """import random, sys, uuid, tercet

@@ -8,21 +8,27 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Literal
 
+import msgspec
 import pytest
 import trio
 
 import tercet
 from tercet.core.wire.proto import rpc_pb2
+from tercet.core.wire.proto.machines_pb2 import ManageRequest
 from tercet.net.config import MemberConfig
 from tercet.net.server.http.health import HealthChecks, health_body
 from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.errors import Failure
+from tercet.net.statemachine.layout import PendingRows
+from tercet.net.statemachine.lifecycle import Lifecycle
+from tercet.net.statemachine.schema import Schema
+from tercet.net.statemachine.shape import Shape
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults.operator import call_unary
 
 from ..client.world import ClusterEnv, with_cluster
 from .harness import Harness
-from .test_conversions import CENTS, deploy, release, run
+from .test_conversions import CENTS, Euros, deploy, release, run
 from .test_lifecycle import export, importing, logged, options, rename, send, send_rows
 
 Paid: Any = make_dataclass("Paid", [("method", Literal["card"])])
@@ -155,7 +161,35 @@ def test_parameters_of_a_timer_are_remembered_during_a_rollback(between: type[An
     deploy(harness, with_timer(f"{ORIGINAL}, note: str = ''"))
 
 
+def test_command_of_a_timer_cannot_be_omitted_by_a_release_that_converts() -> None:
+    def refund(self: Any, amount: Euros) -> None: ...
+
+    harness = Harness(release({}, refund=tercet.command(refund)))
+    run(harness, lambda self: self.set_timer("t", 5, self.refund, Euros(1)))
+    assert "cannot be converted without that command" in harness.why_unreadable(release({}, 2, **CENTS))
+
+
 # ---- imports
+
+
+def test_import_rejects_a_schema_that_is_too_deep_to_compare() -> None:
+    shape = Shape("int")
+    for _ in range(200):
+        shape = Shape("union", {"0": shape})
+    schema = msgspec.msgpack.encode(Schema(1, {}, stored_events={"Paid": shape}))
+    request = ManageRequest(kind="IMPORT", id=1, machine="shop", schema=schema)
+    with pytest.raises(tercet.Rejected, match="schema is not valid"):
+        Lifecycle(PendingRows({})).serve(request, "", room=1e9, shift=0)
+
+
+def test_import_rejects_a_table_key_whose_size_cannot_be_measured() -> None:
+    lifecycle = Lifecycle(PendingRows({}))
+    schema = msgspec.msgpack.encode(Schema(1, {}))
+    request = ManageRequest(kind="IMPORT", id=1, machine="shop", schema=schema, row_count=1)
+    lifecycle.serve(request, "", room=1e9, shift=0)
+    request.rows.add(group=".data", key=b"i" + b"\xff" * 9, value=b"\x01")
+    with pytest.raises(tercet.Rejected, match="is not valid"):
+        lifecycle.serve(request, "", room=1e9, shift=0)
 
 
 def test_import_and_renaming_check_events_timers_and_moved_tables() -> None:

@@ -352,7 +352,7 @@ class Releases(ClusterMachine):
                 await send_rows(db, importing(first, "store", number, replace=True), rows)
             except tercet.Rejected as error:
                 if is_readable or "cannot read this state" not in str(error):
-                    raise  # the leader may not have heard yet that a canary is gone
+                    raise  # for example after a fault
                 return False
             return True
 
