@@ -133,10 +133,10 @@ def test_class_that_cannot_read_the_state_is_reported_and_the_member_runs(
         assert ctl(member, "put", "key", "value") == "OK\n"
         assert cause in ctl(member, "call", "counter.add", "ann")
         with pytest.raises(HTTPError) as health:
-            urlopen(f"{member.client_url}/health", timeout=TIMEOUT)
+            urlopen(f"http://{member.endpoint}/health", timeout=TIMEOUT)
         with health.value as response:
             assert cause in json.load(response)["reason"]
-        with urlopen(f"{member.client_url}/metrics", timeout=TIMEOUT) as response:
+        with urlopen(f"http://{member.endpoint}/metrics", timeout=TIMEOUT) as response:
             assert b'tercet_machine_unreadable{machine="counter"} 1' in response.read()
 
 
