@@ -170,9 +170,11 @@ def test_timer_fires_if_the_next_entry_is_rejected_while_its_own_is_in_flight() 
         async with tercet.connect(*cluster.endpoints) as db, tercet.connect(*cluster.endpoints) as other:
             for client in (db, other):
                 await client.call(Layaway.sell, "tea", 0)
+            for name in cluster.names:
+                sim.host(name).disk.sync_latency_ns = 100_000_000  # keeps the first entry in flight
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(db.call, Layaway.reserve)
-                await sim.sleep(0.001)
+                await sim.sleep(0.02)
                 with pytest.raises(tercet.Rejected, match=TOO_MANY_REQUESTS.message):
                     await other.call(Layaway.sell, "tea", 0)
             await sim.sleep(3)
