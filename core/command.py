@@ -15,6 +15,7 @@ import msgspec
 
 from .mvcc.incremental import Steps
 from .mvcc.record import Delta
+from .mvcc.responses import References
 from .rpc_errors import RpcError
 
 __all__ = ["COUNTED_BY_V2", "HEADER", "ApplyResult", "Command", "Handled", "encode_command"]
@@ -69,11 +70,12 @@ class ApplyResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     error: RpcError | None = None
     events: Delta = ()
     parts: tuple[bytes, ...] = ()  # a large body in parts; replaces ``body``
+    references: References | None = None  # replaces ``body``; see ``Machine.encode_response``
 
 
 #: The result of a command handler: body and events, or a generator that computes them, with the body in
-#: parts.
-Handled: TypeAlias = tuple[bytes, Delta] | Steps[tuple[list[bytes], Delta]]
+#: parts. References take the place of a body that may contain values.
+Handled: TypeAlias = tuple[bytes | References, Delta] | Steps[tuple[list[bytes] | References, Delta]]
 
 
 def encode_command(kind: Command, member: int, sequence: int, payload: bytes) -> bytes:

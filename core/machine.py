@@ -8,6 +8,9 @@ entry that this build does not understand raises ``CannotApply`` instead, becaus
 An expensive entry is applied incrementally (``begin``), so that a member that deletes a million keys does not
 miss heartbeats. Reads of keys continue between the steps and see none of its effects until the last step. Its
 backend rows are withheld until then.
+
+Applying a put, a deletion or a transaction builds no response. Its result has references instead, which only
+the member with the waiting client encodes (``encode_response``).
 """
 
 from __future__ import annotations
@@ -35,11 +38,12 @@ from .machine_rows import BUCKET as MACHINE_BUCKET
 from .machine_rows import MachineRows
 from .members import Members
 from .mvcc.counters import Counters
-from .mvcc.evaluate import DISCARDED, evaluate_delete, evaluate_put, evaluate_txn
+from .mvcc.evaluate import evaluate_delete, evaluate_put, evaluate_txn
 from .mvcc.incremental import PAGE_KEYS, Steps, finish, run_first_step
 from .mvcc.pagination import range_is_long, serve_range_in_pages, serve_range_in_slices
 from .mvcc.ranges import serve_range
 from .mvcc.record import Delta, Event, Record
+from .mvcc.responses import References, encode_response
 from .mvcc.store import Store
 from .mvcc.validate import check_compaction
 from .raft.types import Entry, EntryKind, decode_conf_change
@@ -178,10 +182,23 @@ class Machine:
 
     def read_txn(self, request: rpc.TxnRequest) -> Steps[tuple[int, list[bytes]]]:
         """Serve a read-only transaction incrementally, like ``range_in_pages``."""
-        revision = self.store.revision
-        body, delta = yield from evaluate_txn(self.store, request, self.lessor, self.counters, writes=False)
-        assert not delta
-        return revision, body
+        store = self.store
+        counters = self.counters
+        pinned = store.compacted
+        store.pin(pinned)
+        try:
+            references = yield from evaluate_txn(store, request, self.lessor, counters, writes=False)
+            assert not references.delta
+            return references.base_revision, (yield from encode_response(store, references, counters))
+        finally:
+            store.unpin(pinned)
+
+    def encode_response(self, references: References) -> Steps[list[bytes]]:
+        """Return the body of an applied entry in parts.
+
+        If another entry can be applied before the last step, pin ``references.oldest_revision`` first.
+        """
+        return encode_response(self.store, references, self.counters)
 
     # ---- writes
 
@@ -235,7 +252,9 @@ class Machine:
                 body, delta = handled
                 if delta:
                     self._advance(delta)
-                return ApplyResult(member, sequence, self.store.revision, body, None, delta)
+                if type(body) is References:
+                    return ApplyResult(member, sequence, self.store.revision, b"", None, delta, (), body)
+                return ApplyResult(member, sequence, self.store.revision, body, None, delta)  # type: ignore[arg-type]
             self.applied_index, self.applied_term = entry.index - 1, before
             return self._in_steps(entry, member, sequence, handled)  # type: ignore[arg-type]  # no tuple
         return ApplyResult(member, sequence, self.store.revision, b"", error)
@@ -255,11 +274,11 @@ class Machine:
         return handler(payload)
 
     def _in_steps(
-        self, entry: Entry, member: int, sequence: int, steps: Steps[tuple[list[bytes], Delta]]
+        self, entry: Entry, member: int, sequence: int, steps: Steps[tuple[list[bytes] | References, Delta]]
     ) -> Steps[ApplyResult]:
         """Run the remaining steps of an expensive entry. The entry counts as applied after the last one."""
         error: RpcError | None = None
-        parts: list[bytes] = []
+        parts: list[bytes] | References = []
         delta: Delta = ()
         self._staged = {}
         try:
@@ -268,11 +287,11 @@ class Machine:
             error = rejected.with_traceback(None)
         except DecodeError:
             error = rpc_errors.undecodable(f"command {entry.data[0]}")
-        if parts is DISCARDED:
-            error = rpc_errors.RESPONSE_DISCARDED
         self.changes |= self._staged
         self._staged = None
         self.applied_index, self.applied_term = entry.index, entry.term
+        if isinstance(parts, References):
+            return ApplyResult(member, sequence, self.store.revision, events=delta, references=parts)
         body = parts.pop() if len(parts) == 1 else b""
         return ApplyResult(member, sequence, self.store.revision, body, error, delta, tuple(parts))
 
@@ -291,13 +310,15 @@ class Machine:
 
     def _execute_after(
         self, check: Steps[None], kind: int, payload: bytes
-    ) -> Steps[tuple[list[bytes], Delta]]:
+    ) -> Steps[tuple[list[bytes] | References, Delta]]:
         yield from check
         handled = self._execute(kind, payload)
         if not isinstance(handled, tuple):
             return (yield from handled)
         body, delta = handled
         self._advance(delta)
+        if isinstance(body, References):
+            return body, delta
         return [body], delta
 
     def _advance(self, delta: Delta) -> None:
@@ -320,7 +341,7 @@ class Machine:
             yield
         yield from self.store.advance_in_pages(delta)
 
-    def _put(self, payload: bytes) -> tuple[bytes, Delta]:
+    def _put(self, payload: bytes) -> Handled:
         return evaluate_put(self.store, rpc.PutRequest.FromString(payload), self.lessor, self.counters)
 
     def _delete_range(self, payload: bytes) -> Handled:
@@ -332,21 +353,17 @@ class Machine:
         request = rpc.TxnRequest.FromString(payload)
         return self._apply_evaluation(evaluate_txn(self.store, request, self.lessor, self.counters))
 
-    def _apply_evaluation(self, evaluation: Steps[tuple[list[bytes], Delta]]) -> Handled:
+    def _apply_evaluation(self, evaluation: Steps[References]) -> Handled:
         """Return the evaluation's result directly if it is cheap and small, otherwise a generator."""
         result = run_first_step(evaluation)
-        if isinstance(result, tuple):
-            parts, delta = result
-            if len(delta) <= PAGE_KEYS:
-                return b"".join(parts), delta
+        if isinstance(result, References) and len(result.delta) <= PAGE_KEYS:
+            return result, result.delta
         return self._apply_in_steps(result)
 
-    def _apply_in_steps(
-        self, evaluation: tuple[list[bytes], Delta] | Steps[tuple[list[bytes], Delta]]
-    ) -> Steps[tuple[list[bytes], Delta]]:
-        parts, delta = evaluation if isinstance(evaluation, tuple) else (yield from evaluation)
-        yield from self._advance_in_pages(delta)
-        return parts, delta
+    def _apply_in_steps(self, evaluation: References | Steps[References]) -> Steps[tuple[References, Delta]]:
+        references = evaluation if isinstance(evaluation, References) else (yield from evaluation)
+        yield from self._advance_in_pages(references.delta)
+        return references, references.delta
 
     def _compact(self, payload: bytes) -> tuple[bytes, Delta]:
         request = rpc.CompactionRequest.FromString(payload)

@@ -183,7 +183,7 @@ NOT_CAPABLE = RpcRejected(Status.UNAVAILABLE, "etcdserver: not capable")
 #: UNKNOWN, because clients take RESOURCE_EXHAUSTED to mean that nothing has changed.
 RESPONSE_DISCARDED = RpcUnknown(
     Status.UNKNOWN,
-    "etcdserver: the transaction was applied, but its response is too large: read less in one request",
+    "etcdserver: the request was applied, but its response was too large to keep: read less in one request",
 )
 STOPPED = RpcUnknown(Status.UNAVAILABLE, "etcdserver: server stopped")
 UNHEALTHY = RpcRejected(Status.UNAVAILABLE, "etcdserver: unhealthy cluster")

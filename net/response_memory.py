@@ -12,7 +12,7 @@ A client on a slow link must not make the others wait. While a producer waits fo
 bytes of clients that are reading become ``slow``: they count against ``SLOW_BYTES`` instead.
 
 Clients that do not read must not make the others wait forever. While a producer waits for the member's limit,
-connections whose output has stalled are closed. Some responses cannot wait, such as the result of a write. If
+connections whose output has stalled are closed. Some responses cannot wait, such as a list of users. If
 those take the member above ``MEMBER_BYTES_MAX``, the connections that have stalled longest close immediately.
 
 Invariants: without their slow bytes, all accounts but the largest hold at most ``MEMBER_BYTES_MAX`` together.

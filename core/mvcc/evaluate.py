@@ -1,7 +1,7 @@
-"""Evaluate write requests: compute a response body and a delta without modifying the store.
+"""Evaluate write requests: compute a delta without modifying the store.
 
-A body is a serialized response without its header, split into parts if it may be large. As in etcd, responses
-inside a transaction have a header with only the revision. A transaction is atomic and runs in three phases:
+Evaluation builds no response, and skips the ranges of a transaction. It returns references, from which
+``mvcc.responses`` can encode the response later. A transaction is atomic and runs in three phases:
 all comparisons, including nested ones, are evaluated against the initial state; the selected operations are
 validated; then they are executed, and each sees the writes before it.
 
@@ -12,34 +12,26 @@ state at the first step. Most finish in one step.
 from __future__ import annotations
 
 from collections.abc import Container
-from functools import lru_cache
-from typing import Final
 
 from .. import rpc_errors
 from ..wire.proto import rpc_pb2 as rpc
-from ..wire.varint import encode_varint
 from .compare import Branch, select_branch
 from .counters import Counters
-from .incremental import PAGE_BYTES, Pace, Steps
-from .pagination import encoded_values_in_pages, range_is_long, serve_range_in_pages, span_of
-from .ranges import Readable, range_end_of, serve_range
+from .incremental import Pace, Steps
+from .pagination import span_of
+from .ranges import Readable, range_end_of
 from .record import Delta, Event, Record, make_record, value_of
+from .responses import References
 from .store import Store
 from .write_txn import WriteTxn
 
-__all__ = ["DISCARDED", "evaluate_delete", "evaluate_put", "evaluate_txn"]
-
-#: Limit on the ranges in the response of a transaction that writes. It can repeat a range thousands of times,
-#: and every member builds the response, also when it replays the log.
-RANGE_BYTES_MAX = 64 << 20
-#: The body of a transaction beyond that limit; compare by identity. Its delta is complete.
-DISCARDED: Final[list[bytes]] = []
+__all__ = ["evaluate_delete", "evaluate_put", "evaluate_txn"]
 
 
 def evaluate_put(
     store: Store, request: rpc.PutRequest, leases: Container[int], counters: Counters
-) -> tuple[bytes, Delta]:
-    """Evaluate a standalone put.
+) -> tuple[bytes | References, Delta]:
+    """Evaluate a standalone put. Return an empty body instead of references unless it has a previous value.
 
     Args:
         leases: The ids of the existing leases.
@@ -68,27 +60,28 @@ def evaluate_put(
         record = make_record(
             previous.key, previous.create_revision, revision, 0, previous.version + 1, value, lease
         )
-    body = b""
+    delta = (Event(record, previous),)
     if request.prev_kv and previous is not None:
-        body = _previous_field(store.data_of(previous))
-    return body, (Event(record, previous),)
+        return References(request, store.revision, store.revision, delta), delta
+    return b"", delta
 
 
-def evaluate_delete(
-    store: Store, request: rpc.DeleteRangeRequest, counters: Counters
-) -> Steps[tuple[list[bytes], Delta]]:
+def evaluate_delete(store: Store, request: rpc.DeleteRangeRequest, counters: Counters) -> Steps[References]:
     """Evaluate a standalone deletion. Deleting nothing does not create a revision."""
     txn = WriteTxn(store)
     before = counters.operations
-    body = yield from _delete_body(txn, request, counters)
+    count = yield from _delete(txn, request, counters)
     counters.end(before)
-    return body, (yield from txn.close())
+    delta = yield from txn.close()
+    return References(request, txn.base_revision, txn.base_revision, delta, (count,))
 
 
 def evaluate_txn(
     store: Store, request: rpc.TxnRequest, leases: Container[int], counters: Counters, *, writes: bool = True
-) -> Steps[tuple[list[bytes], Delta]]:
+) -> Steps[References]:
     """Evaluate a transaction. A read-only one produces an empty delta.
+
+    If the store can be compacted between the steps, the caller must pin its compacted revision.
 
     Args:
         leases: The ids of the existing leases.
@@ -100,28 +93,18 @@ def evaluate_txn(
     """
     before = counters.operations
     txn, pace = WriteTxn(store), Pace()
-    if writes:
-        txn.range_bytes_left = RANGE_BYTES_MAX
-    pinned = store.compacted
-    store.pin(pinned)
+    execution = _Execution(txn, counters, pace)
     try:
         branch = yield from select_branch(txn, request, counters, pace)
         yield from _check_operations(branch, txn, leases, counters, pace)
         if writes:
             counters.end(before)
             before = counters.operations
-        body = yield from _txn_body(txn, branch, counters, pace)
+        yield from execution.run(branch)
     finally:
-        store.unpin(pinned)
         counters.end(before)
-    if txn.range_bytes_left < 0:
-        body = DISCARDED
-        yield  # only an entry that is applied in steps can have both a delta and an error
-    return body, (yield from txn.close())
-
-
-def _previous_field(data: bytes) -> bytes:
-    return b"".join((b"\x12", encode_varint(len(data)), data))
+    delta = yield from txn.close()
+    return References(branch, txn.base_revision, execution.oldest_revision, delta, execution.deleted_counts)
 
 
 def _resolve_ignored(view: Readable, previous: Record | None, request: rpc.PutRequest) -> tuple[bytes, int]:
@@ -162,104 +145,64 @@ def _check_revision(revision: int, view: Readable) -> None:
         raise rpc_errors.COMPACTED.with_traceback(None)
 
 
-# ---- response bodies
+# ---- execution
 
 
-@lru_cache(16)
-def _revision_header(revision: int) -> bytes:
-    number = encode_varint(revision)
-    return b"".join((b"\n", encode_varint(len(number) + 1), b"\x18", number))
+class _Execution:
+    """Executes the writes of one transaction, and notes what its response needs."""
+
+    __slots__ = ("_counters", "_pace", "_txn", "deleted_counts", "oldest_revision")
+
+    def __init__(self, txn: WriteTxn, counters: Counters, pace: Pace) -> None:
+        self._txn = txn
+        self._counters = counters
+        self._pace = pace
+        #: See ``References`` for these two.
+        self.oldest_revision = txn.base_revision
+        self.deleted_counts: list[int] = []
+
+    def run(self, branch: Branch) -> Steps[None]:
+        """Execute the operations of a validated branch."""
+        txn = self._txn
+        counters = self._counters
+        for operation in branch.operations:
+            keys = 1
+            size = 0
+            if type(operation) is rpc.PutRequest:
+                size = _put(txn, operation, counters)
+            elif type(operation) is rpc.RangeRequest:
+                counters.ranges += 1
+                if 0 < operation.revision < self.oldest_revision:
+                    self.oldest_revision = operation.revision
+            elif type(operation) is rpc.DeleteRangeRequest:
+                self.deleted_counts.append((yield from _delete(txn, operation, counters)))
+                if operation.range_end:
+                    keys += span_of(txn, operation)
+            elif type(operation) is Branch:
+                yield from self.run(operation)
+            if self._pace.add(keys, size):
+                yield
 
 
-def _txn_body(txn: WriteTxn, branch: Branch, counters: Counters, pace: Pace) -> Steps[list[bytes]]:
-    """Build a ``TxnResponse`` in parts. Small responses share a part."""
-    parts: list[bytes] = []
-    part = bytearray(b"\x10\x01" if branch.succeeded else b"")
-    for operation in branch.operations:
-        written = counters.put_bytes
-        if type(operation) is rpc.PutRequest:
-            response = _put(txn, operation, counters)
-            part += response
-            size = len(response) + counters.put_bytes - written
-        else:
-            response_parts = yield from _op_response(txn, operation, counters, pace)
-            size = sum(map(len, response_parts))
-            part += b"\x1a" + encode_varint(size)
-            if size < PAGE_BYTES:
-                part += b"".join(response_parts)
-            else:
-                parts += (bytes(part), *response_parts)
-                part.clear()
-        if len(part) >= PAGE_BYTES:
-            parts.append(bytes(part))
-            part.clear()
-        if pace.add(size=size):
-            yield
-    return [*parts, bytes(part)]
-
-
-def _op_response(txn: WriteTxn, operation: object, counters: Counters, pace: Pace) -> Steps[list[bytes]]:
-    """Execute an operation other than a put, and return its serialized ``ResponseOp`` in parts."""
-    if type(operation) is rpc.RangeRequest:
-        if txn.range_bytes_left < 0:
-            return []
-        counters.ranges += 1
-        if range_is_long(txn, operation):
-            body = yield from serve_range_in_pages(txn, operation, counters)
-        else:
-            body = [serve_range(txn, operation)]
-            counters.response_bytes += len(body[0])
-        txn.range_bytes_left -= sum(map(len, body))
-        tag = b"\x0a"
-    elif type(operation) is rpc.DeleteRangeRequest:
-        body = yield from _delete_body(txn, operation, counters)
-        tag = b"\x1a"
-    elif type(operation) is Branch:
-        body = yield from _txn_body(txn, operation, counters, pace)
-        return [b"\x22" + encode_varint(2 + sum(map(len, body))) + b"\n\x00", *body]
-    else:
-        return []
-    if operation.range_end and pace.add(span_of(txn, operation)):  # a short response may cover many keys
-        yield
-    header = _revision_header(txn.revision)
-    return [tag + encode_varint(len(header) + sum(map(len, body))) + header, *body]
-
-
-def _put(txn: WriteTxn, request: rpc.PutRequest, counters: Counters) -> bytes:
-    """Execute a put and return its element of ``TxnResponse.responses``."""
-    key, value, lease, prev_kv = request.key, request.value, request.lease, request.prev_kv
+def _put(txn: WriteTxn, request: rpc.PutRequest, counters: Counters) -> int:
+    """Execute a put and return the bytes of its key and value."""
+    key = request.key
+    value = request.value
+    lease = request.lease
     kept = request.ignore_value or request.ignore_lease
-    counters.ranges += kept or prev_kv
+    counters.ranges += kept or request.prev_kv
     if kept:
         value, lease = _resolve_ignored(txn, txn.latest(key), request)
+    size = len(key) + len(value)
     counters.puts += 1
-    counters.put_bytes += len(key) + len(value)
-    previous = txn.put(key, value, lease)
-    if prev_kv and previous is not None:
-        return _put_response(txn.revision, _previous_field(txn.data_of(previous)))
-    return _empty_put_response(txn.revision)
+    counters.put_bytes += size
+    txn.put(key, value, lease)
+    return size
 
 
-def _put_response(revision: int, body: bytes = b"") -> bytes:
-    response = _revision_header(revision) + body
-    operation = b"\x12" + encode_varint(len(response)) + response
-    return b"\x1a" + encode_varint(len(operation)) + operation
-
-
-_empty_put_response = lru_cache(1)(_put_response)  # the puts of a transaction share it
-
-
-def _delete_body(txn: WriteTxn, request: rpc.DeleteRangeRequest, counters: Counters) -> Steps[list[bytes]]:
-    """Execute a deletion and return its ``DeleteRangeResponse`` in parts."""
+def _delete(txn: WriteTxn, request: rpc.DeleteRangeRequest, counters: Counters) -> Steps[int]:
+    """Execute a deletion and return the number of deleted keys."""
     counters.deletes += 1
     counters.ranges += request.prev_kv
     deleted = yield from txn.delete_range(request.key, range_end_of(request.key, request.range_end))
-    if not deleted:
-        return []
-    parts = [b"\x10" + encode_varint(len(deleted))]
-    if request.prev_kv:
-        for number, (_, values) in enumerate(encoded_values_in_pages(txn, deleted)):
-            if number:
-                yield
-            parts.append(b"".join([b"\x1a" + encode_varint(len(encoded)) + encoded for encoded in values]))
-    return parts
+    return len(deleted)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from itertools import islice
-from math import inf
 
 from sortedcontainers import SortedList
 
@@ -32,7 +31,6 @@ class WriteTxn:
         "_sorted_new_keys",
         "_unsorted_new_keys",
         "compacted",
-        "range_bytes_left",
         "store",
     )
 
@@ -40,14 +38,31 @@ class WriteTxn:
         self.store = store
         self._base = store.revision
         self.compacted = store.compacted
-        #: What the responses of its ranges may still take. Once this is negative, ranges are skipped.
-        self.range_bytes_left = inf
         self._events: list[Event] = []
         self._changed: dict[bytes, Record] = {}
         # The created keys, which only a range sorts. Some may also be in the store's index, as deleted keys,
         # but compaction can remove them from there between two steps.
         self._unsorted_new_keys: list[bytes] = []
         self._sorted_new_keys: SortedList[bytes] | None = None
+
+    @classmethod
+    def at_revision(cls, store: Store, revision: int, compacted: int) -> WriteTxn:
+        """Return a view of an earlier ``revision``, for ``replay``. The caller has pinned ``compacted``."""
+        txn = cls(store)
+        txn._base = revision
+        txn.compacted = compacted
+        return txn
+
+    def replay(self, events: Iterable[Event]) -> None:
+        """Add the next events of the revision that follows this view in the store, as pending writes."""
+        for event in events:
+            self._events.append(event)
+            self._changed[event.record.key] = event.record
+
+    @property
+    def base_revision(self) -> int:
+        """The revision at which the transaction started."""
+        return self._base
 
     @property
     def revision(self) -> int:

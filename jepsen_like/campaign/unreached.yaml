@@ -26,8 +26,8 @@ core/mvcc/chunks.py:
   data_in: No fault changes the bytes of a value, because simulated rows have no checksum.
   _search: A position must also match across two fields of the table, which is rare.
   stored_chunks: Rows are lost only on copies of a disk, which are read but do not serve or commit.
-core/mvcc/evaluate.py:
-  _op_response: Validation rejects an operation without a request before it is proposed.
+core/mvcc/responses.py:
+  _Encoder._op_response: Validation rejects an operation without a request before it is proposed.
 core/mvcc/hashing.py:
   hash_in_pages: No workload requests the hash of a negative revision.
 core/mvcc/pagination.py:

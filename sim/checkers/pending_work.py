@@ -65,7 +65,7 @@ BACKGROUND_TASKS: Final = frozenset({
     "ResponseMemory._close_stalled", "ResponseMemory.run", "Rollout.run", "Router.run", "Services.run",
     "SnapshotDriver.run", "SnapshotInstaller.run", "V2Router.run", "VersionMonitor.run",
     "WatchService._monitor_leader", "WatchService._monitor_permissions", "WatchService.run",
-    "WatchRetention.run", "_Member._run_tasks",
+    "WatchRetention.run", "WriteResponses.run", "_Member._run_tasks",
 })  # fmt: skip
 #: Likewise, but they return immediately if their feature is disabled.
 OPTIONAL_TASKS: Final = frozenset({"ClientServer._keep_alive", "Compactor.run", "CorruptionCheck._repeat"})

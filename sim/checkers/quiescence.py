@@ -94,6 +94,7 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     "WatchRetention": "_pin",
     "WatchService": "_streams _need_leader long_read",
     "Watchers": "_by_path count",
+    "WriteResponses": "_pinned",
     # User state machines.
     "AttemptChecks": "_asking",
     "Leader": "_queue _held _suspects _in_flight _queued_bytes _partial_bytes _should_pause",

@@ -180,7 +180,7 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "bootstrap_defrag_threshold_megabytes": (1,),
     "limits.request_timeout": (1,),
     "quota_backend_bytes": (-1,),
-    "core.mvcc.evaluate.RANGE_BYTES_MAX": (1 << 20,),
+    "net.server.services.write_responses.RESPONSE_BYTES_MAX": (1 << 20,),
     "core.mvcc.range_counts._RANGE_BYTES_MAX": (10,),
     "net.node.apply._FREED_EVENTS": (2,),
     "net.node.persist.STALL_SECONDS": (1,),

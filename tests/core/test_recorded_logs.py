@@ -24,6 +24,7 @@ from tercet.core.raft.types import Entry, EntryKind, decode_conf_change
 from tercet.core.rpc_errors import RpcError
 from tercet.core.v2.errors import V2Error
 
+from .applied_body import body_of
 from .recorded_workload import entries
 
 DIRECTORY = Path(__file__).with_name("recorded_logs")
@@ -118,7 +119,7 @@ def step(machine: Replayed, entry: Entry) -> bytes:
             command_of(entry), entry, outcome.revision, machine.v2.index,
             {name: found for name, found in hashes_of(machine).items() if found != before[name]},
             code_of(outcome.error),
-            outcome.body + b"".join(outcome.parts),
+            body_of(machine, outcome),
             [event.record.data for event in outcome.events] + v2_events,
         )
     )  # fmt: skip

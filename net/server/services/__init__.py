@@ -39,6 +39,7 @@ from .reflection import ReflectionService
 from .snapshots import SnapshotService, open_view
 from .state_machines import MachineService
 from .watch import WatchService
+from .write_responses import WriteResponses
 
 __all__ = ["Services"]
 
@@ -71,6 +72,7 @@ class Services:
         self.read_scheduler = reads = ReadScheduler(
             WorkBudget(world.clock.monotonic), responses.fail, world.response_memory, parts.flush
         )
+        self._write_responses = WriteResponses(world.clock, node, responses, reads)
         self.watch = WatchService(
             world, node, responses, authenticator,
             election_timeout=election_timeout, fragment_bytes=config.max_request_bytes,
@@ -92,7 +94,14 @@ class Services:
         self._maintenance = MaintenanceService(world, parts, config, on_defragment)
         methods.add(
             KvService(
-                parts, responses, authenticator, quota, reads, max_txn_ops=config.max_txn_ops, world=world
+                parts,
+                responses,
+                authenticator,
+                quota,
+                reads,
+                self._write_responses,
+                max_txn_ops=config.max_txn_ops,
+                world=world,
             ),
             RangeStreamService(world.clock, node, responses),
             self.watch,
@@ -133,6 +142,7 @@ class Services:
             nursery.start_soon(self._lease.run)
             nursery.start_soon(self._authenticator.run)
             nursery.start_soon(self.read_scheduler.run)
+            nursery.start_soon(self._write_responses.run)
             nursery.start_soon(self._maintenance.run)
             nursery.start_soon(self._machines.run)
             nursery.start_soon(self._machine_events.run)

@@ -32,6 +32,7 @@ from ..read_scheduler import ReadScheduler
 from .base import ResponseWriter
 from .caller import Caller, Reply
 from .declare import Access, callback, unary
+from .write_responses import WriteResponses
 
 __all__ = ["KvService"]
 
@@ -57,6 +58,7 @@ class KvService:
         authenticator: Authenticator,
         quota: Quota,
         read_scheduler: ReadScheduler,
+        write_responses: WriteResponses,
         *,
         max_txn_ops: int,
         world: World,
@@ -77,7 +79,7 @@ class KvService:
         #: etcd 3.4 rejects an invalid token also while auth is disabled.
         self._always_authenticates = not authenticator.behavior.ignores_unneeded_token
         self._max_txn_ops = max_txn_ops
-        self._finish = responses.finish
+        self._finish = write_responses.finish
         self._resume = responses.resume
 
     @callback("/etcdserverpb.KV/Range", access=Access.BY_REQUEST, on_learner=True)

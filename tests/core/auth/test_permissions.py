@@ -99,7 +99,7 @@ def test_user_is_limited_to_the_permissions_of_their_roles(
 ) -> None:
     outcome = AuthMachine().apply(kind, request_, "alice")
     assert outcome.error == (None if allowed else _DENIED)
-    assert allowed or (not outcome.body and not outcome.events)
+    assert allowed or not (outcome.body or outcome.references or outcome.events)
 
 
 @pytest.mark.parametrize(("kind", "request_", "allowed"), _WRITES)

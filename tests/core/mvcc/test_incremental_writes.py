@@ -11,14 +11,17 @@ import pytest
 from google.protobuf.message import Message
 
 from tercet.core import machine as machines
+from tercet.core.errors import Corruption
 from tercet.core.machine import ApplyResult, Command, Machine, encode_command
-from tercet.core.mvcc import compare, evaluate, incremental, pagination, write_txn
+from tercet.core.mvcc import compare, incremental, pagination, responses, write_txn
 from tercet.core.mvcc import store as stores
 from tercet.core.mvcc.hashing import hash_history
 from tercet.core.mvcc.incremental import finish
 from tercet.core.mvcc.ranges import serve_range
 from tercet.core.raft.types import Entry
 from tercet.core.wire.proto import rpc_pb2 as rpc
+
+from ..applied_body import body_of
 
 EVERYTHING = rpc.RangeRequest(key=b"\0", range_end=b"\0")
 KEYS = 40
@@ -28,10 +31,10 @@ KEYS = 40
 def small_pages() -> Iterator[None]:
     """Use tiny pages, so that most requests take many steps."""
     with pytest.MonkeyPatch.context() as patch:
-        for module in (machines, write_txn, pagination, incremental, stores):
+        for module in (machines, write_txn, pagination, incremental, stores, responses):
             patch.setattr(module, "PAGE_KEYS", 4)
         patch.setattr(pagination, "FIRST_BATCH", 3)
-        patch.setattr(evaluate, "PAGE_BYTES", 100)
+        patch.setattr(responses, "PAGE_BYTES", 100)
         yield
 
 
@@ -136,10 +139,6 @@ class Observation(NamedTuple):
         )
 
 
-def body_of(outcome: ApplyResult) -> bytes:
-    return outcome.body or b"".join(outcome.parts)
-
-
 def applied(machine: Machine, entry: Entry) -> ApplyResult:
     """Apply an entry in steps, asserting before each step that nothing is visible yet."""
     before = Observation.of(machine)
@@ -162,7 +161,7 @@ def test_incremental_apply_is_equivalent_and_atomic(seed: int) -> None:
     with small_pages():
         for entry, (outcome, digest) in zip(log, expected, strict=True):
             found = applied(machine, entry)
-            assert body_of(found) == body_of(outcome)
+            assert body_of(machine, found) == body_of(reference, outcome)
             assert (found.error, found.revision) == (outcome.error, outcome.revision)
             assert found.events == outcome.events
             assert machine.digest() == digest
@@ -198,6 +197,49 @@ def test_incremental_read_only_txn_reads_one_revision(seed: int) -> None:
                 machine.store.compact(machine.store.revision)
             machine.store.purge(100)
     assert (found[0], b"".join(found[1])) == (expected[0], b"".join(expected[1]))
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_pinned_response_is_the_same_after_later_entries_and_a_compaction(seed: int) -> None:
+    rng = random.Random(seed)
+    machine = Machine()
+    delayed = []
+    for entry in entries(rng):
+        outcome = machine.apply(entry)
+        if outcome.references is not None:
+            machine.store.pin(outcome.references.oldest_revision)
+            delayed.append((outcome, body_of(machine, outcome)))
+    machine.store.compact(machine.store.revision)
+    with small_pages():
+        for outcome, body in delayed:
+            machine.store.purge(10_000)
+            assert body_of(machine, outcome) == body
+            assert outcome.references is not None
+            machine.store.unpin(outcome.references.oldest_revision)
+
+
+def test_applying_reads_no_value_for_a_response() -> None:
+    machine = Machine()
+    for entry in entries(random.Random(1), 0)[:KEYS]:
+        machine.apply(entry)
+    machine.store.value_cache.limit = 0  # there is no disk, so reading an evicted value raises
+    machine.store.mark_persisted(machine.store.take_fresh()[0])
+    operations = [
+        rpc.RequestOp(request_range=EVERYTHING),
+        rpc.RequestOp(request_put=rpc.PutRequest(key=b"k01", prev_kv=True)),
+        rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=b"k02", prev_kv=True)),
+    ]
+    requests: list[tuple[Command, Message]] = [
+        (Command.PUT, rpc.PutRequest(key=b"k00", prev_kv=True)),
+        (Command.TXN, rpc.TxnRequest(success=operations)),
+        (Command.DELETE_RANGE, rpc.DeleteRangeRequest(key=b"k", range_end=b"l", prev_kv=True)),
+    ]
+    for kind, request in requests:
+        data = encode_command(kind, 1, 1, request.SerializeToString())
+        outcome = machine.apply(Entry(1, machine.applied_index + 1, data))
+        assert outcome.events
+        with pytest.raises(Corruption):
+            body_of(machine, outcome)
 
 
 def test_large_deletion_takes_many_steps() -> None:

@@ -14,6 +14,7 @@ from tercet.core.raft.types import Entry
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
+from ..applied_body import body_of
 from ..steps import error_of
 
 Put, Delete, Range = rpc.PutRequest, rpc.DeleteRangeRequest, rpc.RangeRequest
@@ -35,10 +36,13 @@ class KvMachine:
     def put(self, key: bytes, value: bytes = b"", **options: object) -> ApplyResult:
         return self.apply(Command.PUT, Put(key=key, value=value, **options))  # type: ignore[arg-type]
 
+    def body(self, outcome: ApplyResult) -> bytes:
+        return body_of(self.machine, outcome)
+
     def txn(self, request: rpc.TxnRequest) -> rpc.TxnResponse:
         outcome = self.apply(Command.TXN, request)
         assert outcome.error is None
-        return rpc.TxnResponse.FromString(outcome.body)
+        return rpc.TxnResponse.FromString(self.body(outcome))
 
     def range(self, **options: object) -> rpc.RangeResponse:
         request = Range(**options)  # type: ignore[arg-type]
@@ -75,9 +79,12 @@ def test_put_after_deletion_restarts_the_version() -> None:
 
 def test_prev_kv_returns_the_replaced_value_if_any() -> None:
     machine = KvMachine(foo="bar")
-    assert rpc.PutResponse.FromString(machine.put(b"foo", b"x", prev_kv=True).body).prev_kv.value == b"bar"
-    assert machine.put(b"fresh", b"x", prev_kv=True).body == b""
-    assert machine.put(b"foo", b"y").body == b"", "prev_kv was not requested"
+    assert (
+        rpc.PutResponse.FromString(machine.body(machine.put(b"foo", b"x", prev_kv=True))).prev_kv.value
+        == b"bar"
+    )
+    assert machine.body(machine.put(b"fresh", b"x", prev_kv=True)) == b""
+    assert machine.body(machine.put(b"foo", b"y")) == b"", "prev_kv was not requested"
     requested, unrequested, fresh = machine.txn(rpc.TxnRequest(success=[
         put_op(b"foo", b"z", prev_kv=True), put_op(b"fresh"), put_op(b"other", prev_kv=True),
     ])).responses  # fmt: skip
@@ -108,13 +115,13 @@ def test_ignore_options_require_an_existing_key(option: str) -> None:
 def test_deleting_nothing_keeps_the_revision() -> None:
     machine = KvMachine(a="1")
     outcome = machine.apply(Command.DELETE_RANGE, Delete(key=b"zz"))
-    assert (outcome.revision, outcome.body, outcome.events) == (2, b"", ())
+    assert (outcome.revision, machine.body(outcome), outcome.events) == (2, b"", ())
 
 
 def test_range_deletion_is_one_revision_and_returns_prev_kvs() -> None:
     machine = KvMachine(d1="1", d2="2", e="3")
     outcome = machine.apply(Command.DELETE_RANGE, Delete(key=b"d", range_end=b"e", prev_kv=True))
-    response = rpc.DeleteRangeResponse.FromString(outcome.body)
+    response = rpc.DeleteRangeResponse.FromString(machine.body(outcome))
     assert (outcome.revision, response.deleted) == (5, 2)
     assert [kv.value for kv in response.prev_kvs] == [b"1", b"2"]
     assert [(e.record.mod_revision, e.record.sub) for e in outcome.events] == [(5, 0), (5, 1)]

@@ -14,7 +14,6 @@ from wsproto.events import TextMessage
 
 import tercet
 from tercet.core.errors import OutcomeUnknown
-from tercet.core.mvcc import evaluate
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.http2.frames import window_frame
 from tercet.core.wire.proto import election_pb2 as electionpb
@@ -23,7 +22,7 @@ from tercet.net import response_memory
 from tercet.net.client.rpc import Get, Put, RpcClient, WatchCancelled, open_client
 from tercet.net.response_memory import Account, ResponseMemory
 from tercet.net.server.loopback_call import CallbackCall
-from tercet.net.server.services import kv, range_stream, watch, watch_hub
+from tercet.net.server.services import kv, range_stream, watch, watch_hub, write_responses
 from tercet.net.statemachine.definition import definition_of
 from tercet.net.world import Connection, World
 from tercet.sim.cluster import Cluster
@@ -54,9 +53,11 @@ def grpc(method: str, request: rpc.RangeRequest | rpc.WatchRequest | rpc.TxnRequ
 
 RANGE = rpc.RangeRequest(key=b"k/", range_end=b"k0")
 WATCH = rpc.WatchCreateRequest(key=b"k/", range_end=b"k0", start_revision=2, prev_kv=True)
+NO_DELETION = rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=b"missing"))
 REQUESTS: dict[str, Callable[[], bytes]] = {
     "range": lambda: grpc("KV/Range", RANGE),
     "txn": lambda: grpc("KV/Txn", rpc.TxnRequest(success=[rpc.RequestOp(request_range=RANGE)])),
+    "write-txn": lambda: grpc("KV/Txn", rpc.TxnRequest(success=[NO_DELETION, {"request_range": RANGE}])),
     "range-stream": lambda: grpc("KV/RangeStream", RANGE),
     "watch": lambda: grpc("Watch/Watch", rpc.WatchRequest(create_request=WATCH)),
     "json-range": lambda: post("kv/range", json.dumps(JSON_PREFIX)),
@@ -187,7 +188,7 @@ def test_transaction_that_repeats_a_range_beyond_the_limit_is_rejected(
 def test_write_transaction_that_repeats_a_range_is_applied_without_its_response(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(evaluate, "RANGE_BYTES_MAX", 3 * KEYS * VALUE)
+    monkeypatch.setattr(write_responses, "RESPONSE_BYTES_MAX", 3 * KEYS * VALUE)
 
     async def test(member: Member) -> None:
         client, everything = member.client, Get(b"k/", range_end=b"k0")
@@ -195,10 +196,42 @@ def test_write_transaction_that_repeats_a_range_is_applied_without_its_response(
         counters = member.cluster.nodes["n1"].machine.counters
         before = counters.response_bytes
         async with client.watch(b"b") as changes:
-            with pytest.raises(OutcomeUnknown, match="the transaction was applied"):
+            with pytest.raises(OutcomeUnknown, match="the request was applied"):
                 await client.txn((), [everything] * 100 + [Put(b"b", b"2")])
             assert len((await changes.receive()).events) == 1
         assert counters.response_bytes - before < 5 * KEYS * VALUE
+
+    on_member(test)
+
+
+def test_deletion_with_too_many_previous_values_is_applied_without_its_response(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(write_responses, "RESPONSE_BYTES_MAX", KEYS * VALUE // 2)
+
+    async def test(member: Member) -> None:
+        client = member.client
+        assert len((await client.delete(b"k/00", range_end=b"k/05", prev_kv=True)).prevs) == 5
+        with pytest.raises(OutcomeUnknown, match="the request was applied"):
+            await client.delete(b"k/", range_end=b"k0", prev_kv=True)
+        assert not (await client.get(b"k/", range_end=b"k0")).count
+        assert not member.cluster.nodes["n1"].machine.store._pins
+
+    on_member(test)
+
+
+def test_write_responses_that_are_not_read_delay_a_compaction_for_a_bounded_time() -> None:
+    async def test(member: Member) -> None:
+        clock = member.world.clock
+        store = member.cluster.nodes["n1"].machine.store
+        await member.send(REQUESTS["write-txn"]())
+        await clock.sleep(0.5)
+        await member.client.put(b"k/00", b"new")
+        await member.client.compact(store.revision)
+        await clock.sleep(write_responses.PIN_SECONDS - 1)
+        assert store.compaction_blocked
+        await clock.sleep(2)
+        assert not store.compaction_blocked
 
     on_member(test)
 

@@ -1,0 +1,197 @@
+"""Encode the response of an evaluated request from references to its records.
+
+Values live on disk, so a response can be much larger than a member's memory. Applying an entry therefore
+yields only ``References``, and reads no value for its response. The member whose client waits encodes them.
+It can do so after later entries: it pins ``References.oldest_revision``, and evaluates the ranges of a
+transaction against the revision before it, with the writes that precede each range on top.
+
+A body is a serialized response without its header, in parts. As in etcd, the responses inside a transaction
+have a header with only the revision.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import lru_cache
+
+import msgspec
+
+from ..wire.proto import rpc_pb2 as rpc
+from ..wire.varint import encode_varint
+from .compare import Branch
+from .counters import Counters
+from .incremental import PAGE_BYTES, PAGE_KEYS, Pace, Steps
+from .pagination import encoded_values_in_pages, range_is_long, serve_range_in_pages, span_of
+from .ranges import serve_range
+from .record import Delta
+from .store import Store
+from .write_txn import WriteTxn
+
+__all__ = ["References", "encode_response"]
+
+
+class References(msgspec.Struct, gc=False):
+    """What a request has done: enough to encode its response, but without any value."""
+
+    #: The request, or the selected operations of a transaction.
+    operation: rpc.PutRequest | rpc.DeleteRangeRequest | Branch
+    #: The store's revision before the request.
+    base_revision: int
+    #: The oldest revision that the response reads. It is at most ``base_revision``.
+    oldest_revision: int
+    delta: Delta
+    #: The number of keys that each deletion has removed, in the order of execution.
+    deleted_counts: Sequence[int] = ()
+
+
+def encode_response(store: Store, references: References, counters: Counters) -> Steps[list[bytes]]:
+    """Return the body in parts, and add the bytes of its values to ``counters.response_bytes`` on the way.
+
+    ``store`` must have applied the delta. If it can be compacted before the last step, the caller must hold
+    a pin on ``references.oldest_revision``.
+    """
+    encoder = _Encoder(store, references, counters)
+    operation = references.operation
+    if isinstance(operation, Branch):
+        return (yield from encoder.txn_body(operation))
+    if isinstance(operation, rpc.DeleteRangeRequest):
+        return (yield from encoder.delete_body(operation))
+    return [encoder.put_body(operation)]
+
+
+class _Encoder:
+    """Visits the operations of one request in the order of their execution."""
+
+    __slots__ = ("_counters", "_deleted_counts", "_pace", "_position", "_references", "_store", "_view")
+
+    def __init__(self, store: Store, references: References, counters: Counters) -> None:
+        self._store = store
+        self._references = references
+        self._counters = counters
+        self._pace = Pace()
+        # The counts of the deletions that have not been visited.
+        self._deleted_counts = iter(references.deleted_counts)
+        # The number of events that the visited operations have produced.
+        self._position = 0
+        # What the last range has read; None before the first one.
+        self._view: WriteTxn | None = None
+
+    @property
+    def _revision(self) -> int:
+        """The revision that the transaction had reached after the visited operations."""
+        return self._references.base_revision + (1 if self._position else 0)
+
+    def put_body(self, request: rpc.PutRequest) -> bytes:
+        """Return the body of a ``PutResponse``."""
+        previous = self._references.delta[self._position].previous
+        self._position += 1
+        if previous is None or not request.prev_kv:
+            return b""
+        data = self._store.data_of(previous, keep=False)
+        self._counters.response_bytes += len(data)
+        return b"".join((b"\x12", encode_varint(len(data)), data))
+
+    def delete_body(self, request: rpc.DeleteRangeRequest) -> Steps[list[bytes]]:
+        """Return the body of a ``DeleteRangeResponse`` in parts."""
+        count = next(self._deleted_counts)
+        positions = range(self._position, self._position + count)
+        self._position += count
+        if not count:
+            return []
+        parts = [b"\x10" + encode_varint(count)]
+        if not request.prev_kv:
+            return parts
+        events = map(self._references.delta.__getitem__, positions)
+        deleted = (event.previous for event in events if event.previous is not None)
+        for number, (_, values) in enumerate(encoded_values_in_pages(self._store, deleted)):
+            if number:
+                yield
+            parts.append(b"".join([b"\x1a" + encode_varint(len(encoded)) + encoded for encoded in values]))
+            self._counters.response_bytes += len(parts[-1])
+        return parts
+
+    def txn_body(self, branch: Branch) -> Steps[list[bytes]]:
+        """Return the body of a ``TxnResponse`` in parts. Small responses share a part."""
+        parts: list[bytes] = []
+        part = bytearray(b"\x10\x01" if branch.succeeded else b"")
+        for operation in branch.operations:
+            if type(operation) is rpc.PutRequest:
+                response = self._put_element(operation)
+                part += response
+                size = len(response)
+            else:
+                response_parts = yield from self._op_response(operation)
+                size = sum(map(len, response_parts))
+                part += b"\x1a" + encode_varint(size)
+                if size < PAGE_BYTES:
+                    part += b"".join(response_parts)
+                else:
+                    parts += (bytes(part), *response_parts)
+                    part.clear()
+            if len(part) >= PAGE_BYTES:
+                parts.append(bytes(part))
+                part.clear()
+            if self._pace.add(size=size):
+                yield
+        return [*parts, bytes(part)]
+
+    def _put_element(self, request: rpc.PutRequest) -> bytes:
+        """Return a put's element of ``TxnResponse.responses``."""
+        body = self.put_body(request)
+        if body:
+            return _put_response(self._revision, body)
+        return _empty_put_response(self._revision)
+
+    def _op_response(self, operation: object) -> Steps[list[bytes]]:
+        """Return the serialized ``ResponseOp`` of an operation other than a put, in parts."""
+        if type(operation) is rpc.RangeRequest:
+            body = yield from self._range_body(operation)
+            tag = b"\x0a"
+        elif type(operation) is rpc.DeleteRangeRequest:
+            body = yield from self.delete_body(operation)
+            tag = b"\x1a"
+        elif type(operation) is Branch:
+            body = yield from self.txn_body(operation)
+            return [b"\x22" + encode_varint(2 + sum(map(len, body))) + b"\n\x00", *body]
+        else:
+            return []
+        header = _revision_header(self._revision)
+        return [tag + encode_varint(len(header) + sum(map(len, body))) + header, *body]
+
+    def _range_body(self, request: rpc.RangeRequest) -> Steps[list[bytes]]:
+        """Return the body of a ``RangeResponse`` that sees the writes of the visited operations."""
+        references = self._references
+        view = self._view
+        if view is None:
+            view = self._view = WriteTxn.at_revision(
+                self._store, references.base_revision, references.oldest_revision
+            )
+        while view.size < self._position:
+            page = references.delta[view.size : min(self._position, view.size + PAGE_KEYS)]
+            view.replay(page)
+            if self._pace.add(len(page)):
+                yield
+        if range_is_long(view, request):
+            body = yield from serve_range_in_pages(view, request, self._counters)
+        else:
+            body = [serve_range(view, request)]
+            self._counters.response_bytes += len(body[0])
+        # A short response may cover many keys.
+        if request.range_end and self._pace.add(span_of(view, request)):
+            yield
+        return body
+
+
+@lru_cache(16)
+def _revision_header(revision: int) -> bytes:
+    number = encode_varint(revision)
+    return b"".join((b"\n", encode_varint(len(number) + 1), b"\x18", number))
+
+
+def _put_response(revision: int, body: bytes = b"") -> bytes:
+    response = _revision_header(revision) + body
+    operation = b"\x12" + encode_varint(len(response)) + response
+    return b"\x1a" + encode_varint(len(operation)) + operation
+
+
+_empty_put_response = lru_cache(1)(_put_response)  # the puts of a transaction share it
