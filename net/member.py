@@ -222,7 +222,16 @@ class _Member:
 
     def _build_client_servers(self, world: World, config: MemberConfig, node: Node, flusher: Flusher) -> None:
         services, gate = self._services, self._parts.gate
-        self._v2 = V2Router(world, node, config, services, services.quota, self._peers, self._peer_server)
+        self._v2 = V2Router(
+            world,
+            node,
+            config,
+            services,
+            services.quota,
+            services.write_queue,
+            self._peers,
+            self._peer_server,
+        )
         requests = {path for path in services.unary if not services.rules[path].may_block}
         durations = CallDurations(world, config.warning_unary_request_duration, requests)
         services.console.overview.request_durations = partial(durations.merged, requests)

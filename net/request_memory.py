@@ -1,190 +1,322 @@
 """Admission control for large requests: bounds the memory that they take, per connection and per member.
 
-A transport asks for admission as soon as it knows the size of a large request, and receives the rest only
-once the request is admitted. The request counts until its response exists. For a write, that includes
-replication, so a follower forwards no more than it has admitted. Small requests, the messages of streams and
-the messages of peers never wait here.
+A request that exceeds the first window of its transport is an ``Upload``. It is charged as it arrives, never
+for the size that it announces: the transport asks for the next window only when the client has used the last
+one. The request then counts until its response exists, so a member that falls behind receives less.
 
-An admitted request needs no further admission to finish, so requests cannot deadlock. Connections take turns.
-A connection or a member that holds nothing admits a request of any size.
+- The first ``FREE_BYTES`` of a connection never wait for other connections.
+- While authentication is enabled, the uploads of unknown callers have a pool of their own.
+- A connection continues uploads of up to ``CONNECTION_BYTES`` at a time, so connections take turns.
+- A pool serves its oldest waiting upload first. When it is full, two uploads may exceed it until they end:
+  the oldest, so that partial uploads cannot deadlock, and the newest, so that a crowd of silent clients
+  cannot add up their delays.
 
-Admitted requests must not make the others wait forever. While a request waits for the member's limit,
-connections that have stopped sending are closed. A request that has arrived counts for ``HOLD_SECONDS`` at
-most; the limits of its service bound it after that.
+While an upload waits for a pool, the connections that hold memory of it and have stopped sending are closed.
+A request that has arrived counts for ``HOLD_SECONDS`` at most; the limits of its service bound it after that.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
 import trio
+from sortedcontainers import SortedDict
 
 from .response_memory import CHECKS, PROGRESS_BYTES, STALL_SECONDS
 
-__all__ = ["CONNECTION_BYTES", "MEMBER_BYTES", "WAITING_MAX", "Admission", "RequestAccount", "RequestMemory"]
+__all__ = ["CONNECTION_BYTES", "MEMBER_BYTES", "WAITING_MAX", "RequestAccount", "RequestMemory", "Upload"]
 
+#: Limit on the announced sizes of the uploads that one connection continues. A single one may be larger.
 CONNECTION_BYTES: Final = 4 << 20
-#: Limit on the admitted requests together with the writes that the backend has not committed. Those stay in
-#: memory after their response. A commit copies them several times, and the log keeps them for two more.
-MEMBER_BYTES: Final = 8 << 20
-#: Limit on waiting requests, each of which holds its first bytes. A connection's first one is exempt.
+#: The bytes of a connection's uploads, after their first windows, that no pool is charged for.
+FREE_BYTES: Final = 48 << 10
+#: The pool of authenticated callers, and of everyone while authentication is disabled.
+MEMBER_BYTES: Final = 32 << 20
+#: The pool of all other callers.
+ANONYMOUS_BYTES: Final = 4 << 20
+#: Waiting uploads at which a connection that has more than its share of them gets no further one.
 WAITING_MAX: Final = 4096
 #: Longer than the default timeout of a write.
 HOLD_SECONDS: Final = 10.0
 
 
 @dataclass(slots=True, eq=False)
-class Admission:
-    """One large request of ``size`` bytes. ``on_admitted`` must not block or call the account."""
+class Upload:
+    """One large request. Only its account and its pool modify it. Sizes are in bytes."""
 
+    account: RequestAccount
+    pool: _Pool
+    #: The announced size, or an upper bound.
     size: int
-    on_admitted: Callable[[], None]
-    #: Set by the transport once it has the whole request.
+    #: What the transport may hold. It only grows.
+    allowed: int
+    #: Called when a request for more is granted. It must not block or call the account.
+    on_granted: Callable[[], None]
+    #: What the transport has asked to hold; 0 unless it waits.
+    wanted: int = 0
+    #: What has arrived.
+    received: int = 0
+    #: The parts of ``allowed`` that count against the pool and against ``FREE_BYTES``.
+    charged: int = 0
+    free: int = 0
+    #: Its position among the uploads of the pool, from 1; 0 while its connection has no room for it.
+    number: int = 0
+    #: The whole request has arrived, and this many checks have run since.
     has_arrived: bool = False
-    held_checks: int = 0  # since it arrived
+    held_checks: int = 0
+
+    @property
+    def is_expected(self) -> bool:
+        """Whether it holds something of its pool while the member waits for the client."""
+        is_holding = self.charged > 0 or self.pool.is_exempt(self)
+        return is_holding and not (self.wanted or self.has_arrived)
+
+
+class _Pool:
+    """The memory that the uploads of one kind of caller share."""
+
+    def __init__(self, limit: int) -> None:
+        self.limit = limit
+        #: The charged bytes of all uploads.
+        self.total = 0
+        #: The uploads that wait for this pool, by number.
+        self.line: SortedDict[int, Upload] = SortedDict()
+        #: The number of the newest upload.
+        self.last_number = 0
+        # The uploads that may exceed the limit: each was the oldest or the newest in line.
+        self._oldest: Upload | None = None
+        self._newest: Upload | None = None
+
+    @property
+    def is_short(self) -> bool:
+        """Whether memory must be taken back from clients that have stopped sending."""
+        return bool(self.line) or self.total > self.limit
+
+    def is_exempt(self, upload: Upload) -> bool:
+        """Return whether the upload may exceed the limit."""
+        return upload is self._oldest or upload is self._newest
+
+    def request(self, upload: Upload) -> None:
+        """Grant what a numbered upload wants, now or later."""
+        if self.is_exempt(upload) or not upload.account._cost(upload):
+            upload.account._grant(upload)
+        else:
+            self.line[upload.number] = upload
+            self.serve()
+
+    def remove(self, upload: Upload) -> None:
+        """Take back the memory of an upload that has ended. Call ``serve`` afterwards."""
+        self.total -= upload.charged
+        if upload is self._oldest:
+            self._oldest = None
+        elif upload is self._newest:
+            self._newest = None
+
+    def serve(self) -> None:
+        """Grant the requests that may proceed."""
+        while self.line:
+            upload = self.line.peekitem(0)[1]
+            if self.total + upload.account._cost(upload) > self.limit:
+                if self._oldest is None:
+                    self._oldest = upload
+                elif self._newest is None:
+                    upload = self._newest = self.line.peekitem(-1)[1]
+                else:
+                    return
+            upload.account._grant(upload)
 
 
 class RequestMemory:
     """The large requests of one member. ``run`` must be running while requests may wait."""
 
     def __init__(self) -> None:
-        #: The bytes of all admitted requests.
-        self.total = 0
-        #: The number of requests that are not admitted yet.
+        #: The number of uploads that wait for their connection or for a pool.
         self.waiting = 0
-        #: Returns the bytes that wait for a backend commit. Whoever sets it must call ``on_commit``.
-        self.unsaved_bytes: Callable[[], int] = lambda: 0
-        self._has_committed = False  # since the last admission
+        #: Returns whether the metadata and the certificate's common name of a request identify a user.
+        self.is_authenticated: Callable[[Mapping[str, str], str], bool] = lambda metadata, common_name: True
+        self._known = _Pool(MEMBER_BYTES)
+        self._anonymous = _Pool(ANONYMOUS_BYTES)
+        # The accounts that have uploads.
         self._holders: dict[RequestAccount, None] = {}
-        self._turns: dict[RequestAccount, None] = {}  # accounts that wait only for the member's limit
-        self._has_waiting = trio.lowlevel.ParkingLot()
+        # ``run`` parks here while there are none.
+        self._has_holders = trio.lowlevel.ParkingLot()
+
+    @property
+    def total(self) -> int:
+        """The charged bytes of all uploads."""
+        return self._known.total + self._anonymous.total
 
     async def run(self, sleep: Callable[[float], Awaitable[None]]) -> None:
-        """Take memory back from stalled and long requests while others wait, until cancelled."""
+        """Take memory back from stalled and long requests, until cancelled."""
         while True:
-            if not self.waiting:
-                await self._has_waiting.park()
+            if not self._holders:
+                await self._has_holders.park()
             await sleep(STALL_SECONDS / CHECKS)
             for account in list(self._holders):
                 account._check()
-            self._admit_in_turn()  # an installed snapshot replaces unsaved writes without a commit
-
-    def on_commit(self) -> None:
-        """Admit requests after a commit. The first ignores unsaved writes, so that they cannot starve it."""
-        self._has_committed = True
-        self._admit_in_turn()
-
-    def _admit_in_turn(self) -> None:
-        turns = self._turns
-        while turns:
-            account = next(iter(turns))
-            admission = next(iter(account._waiting))
-            held = self.total + (0 if self._has_committed else self.unsaved_bytes())
-            if held and held + admission.size > MEMBER_BYTES:
-                return  # smaller requests must not overtake it, or it could wait forever
-            self._has_committed = False
-            del turns[account], account._waiting[admission]
-            self.waiting -= 1
-            self.total += admission.size
-            account.held += admission.size
-            self._holders[account] = account._admitted[admission] = None
-            account._update_turn()
-            admission.on_admitted()
 
 
 class RequestAccount:
-    """The large requests of one connection.
+    """The uploads of one connection.
 
     Args:
         disconnect: Closes the connection without blocking.
     """
 
     __slots__ = (
-        "_admitted", "_idle_checks", "_is_paused", "_memory", "_waiting", "disconnect", "held", "progress",
+        "_announced_bytes", "_free_bytes", "_idle_checks", "_memory", "_queue", "_uploads", "disconnect",
+        "progress",
     )  # fmt: skip
 
     def __init__(self, memory: RequestMemory, disconnect: Callable[[], None]) -> None:
         self.disconnect = disconnect
-        #: The bytes of its admitted requests.
-        self.held = 0
-        #: The transport adds the bytes that it receives for admitted requests.
+        #: The bytes that the client has sent since it last counted as active. The transport may add to it.
         self.progress = 0
         self._memory = memory
-        self._waiting: dict[Admission, None] = {}
-        self._admitted: dict[Admission, None] = {}
-        self._is_paused = False
+        self._uploads: dict[Upload, None] = {}
+        # The uploads that wait for ``CONNECTION_BYTES``, oldest first.
+        self._queue: dict[Upload, None] = {}
+        # The sizes of the numbered uploads.
+        self._announced_bytes = 0
+        # What is left of ``FREE_BYTES``.
+        self._free_bytes = FREE_BYTES
+        # The consecutive checks at which the member was waiting for the client.
         self._idle_checks = 0
 
     @property
     def is_full(self) -> bool:
-        """Whether too many requests wait, so that the transport must reject another one."""
-        return bool(self._waiting) and self._memory.waiting >= WAITING_MAX
+        """Whether too many uploads wait, so that the transport must reject another one."""
+        memory = self._memory
+        if memory.waiting < WAITING_MAX or not self._queue:
+            return False
+        return len(self._uploads) * len(memory._holders) >= WAITING_MAX
 
-    def request(self, admission: Admission) -> None:
-        """Admit a request now or later. The caller must ``release`` it in either case."""
-        self._waiting[admission] = None
-        self._memory.waiting += 1
-        self._admit()
-        if self._waiting:
-            self._memory._has_waiting.unpark()
+    def begin(
+        self, size: int, window: int, metadata: Mapping[str, str], common_name: str,
+        on_granted: Callable[[], None],
+    ) -> Upload:  # fmt: skip
+        """Return a new upload, which the caller must ``release``. It costs nothing yet.
 
-    def release(self, admission: Admission) -> None:
-        """Forget a waiting or admitted request, and admit others. Idempotent."""
-        self._forget(admission)
-        self._admit()
-
-    def set_unread(self, size: int) -> None:
-        """Record the bytes of unary responses that the client has not read. Too many pause admission.
-
-        The response to a write cannot wait, and with ``prev_kv`` it is as large as a request.
+        Args:
+            size: The announced size of the request, or an upper bound.
+            window: The bytes that the transport receives without asking.
+            metadata: Lower-case request metadata, which may contain a token.
+            common_name: Of the client certificate; "" if there is none.
         """
-        if (size > CONNECTION_BYTES) != self._is_paused:
-            self._is_paused = not self._is_paused
-            self._admit()
+        memory = self._memory
+        pool = memory._known if memory.is_authenticated(metadata, common_name) else memory._anonymous
+        upload = Upload(self, pool, size, window, on_granted)
+        self._uploads[upload] = None
+        memory._holders[self] = None
+        memory._has_holders.unpark()
+        return upload
+
+    def request(self, upload: Upload, total: int) -> None:
+        """Raise ``upload.allowed`` to ``total`` bytes, now or later. Does nothing while the upload waits."""
+        if upload.wanted or total <= upload.allowed or upload not in self._uploads:
+            return
+        upload.wanted = total
+        self._memory.waiting += 1
+        if upload.number:
+            upload.pool.request(upload)
+        else:
+            self._queue[upload] = None
+            self._continue_queued()
+
+    def receive(self, upload: Upload, total: int) -> None:
+        """Record that ``total`` bytes have arrived. They are charged even if they exceed what is allowed."""
+        if upload in self._uploads:  # a read may complete after ``_check`` has closed the connection
+            self.progress += max(0, total - upload.received)
+            upload.received = total
+            self._charge(upload, total)
+
+    def arrive(self, upload: Upload) -> None:
+        """Record that the whole request has arrived. It counts until it is released."""
+        if upload in self._uploads and not upload.has_arrived:
+            upload.has_arrived = True
+            if upload.wanted:
+                self._stop_waiting(upload)
+                self._serve()
+
+    def release(self, upload: Upload) -> None:
+        """Forget an upload, and let others continue. Idempotent."""
+        if upload in self._uploads:
+            self._forget(upload)
+            self._serve()
 
     def close(self) -> None:
-        """Release all requests, because the connection has ended. Idempotent."""
-        if self._waiting or self._admitted:
-            for admission in (*self._waiting, *self._admitted):
-                self._forget(admission)
-            self._admit()
+        """Release all uploads. Idempotent."""
+        if self._uploads:
+            for upload in list(self._uploads):
+                self._forget(upload)
+            self._serve()
 
-    def _forget(self, admission: Admission) -> None:
-        memory = self._memory
-        if admission in self._waiting:
-            del self._waiting[admission]
-            memory.waiting -= 1
-        elif admission in self._admitted:
-            del self._admitted[admission]
-            memory.total -= admission.size
-            self.held -= admission.size
-            if not self._admitted:
-                del memory._holders[self]
-                self.progress = self._idle_checks = 0
+    def _cost(self, upload: Upload) -> int:
+        """Return what the pool would be charged for the request of a waiting upload."""
+        return max(0, upload.wanted - upload.allowed - self._free_bytes)
 
-    def _admit(self) -> None:
-        self._update_turn()
-        self._memory._admit_in_turn()
+    def _grant(self, upload: Upload) -> None:
+        self._charge(upload, upload.wanted)
+        self._stop_waiting(upload)
+        upload.on_granted()
 
-    def _update_turn(self) -> None:
-        """Join or leave the line for the member's limit, depending on the connection's own limits."""
-        first = next(iter(self._waiting), None)
-        if first is None or self._is_paused or (self.held and self.held + first.size > CONNECTION_BYTES):
-            self._memory._turns.pop(self, None)
-        else:
-            self._memory._turns[self] = None
+    def _charge(self, upload: Upload, total: int) -> None:
+        more = total - upload.allowed
+        if more > 0:
+            free = min(more, self._free_bytes)
+            self._free_bytes -= free
+            upload.free += free
+            upload.charged += more - free
+            upload.pool.total += more - free
+            upload.allowed = total
+
+    def _stop_waiting(self, upload: Upload) -> None:
+        upload.wanted = 0
+        self._memory.waiting -= 1
+        self._queue.pop(upload, None)
+        upload.pool.line.pop(upload.number, None)
+
+    def _forget(self, upload: Upload) -> None:
+        if upload.wanted:
+            self._stop_waiting(upload)
+        if upload.number:
+            self._announced_bytes -= upload.size
+        self._free_bytes += upload.free
+        upload.pool.remove(upload)
+        del self._uploads[upload]
+        if not self._uploads:
+            del self._memory._holders[self]
+            self.progress = self._idle_checks = 0
+
+    def _serve(self) -> None:
+        self._memory._known.serve()
+        self._memory._anonymous.serve()
+        self._continue_queued()
+
+    def _continue_queued(self) -> None:
+        """Pass uploads to their pools for as long as the connection's limit allows."""
+        while self._queue:
+            upload = next(iter(self._queue))
+            if self._announced_bytes and self._announced_bytes + upload.size > CONNECTION_BYTES:
+                return
+            del self._queue[upload]
+            self._announced_bytes += upload.size
+            upload.pool.last_number += 1
+            upload.number = upload.pool.last_number
+            upload.pool.request(upload)
 
     def _check(self) -> None:
         """Count one interval. Counting, unlike a clock, does not blame a pause of the member on clients."""
-        if self.progress >= PROGRESS_BYTES or all(admission.has_arrived for admission in self._admitted):
+        expected = [upload for upload in self._uploads if upload.is_expected]
+        if self.progress >= PROGRESS_BYTES or not expected:
             self.progress = self._idle_checks = 0
         self._idle_checks += 1
-        if self._idle_checks > CHECKS + 1 and self._memory._turns:
+        if self._idle_checks > CHECKS + 1 and any(upload.pool.is_short for upload in expected):
             self.close()
             self.disconnect()
-        for admission in list(self._admitted):
-            admission.held_checks += admission.has_arrived
-            if admission.held_checks > CHECKS * HOLD_SECONDS / STALL_SECONDS:
-                self.release(admission)
+        for upload in list(self._uploads):
+            upload.held_checks += upload.has_arrived
+            if upload.held_checks > CHECKS * HOLD_SECONDS / STALL_SECONDS:
+                self.release(upload)

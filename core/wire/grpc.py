@@ -90,7 +90,7 @@ class MessageReader:
     def clear(self) -> None:
         """Discard the incomplete message."""
         self._buffer.clear()
-        self.pending = 0
+        self.pending = self._checked = 0
 
     def feed(self, data: bytes) -> list[bytes]:
         """Consume bytes of the stream and return the messages that they complete.

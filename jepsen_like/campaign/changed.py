@@ -44,7 +44,7 @@ AREAS: Final[Mapping[str, str]] = {
         "slow-apply"
     ),
     "*auth* */declare.py */services/dispatch.py */caller.py": "permissions revoked-reads *tokens auth*",
-    "net/request_memory.py": "large-range",
+    "net/request_memory.py */write_queue.py */write_responses.py": "large-range",
     "net/response_memory.py": "stalled-readers watch large-range",
     "*v2*": "v2 v2-keys ttls",
     "*statemachine* *state_machine* */machines/* */machine_events.py": (

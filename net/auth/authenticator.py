@@ -121,6 +121,16 @@ class Authenticator:
             raise rpc_errors.INVALID_AUTH_TOKEN.with_traceback(None)
         return user
 
+    def is_known(self, metadata: Mapping[str, str], common_name: str) -> bool:
+        """Return whether auth is disabled, or the applied state accepts these credentials of a request."""
+        auth = self._node.machine.auth
+        if not auth.enabled:
+            return True
+        token = _token_of(metadata)
+        if token is not None:
+            return self._tokens.look_up(token) is not None
+        return self._client_cert_auth and common_name in auth.users
+
     def require(self, user: Identity, check: Check) -> None:
         """Raise the error of ``check``, if there is one."""
         if error := check(self._node.machine.auth, user):

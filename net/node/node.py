@@ -209,6 +209,11 @@ class Node:
         return len(self._pending)
 
     @property
+    def pending_bytes(self) -> int:
+        """The total size of those proposals."""
+        return self._pending.total_bytes
+
+    @property
     def slow_reads(self) -> int:
         """The number of ReadIndex rounds that were not confirmed in time, since startup."""
         return self._reads.slow

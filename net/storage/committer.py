@@ -55,6 +55,8 @@ __all__ = ["COMMIT_SECONDS", "Committer", "CommitterConfig"]
 
 #: Interval between backend commits.
 COMMIT_SECONDS: Final = 0.1
+#: The interval while writes wait for the next commit.
+_URGENT_SECONDS: Final = 0.02
 #: The log is also truncated when it reaches this size, and the retained tail is limited by size.
 RELEASE_BYTES: Final = 24 << 20
 TAIL_BYTES: Final = 16 << 20
@@ -103,6 +105,8 @@ class Committer:
         self._views = OpenViews(world.probe, self.sizes, limits.quota_bytes or DEFAULT_QUOTA_BYTES)
         #: Called after each commit, when the sizes may have changed.
         self.on_commit: list[Callable[[], None]] = []
+        #: Set while writes wait for the next commit.
+        self.is_urgent = False
         self._compaction_waiters: list[Callable[[None], None]] = []
         self._compaction = CompactionRunner(world, limits.purge_records)
         self._retention = LogRetention(world.clock)
@@ -122,10 +126,8 @@ class Committer:
         """Set the node whose state is committed. Call this before ``run``."""
         self._node = node
         node.on_applied.append(self._waker.wake)
-        self._world.request_memory.unsaved_bytes = self._unsaved_bytes
-        self.on_commit.append(self._world.request_memory.on_commit)
 
-    def _unsaved_bytes(self) -> int:
+    def unsaved_bytes(self) -> int:
         """Estimate the bytes that were applied but not committed. Unless it is 0, a commit will follow."""
         assert self._node is not None
         is_behind = self._node.machine.applied_index != self.meta.index
@@ -166,7 +168,7 @@ class Committer:
         while True:
             if self._is_idle(node.machine):
                 await self._waker.sleep()
-                due = clock.monotonic() + COMMIT_SECONDS
+                due = clock.monotonic() + self._interval()
             if self._discarded:
                 await self._delete_discarded()
             pause = max(0.0, due - clock.monotonic())
@@ -180,7 +182,10 @@ class Committer:
             await clock.sleep(pause)
             if clock.monotonic() >= due:
                 await self.commit()
-                due = clock.monotonic() + COMMIT_SECONDS
+                due = clock.monotonic() + self._interval()
+
+    def _interval(self) -> float:
+        return _URGENT_SECONDS if self.is_urgent else COMMIT_SECONDS
 
     def _is_idle(self, machine: Machine) -> bool:
         """Return whether there is no work until the next entry is applied or a snapshot is installed."""

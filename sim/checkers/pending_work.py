@@ -65,7 +65,7 @@ BACKGROUND_TASKS: Final = frozenset({
     "ResponseMemory._close_stalled", "ResponseMemory.run", "Rollout.run", "Router.run", "Services.run",
     "SnapshotDriver.run", "SnapshotInstaller.run", "V2Router.run", "VersionMonitor.run",
     "WatchService._monitor_leader", "WatchService._monitor_permissions", "WatchService.run",
-    "WatchRetention.run", "WriteResponses.run", "_Member._run_tasks",
+    "WatchRetention.run", "WriteQueue.run", "WriteResponses.run", "_Member._run_tasks",
 })  # fmt: skip
 #: Likewise, but they return immediately if their feature is disabled.
 OPTIONAL_TASKS: Final = frozenset({"ClientServer._keep_alive", "Compactor.run", "CorruptionCheck._repeat"})
@@ -236,8 +236,8 @@ class _Member:
             yield "MaintenanceService sleeps although a defragmentation is requested"
         if self._server.flusher._requested and self._server.flusher._wake:
             yield "Flusher sleeps although a flush is requested"
-        if self._requests.waiting and self._requests._has_waiting:
-            yield "RequestMemory sleeps although requests wait"
+        if self._requests._holders and self._requests._has_holders:
+            yield "RequestMemory sleeps although it has uploads"
         if self._responses._waiters and self._responses._exempt is None and self._responses._changed:
             yield "ResponseMemory sleeps although a waiting response may proceed"
 
@@ -349,9 +349,9 @@ class _Member:
         pending = self._node._pending
         sizes = [size for _, _, size, _ in pending._proposals.values()]
         yield "PendingProposals.total_bytes", pending.total_bytes, sum(sizes)
-        admitted = [admission.size for account in self._requests._holders for admission in account._admitted]
-        yield "RequestMemory.total", self._requests.total, sum(admitted)
-        yield "RequestAccount.held", sum(account.held for account in self._requests._holders), sum(admitted)
+        uploads = [upload for account in self._requests._holders for upload in account._uploads]
+        yield "RequestMemory.total", self._requests.total, sum(upload.charged for upload in uploads)
+        yield "RequestMemory.waiting", self._requests.waiting, sum(upload.wanted > 0 for upload in uploads)
         accounts = [account for account in self._responses.holders if not account.is_closed]
         yield "ResponseMemory.total", self._responses.total, sum(account.held for account in accounts)
         yield "ResponseMemory.counted", self._responses.counted, sum(account.counted for account in accounts)

@@ -65,12 +65,13 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     "FairQueue": "_queues _length",
     "Flusher": "dirty _requested",
     "PeerServer": "_unadmitted",
-    "RequestMemory": "total waiting _holders _turns",
+    "RequestMemory": "total waiting _holders",
     "ResponseMemory": "total counted is_full holders _exempt _waiters",
     "Shares": "total _held",
     "Slots": "_used _waiting",
     "WorkBudget": "_competitors",
     "_Member": "_failed",
+    "_Pool": "total line _oldest _newest",
     # Services.
     "Dispatcher": "_calls _request_bytes",
     "Fanout": "_queue",
@@ -94,6 +95,7 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     "WatchRetention": "_pin",
     "WatchService": "_streams _need_leader long_read",
     "Watchers": "_by_path count",
+    "WriteQueue": "_lines _queued_bytes",
     "WriteResponses": "_pinned",
     # User state machines.
     "AttemptChecks": "_asking",

@@ -11,7 +11,8 @@ from tercet.jepsen_like.campaign.plan import Plan, run_plan
 from tercet.jepsen_like.workloads.accepted_errors import ERRORS
 from tercet.jepsen_like.workloads.clients.v2 import V2Client
 from tercet.jepsen_like.workloads.pacing import Pacing
-from tercet.net.request_memory import HOLD_SECONDS, RequestMemory
+from tercet.net.request_memory import HOLD_SECONDS
+from tercet.net.server.http.uploads import Uploads
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults import operator
 from tercet.sim.faults.catalog import Fault
@@ -126,17 +127,18 @@ def test_learner_may_reject_a_feature_workload(monkeypatch: pytest.MonkeyPatch) 
 
 def test_feature_workload_outlasts_requests_that_hold_admission(monkeypatch: pytest.MonkeyPatch) -> None:
     """A write that was lost with a leader counts until it times out, and others may wait behind it."""
-    admit = RequestMemory._admit_in_turn
+    charge = Uploads.charge
 
-    def admit_late(self: RequestMemory) -> None:
-        if trio.current_time() >= HOLD_SECONDS:
-            admit(self)
+    async def charge_late(self: Uploads, received: int, headers: dict[str, str]) -> None:
+        if received > 10:
+            await trio.sleep_until(HOLD_SECONDS)
+        await charge(self, received, headers)
 
-    monkeypatch.setattr(RequestMemory, "_admit_in_turn", admit_late)
+    monkeypatch.setattr(Uploads, "charge", charge_late)
     monkeypatch.setattr("tercet.jepsen_like.workloads.features.base._GATEWAY_FRACTION", 1.0)
     plan = Plan(
         seed=1, nodes=1, seconds=0.5, clients=2, workloads=("register", "monotonic-reads"), schedule=(),
-        knobs={"net.server.http.protocol.SMALL_BODY_BYTES": 10},
+        knobs={"net.server.http.uploads.SMALL_BODY_BYTES": 10},
     )  # fmt: skip
     outcome, _ = run_plan(plan)
     assert outcome.verdict == "valid", outcome.reason

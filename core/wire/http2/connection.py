@@ -11,7 +11,7 @@ enters as the ``now`` argument of ``receive``, in monotonic seconds.
 
 The connection's receive window is replenished as bytes arrive; ``max_buffered_bytes`` bounds the memory. A
 stream's window is replenished as its handler consumes messages, so a slow handler applies backpressure only
-to its own client. A unary request that exceeds the initial window gets more once the driver admits it.
+to its own client. A message that exceeds the initial window gets further ones from the driver (``allow``).
 
 Source: RFC 9113; RFC 7541; https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md
 """
@@ -69,6 +69,7 @@ _MESSAGE_OVERHEAD = 128  # memory overhead of a queued message, in bytes
 _SETTINGS_ACK = FRAME.pack(0, 0, FrameType.SETTINGS, Flag.ACK, 0)
 _DRAIN_PING = b"tercet\0\1"
 _MAX_SETTINGS = 64
+_PADDING_BYTES = 256  # the most that padding adds to a DATA frame
 
 
 class ConnectionFault(Exception):
@@ -117,7 +118,7 @@ class ServerConnection(Sender):
         super().__init__(limits, dirty)
         #: Graceful shutdown has started.
         self.draining = False
-        #: Set by a driver that calls ``admit``. Otherwise every request is admitted immediately.
+        #: Set by a driver that calls ``allow``. Otherwise a large message gets its windows immediately.
         self.needs_admission = False
         self._initial_window = limits.announced_window
         self._early_window = min(DEFAULT_WINDOW, limits.stream_window)
@@ -462,6 +463,8 @@ class ServerConnection(Sender):
         raise StreamFault(stream_id, ErrorCode.STREAM_CLOSED, "DATA after the end of the stream")
 
     def _feed(self, stream: PartialRequest | Stream, payload: bytes) -> None:
+        if isinstance(stream, PartialRequest) and stream.message is not None:
+            return  # a unary call has one message
         reader = stream.reader
         before = reader.pending
         try:
@@ -469,7 +472,8 @@ class ServerConnection(Sender):
         finally:
             self.buffered_bytes += reader.pending - before
         if isinstance(stream, PartialRequest):
-            if messages and stream.message is None:
+            if messages:
+                self._drop_partial(stream)
                 stream.message = messages[0]
                 self.buffered_bytes += len(messages[0])
             return
@@ -544,28 +548,37 @@ class ServerConnection(Sender):
         self._uncredited_bytes = 0
 
     def _grant(self, stream: PartialRequest | Stream) -> None:
+        if self.needs_admission and self.has_large_message(stream):
+            self.large_requests[stream.stream_id] = self.active_requests[stream.stream_id] = None
+            return
+        if stream.stream_id in self.large_requests:  # its large message is complete
+            self.active_requests[stream.stream_id] = None
         window, unread = self._initial_window, 0
         if isinstance(stream, Stream):
             unread = stream.unread
             if stream.received * 2 >= window:  # not earlier, so that a short call needs no WINDOW_UPDATE
                 window = self.limits.stream_window
-        elif stream.is_admitted or not self.needs_admission:
+        elif not self.needs_admission:
             window = self.limits.stream_window
-        elif stream.reader.expected > window:
-            self.large_requests[stream.stream_id] = stream.reader.expected
-            self.active_requests[stream.stream_id] = None
-            return
         missing = window - stream.recv_window - unread
         if missing * 2 >= window:
             stream.recv_window += missing
             self._put(window_frame(stream.stream_id, missing))
 
-    def admit(self, stream: PartialRequest) -> None:
-        """Let the client send the rest of a request in ``large_requests``. Does nothing if it has ended."""
-        if self.streams.get(stream.stream_id) is stream:
-            stream.is_admitted = True
-            self.active_requests[stream.stream_id] = None
-            self._grant(stream)
+    def has_large_message(self, stream: PartialRequest | Stream) -> bool:
+        """Return whether a message that exceeds the initial window has begun to arrive on the stream."""
+        return stream.reader.expected > self._initial_window
+
+    def allow(self, stream: PartialRequest | Stream, total: int) -> None:
+        """Let the client send the first ``total`` bytes of its large message, if that is still arriving."""
+        if self.streams.get(stream.stream_id) is not stream or not self.has_large_message(stream):
+            return
+        if total >= stream.reader.expected:
+            total = stream.reader.expected + _PADDING_BYTES
+        missing = total - stream.reader.pending - stream.recv_window
+        if missing > 0:
+            stream.recv_window += missing
+            self._put(window_frame(stream.stream_id, missing))
 
     def refuse(self, stream: PartialRequest, error: RpcError) -> None:
         """Fail an open request in ``large_requests`` without receiving the rest."""
@@ -583,6 +596,8 @@ class ServerConnection(Sender):
             self.buffered_bytes -= cost
             if stream.remote_open and not self.closed and stream.stream_id in self.streams:
                 self._grant(stream)
+                if stream.stream_id in self.active_requests:
+                    self._put(b"")  # the driver grants the window when it flushes
 
     # -- control frames ------------------------------------------------------------------------------
 

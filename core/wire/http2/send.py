@@ -85,9 +85,9 @@ class Sender:
         self.streams: dict[int, UnaryRequest | PartialRequest | Outgoing] = {}
         #: Receives each completed unary call if the driver sets a list, which the driver must then empty.
         self.completed: list[Completion] | None = None
-        #: The size of each unary request that needs admission, by stream ID. The driver removes them.
-        self.large_requests: dict[int, int] = {}
-        #: Those that are new, are admitted or have ended. The driver removes the ones that only wait.
+        #: The IDs of the streams with a message that needs admission. The driver removes them.
+        self.large_requests: dict[int, None] = {}
+        #: Those that are new, have received data or have ended. The driver removes them too.
         self.active_requests: dict[int, None] = {}
         self.last_stream_id = 0
         self._dirty = dirty
@@ -288,6 +288,8 @@ class Sender:
         return block
 
     def _drop_partial(self, stream: PartialRequest | Stream) -> None:
+        if stream.stream_id in self.large_requests:
+            self.active_requests[stream.stream_id] = None
         if pending := stream.reader.pending:
             self.buffered_bytes -= pending
             stream.reader.clear()
@@ -296,8 +298,6 @@ class Sender:
         """Release the receive buffers of a stream that is ending."""
         if not isinstance(stream, (PartialRequest, Stream)):
             return
-        if stream.stream_id in self.large_requests:
-            self.active_requests[stream.stream_id] = None
         self._drop_partial(stream)
         if isinstance(stream, Stream):
             self.buffered_bytes -= stream.unread

@@ -107,7 +107,6 @@ class PartialRequest:
     __slots__ = (
         "deadline",
         "head",
-        "is_admitted",
         "message",
         "reader",
         "received",
@@ -131,7 +130,6 @@ class PartialRequest:
         self.deadline = deadline
         self.send_window = send_window
         self.recv_window = recv_window
-        self.is_admitted = False  # see ``ServerConnection.admit``
         self.received = 0  # payload bytes, to be compared with content-length
         self.message: bytes | None = None  # the first message; later ones are ignored, as in grpc-go
 

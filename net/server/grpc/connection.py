@@ -67,7 +67,9 @@ class GrpcConnection:
         self.protocol.account = self.account = Account(server.world.response_memory, self._evict)
         self.protocol.needs_admission = True
         requests = RequestAccount(server.world.request_memory, self._evict_sender)
-        self._large_requests = LargeRequests(self.protocol, requests, server.flusher.request)
+        self._large_requests = LargeRequests(
+            self.protocol, requests, server.flusher.request, client_common_name(transport)
+        )
         self._completed: list[Completion] = []
         self.protocol.completed = self._completed
         #: Bytes that the kernel has not accepted yet.

@@ -1,92 +1,128 @@
-"""Connects the flow control of unary gRPC requests to their admission (``net.request_memory``)."""
+"""Connects the flow control of large gRPC messages to their admission (``net.request_memory``)."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 from tercet.core.rpc_errors import TOO_MANY_REQUESTS
 from tercet.core.wire.http2.connection import ServerConnection
-from tercet.core.wire.http2.streams import PartialRequest, UnaryRequest
-from tercet.net.request_memory import Admission, RequestAccount
+from tercet.core.wire.http2.streams import PartialRequest, Stream, UnaryRequest
+from tercet.net.request_memory import RequestAccount, Upload
 
 from ...call import UnaryTask
 
 __all__ = ["LargeRequests"]
 
+#: A window extends to this many times the bytes that have arrived. A window is charged when it is granted,
+#: because it cannot be taken back. So this bounds what a silent client holds, at a round trip per step.
+WINDOW_GROWTH: Final = 4
+
 
 class LargeRequests:
-    """The unary requests of one connection that exceed the initial window of a stream.
+    """The messages of one connection that exceed the initial window of a stream.
 
-    A waiting request blocks only its own stream, so the connection's other calls continue.
+    A waiting message blocks only its own stream, so the connection's other calls continue. A unary request
+    counts until it has a response, and the message of a streaming call until it has arrived.
 
     Args:
         flush: Schedules a write of the protocol's output.
+        common_name: Of the client certificate; "" if there is none.
     """
 
-    __slots__ = ("_admissions", "_flush", "_most_open", "_protocol", "_received", "account")
+    __slots__ = ("_common_name", "_flush", "_most_open", "_offsets", "_protocol", "_uploads", "account")
 
     def __init__(
-        self, protocol: ServerConnection, account: RequestAccount, flush: Callable[[], None]
+        self, protocol: ServerConnection, account: RequestAccount, flush: Callable[[], None], common_name: str
     ) -> None:
         self.account = account
         self._protocol = protocol
         self._flush = flush
-        self._admissions: dict[int, Admission] = {}  # by stream ID
-        self._received: dict[int, int] = {}  # bytes of each admitted request at the last update
-        self._most_open = 0  # the peak size of ``_admissions`` since it was empty
+        self._common_name = common_name
+        # By stream ID: the upload, and the position of its message among the bytes of the stream.
+        self._uploads: dict[int, Upload] = {}
+        self._offsets: dict[int, int] = {}
+        # The peak size of ``_uploads`` since it was empty.
+        self._most_open = 0
 
     def update(self) -> None:
-        """Release the requests that have ended, and ask for the admission of new ones."""
-        protocol, account = self._protocol, self.account
-        account.set_unread(protocol.unary_bytes)
+        """Charge what has arrived, ask for the next windows, and release the requests that have ended."""
+        protocol = self._protocol
         for stream_id in list(protocol.active_requests):
-            stream, admission = protocol.streams.get(stream_id), self._admissions.get(stream_id)
-            if type(stream) is PartialRequest:
-                if not stream.is_admitted:
-                    del protocol.active_requests[stream_id]  # thousands may wait, so do not visit them
-                if admission is None:
-                    self._request(stream)
-                elif stream_id in self._received:
-                    received = min(stream.received, admission.size)
-                    account.progress += received - self._received[stream_id]
-                    self._received[stream_id] = received
-            elif admission is not None and type(stream) is UnaryRequest and not _may_block(stream):
-                admission.has_arrived = True
-                account.progress += admission.size - self._received.pop(stream_id, admission.size)
+            stream = protocol.streams.get(stream_id)
+            upload = self._uploads.get(stream_id)
+            if upload is not None and type(stream) is UnaryRequest and not _may_block(stream):
+                if not upload.has_arrived:
+                    self.account.receive(upload, upload.size)
+                    self.account.arrive(upload)
+                continue  # it stays active, because the protocol does not report its response
+            del protocol.active_requests[stream_id]  # thousands may wait, so do not visit them
+            if isinstance(stream, (PartialRequest, Stream)) and protocol.has_large_message(stream):
+                self._on_data(stream)
+            elif upload is not None and type(stream) is PartialRequest:
+                self.account.receive(upload, upload.size)  # the client has yet to end the stream
             else:
-                del protocol.large_requests[stream_id], protocol.active_requests[stream_id]
-                if admission is not None:
-                    del self._admissions[stream_id]
-                    account.progress += admission.size - self._received.pop(stream_id, admission.size)
-                    account.release(admission)
+                del protocol.large_requests[stream_id]
+                self._release(stream_id, stream)
 
     def close(self) -> None:
         """Release all requests, because the connection has ended. Idempotent."""
         self.account.close()
-        self._admissions.clear()
+        self._uploads.clear()
+        self._offsets.clear()
         self._protocol.large_requests.clear()
         self._protocol.active_requests.clear()
 
-    def _request(self, stream: PartialRequest) -> None:
-        if self.account.is_full:
-            self._protocol.refuse(stream, TOO_MANY_REQUESTS)
-            return
-        # grpc-go begins all its requests before it continues an admitted one, which takes long on a slow
-        # link. Only a new peak is progress, or a client could keep its share by resetting streams forever.
-        if not self._admissions:
-            self._most_open = 0
-        if len(self._admissions) == self._most_open:
-            self._most_open += 1
-            self.account.progress += stream.received
-        size = self._protocol.large_requests[stream.stream_id]
-        admission = self._admissions[stream.stream_id] = Admission(size, partial(self._admit, stream))
-        self.account.request(admission)
+    def _on_data(self, stream: PartialRequest | Stream) -> None:
+        stream_id = stream.stream_id
+        received = stream.reader.pending
+        if self._offsets.get(stream_id) != stream.received - received:
+            self._release(stream_id, stream)  # the previous message of a streaming call
+            if type(stream) is PartialRequest and self.account.is_full:
+                self._protocol.refuse(stream, TOO_MANY_REQUESTS)
+                return
+            self._begin(stream)
+        upload = self._uploads[stream_id]
+        self.account.receive(upload, received)
+        if type(stream) is Stream and stream.unread >= self._protocol.limits.stream_window:
+            return  # the protocol reports the stream again when its handler has consumed a message
+        if stream.recv_window * 2 <= received:  # the client has used most of its window
+            self._protocol.allow(stream, upload.allowed)  # padding uses up the window too
+            self.account.request(upload, min(upload.size, WINDOW_GROWTH * received))
 
-    def _admit(self, stream: PartialRequest) -> None:
-        self._received[stream.stream_id] = 0
-        self._protocol.admit(stream)
+    def _begin(self, stream: PartialRequest | Stream) -> None:
+        received = stream.reader.pending
+        if not self._uploads:
+            self._most_open = 0
+        window = self._protocol.limits.announced_window
+        on_granted = partial(self._on_granted, stream)
+        upload = self.account.begin(
+            stream.reader.expected, window, stream.head.metadata, self._common_name, on_granted
+        )
+        # grpc-go begins all its requests before it continues one, which takes long on a slow link. Only a
+        # new peak is progress, or a client could keep its share by resetting streams forever.
+        if len(self._uploads) == self._most_open:
+            self._most_open += 1
+        else:
+            upload.received = min(received, window)
+        self._uploads[stream.stream_id] = upload
+        self._offsets[stream.stream_id] = stream.received - received
+
+    def _on_granted(self, stream: PartialRequest | Stream) -> None:
+        self._protocol.allow(stream, self._uploads[stream.stream_id].allowed)
         self._flush()
+
+    def _release(self, stream_id: int, stream: object) -> None:
+        """Release the stream's upload, if it has one, and count its last bytes as progress."""
+        upload = self._uploads.pop(stream_id, None)
+        if upload is not None:
+            offset = self._offsets.pop(stream_id)
+            if type(stream) is Stream:
+                self.account.receive(upload, min(upload.size, stream.received - offset))
+            elif type(stream) is UnaryRequest:
+                self.account.receive(upload, upload.size)
+            self.account.release(upload)
 
 
 def _may_block(request: UnaryRequest) -> bool:

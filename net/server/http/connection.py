@@ -275,7 +275,8 @@ class _HttpConnection:
         if self._origin and not config.reject_cross_origin and not cors_headers(config.cors, self._origin):
             raise plain_error(403, "Forbidden")
         early = await self._http.switch_protocols(encode_headers(accepting_headers(request.headers)))
-        socket = WebSocket(self._connection, early, self._http.account)
+        headers = with_token(request.headers)
+        socket = WebSocket(self._connection, early, self._http.account, self._http.uploads, headers)
 
         async def receive() -> bytes | None:
             message = None
@@ -292,7 +293,7 @@ class _HttpConnection:
                 scope.cancel()
                 await trio.lowlevel.checkpoint()
 
-        metadata = metadata_of(with_token(request.headers))
+        metadata = metadata_of(headers)
         with suppress(OSError, trio.ClosedResourceError), trio.CancelScope() as scope:
             try:
                 await gateway.stream_bidirectional(

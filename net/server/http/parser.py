@@ -124,13 +124,10 @@ class RequestParser:
         self.head = self._chunks = None
         return body
 
-    def large_body_bytes(self, small_bytes: int) -> int:
-        """Return the most bytes that the current body can take, or 0 while it is within ``small_bytes``."""
-        assert self.head is not None
-        length = self.head.fields.length
-        if length is None:
-            return self._body_bytes_max if len(self._body) + len(self.buffer) > small_bytes else 0
-        return min(length, self._body_bytes_max) if length > small_bytes else 0
+    @property
+    def body_bytes(self) -> int:
+        """The bytes of the incomplete body that ``read_body`` has collected."""
+        return len(self._body)
 
     def clear(self) -> None:
         """Drop what reference cycles would keep alive: the cached handlers and a partial body."""

@@ -16,13 +16,14 @@ from typing import Final, Protocol, TypeAlias
 
 import trio
 
-from tercet.net.request_memory import Admission, RequestAccount
+from tercet.net.request_memory import RequestAccount
 from tercet.net.response_memory import Account
 from tercet.net.work_budget import SLICE_SECONDS
 from tercet.net.world import Connection, World
 
 from ..sending import send_some
 from .parser import BODY_BYTES_MAX, HEAD_BYTES_MAX, Head, RequestParser
+from .uploads import SMALL_BODY_BYTES, Uploads
 
 __all__ = [
     "BUFFER_BYTES",
@@ -41,8 +42,6 @@ IDLE_SECONDS: Final = 120.0
 BUFFER_BYTES: Final = 2048
 _READ_BYTES: Final = 64 * 1024
 _WRITE_BYTES: Final = 256 * 1024
-#: A larger body is not served inline, and waits for admission (``net.request_memory``).
-SMALL_BODY_BYTES: Final = 64 << 10
 
 _STATUS: Final[Mapping[int, bytes]] = {
     status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n".encode() for status in HTTPStatus
@@ -87,7 +86,7 @@ class HttpProtocol:
 
     def __init__(self, world: World, connection: Connection, max_request_bytes: int) -> None:
         self.account = Account(world.response_memory, connection.close)
-        self._requests = RequestAccount(world.request_memory, connection.close)
+        self.uploads = Uploads(RequestAccount(world.request_memory, connection.close))
         self.headers: Mapping[str, str] = {}  # of the task's request
         self.legacy = False  # the task's request is HTTP/1.0, which has no chunks
         self.streaming = False  # the task has begun a response and not ended it
@@ -118,7 +117,7 @@ class HttpProtocol:
         self._router = self._unfinished = None
         self._parser.clear()
         self.account.close()
-        self._requests.close()
+        self.uploads.release()
         self._release()
 
     # ---- receiving
@@ -149,26 +148,18 @@ class HttpProtocol:
         return head, body
 
     async def _read_body(self) -> bytes | None:
-        """Return the body, or None at EOF. A large one is admitted, and counts until its response begins."""
-        parser, admission = self._parser, None
-        while True:
-            if admission is None and (size := parser.large_body_bytes(SMALL_BODY_BYTES)):
-                admitted = trio.Event()
-                admission = Admission(size, admitted.set)
-                self._requests.request(admission)
-                await admitted.wait()
-            if (body := parser.read_body()) is not None:
-                break
+        """Return the body, or None at EOF. A large one counts until its response begins."""
+        while (body := self._parser.read_body()) is None:
+            await self.uploads.charge(self._parser.body_bytes, self.headers)
             if not await self._receive():
                 return None
-            self._requests.progress += len(parser.buffer)
-        if admission is not None:
-            admission.has_arrived = True
+        await self.uploads.charge(len(body), self.headers)
+        self.uploads.arrive()
         return body
 
     async def wait_disconnect(self) -> None:
         """Return when the client disconnects or pipelines too much. Pipelined bytes are kept."""
-        self._requests.close()  # a call that can wait for other clients must not hold up their writes
+        self.uploads.release()  # a call that can wait for other clients must not hold up their writes
         while len(self._parser.buffer) <= HEAD_BYTES_MAX and await self._receive():
             pass
 
@@ -359,7 +350,7 @@ class HttpProtocol:
         return b"".join((_STATUS[status], headers, framing, self._date, body))
 
     async def _send(self, data: bytes) -> None:
-        self._requests.close()
+        self.uploads.release()
         rest, sent = memoryview(data), 0
         try:
             while rest:

@@ -21,6 +21,7 @@ from tercet.net.response_memory import Account
 from tercet.net.world import Connection
 
 from ..sending import send_some
+from .uploads import Uploads
 
 __all__ = ["MESSAGE_BYTES_MAX", "WebSocket", "accepting_headers", "is_websocket_upgrade", "with_token"]
 
@@ -64,9 +65,20 @@ def with_token(headers: Mapping[str, str]) -> dict[str, str]:
 
 
 class WebSocket:
-    """A WebSocket after its handshake. ``early`` is the data that arrived with the handshake."""
+    """A WebSocket after its handshake.
 
-    def __init__(self, connection: Connection, early: bytes, account: Account) -> None:
+    Args:
+        early: The data that arrived with the handshake.
+        uploads: Is charged for a large message until the next one is requested.
+        headers: Of the handshake, with the token of the caller.
+    """
+
+    def __init__(
+        self, connection: Connection, early: bytes, account: Account, uploads: Uploads,
+        headers: Mapping[str, str],
+    ) -> None:  # fmt: skip
+        self._uploads = uploads
+        self._headers = headers
         self._account = account
         self._connection = connection
         self._frames = Frames(ConnectionType.SERVER, trailing_data=early)
@@ -77,6 +89,7 @@ class WebSocket:
         """Return the next message, or None once the client has closed. Responds to pings."""
         parts: list[bytes] = []
         size = 0
+        self._uploads.release()
         while not self._closed:
             try:
                 for event in self._frames.events():
@@ -87,7 +100,9 @@ class WebSocket:
                             if size > MESSAGE_BYTES_MAX:
                                 await self.close(_TOO_BIG, "message too big")
                                 return None
+                            await self._uploads.charge(size, self._headers)
                             if event.message_finished:
+                                self._uploads.arrive()
                                 return b"".join(parts)
                         case Ping():
                             await self._send(self._frames.send(event.response()))

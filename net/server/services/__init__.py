@@ -39,6 +39,7 @@ from .reflection import ReflectionService
 from .snapshots import SnapshotService, open_view
 from .state_machines import MachineService
 from .watch import WatchService
+from .write_queue import WriteQueue
 from .write_responses import WriteResponses
 
 __all__ = ["Services"]
@@ -67,11 +68,13 @@ class Services:
         self._authenticator = authenticator = Authenticator(
             node, tokens, world.clock, config.behavior, client_cert_auth=config.client_tls.client_cert_auth
         )
+        world.request_memory.is_authenticated = authenticator.is_known
         self.console = Console(world, parts, config, authenticator)
         self.quota = quota = Quota(node, parts.database_size, config.quota_backend_bytes)
         self.read_scheduler = reads = ReadScheduler(
             WorkBudget(world.clock.monotonic), responses.fail, world.response_memory, parts.flush
         )
+        self.write_queue = WriteQueue(world.clock, parts, responses)
         self._write_responses = WriteResponses(world.clock, node, responses, reads)
         self.watch = WatchService(
             world, node, responses, authenticator,
@@ -99,6 +102,7 @@ class Services:
                 authenticator,
                 quota,
                 reads,
+                self.write_queue,
                 self._write_responses,
                 max_txn_ops=config.max_txn_ops,
                 world=world,
@@ -142,6 +146,7 @@ class Services:
             nursery.start_soon(self._lease.run)
             nursery.start_soon(self._authenticator.run)
             nursery.start_soon(self.read_scheduler.run)
+            nursery.start_soon(self.write_queue.run)
             nursery.start_soon(self._write_responses.run)
             nursery.start_soon(self._maintenance.run)
             nursery.start_soon(self._machines.run)

@@ -32,6 +32,7 @@ from ..read_scheduler import ReadScheduler
 from .base import ResponseWriter
 from .caller import Caller, Reply
 from .declare import Access, callback, unary
+from .write_queue import WriteQueue
 from .write_responses import WriteResponses
 
 __all__ = ["KvService"]
@@ -58,6 +59,7 @@ class KvService:
         authenticator: Authenticator,
         quota: Quota,
         read_scheduler: ReadScheduler,
+        write_queue: WriteQueue,
         write_responses: WriteResponses,
         *,
         max_txn_ops: int,
@@ -71,6 +73,7 @@ class KvService:
             for success in (True, False)
         }
         self._read_scheduler = read_scheduler
+        self._write_queue = write_queue
         self._quota = quota
         self._node = parts.node
         self._committer = parts.committer
@@ -101,9 +104,7 @@ class KvService:
         request = _parse_put(call.message)
         if error := check_put(request):
             raise error.with_traceback(None)
-        quota = self._quota
-        if not (quota.near_limit and quota.reject_if_full(put_cost(request), partial(self._finish, call))):
-            self._propose(call, _PUT)
+        self._write(call, _PUT, put_cost(request) if self._quota.near_limit else 0)
 
     @callback("/etcdserverpb.KV/DeleteRange", access=Access.BY_REQUEST)
     def delete_range(self, call: UnaryCall) -> None:
@@ -115,7 +116,7 @@ class KvService:
             request.range_end = b""
             user = self._authenticator.identify(call)
             self._authenticator.require(user, partial(check_delete_permission, request=request))
-        self._propose(call, Command.DELETE_RANGE)
+        self._write(call, Command.DELETE_RANGE, 0)
 
     @callback("/etcdserverpb.KV/Txn", access=Access.BY_REQUEST)
     def txn(self, call: UnaryCall) -> None:
@@ -151,19 +152,31 @@ class KvService:
             steps = require_txn(machine.auth, self._authenticator.identify(call), request, machine.lessor)
             self._read_scheduler.enqueue(call, steps, lambda _: self._run_txn(call, (request, cost, False)))
         elif cost is not None:
-            if not (cost and self._quota.reject_if_full(cost, partial(self._finish, call))):
-                self._propose(call, _TXN)
+            self._write(call, _TXN, cost)
         elif _is_serializable(request):
             self._reply_incrementally(call, partial(self._read_txn, call), TXN_RESPONSE_BYTES_MAX)
         else:
             read = (partial(self._read_txn, call), TXN_RESPONSE_BYTES_MAX)
             self._node.read_index(partial(self._resume, call, self._reply_incrementally, read), call.deadline)
 
-    def _propose(self, call: UnaryCall, kind: int) -> None:
+    def _write(self, call: UnaryCall, kind: int, cost: int) -> None:
+        """Propose a write now, or when it is its turn. ``cost`` is for the quota; 0 skips that check."""
+        queue = self._write_queue
+        size = len(call.message)
+        queue.credit -= size
+        if queue.credit >= 0 or queue.admits(size):
+            self._propose(kind, cost, call, call.deadline)
+        else:
+            self._authenticator.require(self._authenticator.identify(call), check_user)
+            queue.enqueue(call, partial(self._propose, kind, cost))
+
+    def _propose(self, kind: int, cost: int, call: UnaryCall, deadline: float | None) -> None:
+        if cost and self._quota.reject_if_full(cost, partial(self._finish, call)):
+            return
         payload = call.message
         if self._node.machine.auth.enabled or self._always_authenticates:
             kind, payload = as_user(self._authenticator.identify(call), kind, payload)
-        self._node.propose(kind, payload, partial(self._finish, call), call.deadline, call.client)
+        self._node.propose(kind, payload, partial(self._finish, call), deadline, call.client)
 
     def _read_txn(self, call: UnaryCall, machine: Machine) -> Steps[tuple[int, list[bytes]]]:
         request = rpc.TxnRequest.FromString(call.message)

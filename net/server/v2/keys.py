@@ -35,6 +35,8 @@ from ...world import World
 from ..http.handlers import CHUNKED, JSON, Headers, Request, Response, StreamedResponse, plain_error
 from ..http.parser import Head
 from ..http.protocol import BUFFER_BYTES, HttpProtocol, InlineHandler
+from ..loopback_call import CallbackCall
+from ..services.write_queue import WriteQueue
 from .auth import Access
 from .parameters import Form, Read, parse_form, parse_read, parse_simple_write, parse_write
 from .watch import Watcher, Watchers
@@ -68,11 +70,18 @@ class KeysHandler:
     """Handles ``/v2/keys`` requests. ``cluster`` is the cluster ID header."""
 
     def __init__(
-        self, world: World, node: Member, access: Access, quota: Quota, cluster: tuple[str, str]
+        self,
+        world: World,
+        node: Member,
+        access: Access,
+        quota: Quota,
+        write_queue: WriteQueue,
+        cluster: tuple[str, str],
     ) -> None:
         self._clock = world.clock
         self._compute = world.compute
         self._probe = world.probe
+        self._write_queue = write_queue
         self._node = node
         self._access = access
         self._quota = quota
@@ -105,7 +114,7 @@ class KeysHandler:
             if isinstance(parsed, Read):
                 return await self._read(parsed, is_allowed, account_of(request))
             result: _Result = await wait_for(
-                lambda done: self._write(parsed, form, lambda *found: done(found))
+                lambda done: self._write(parsed, form, is_allowed, lambda *found: done(found))
             )
         except RpcError as error:
             result = _error_result(error)
@@ -254,7 +263,7 @@ class KeysHandler:
                 return False
             simple_write = None if search else parse_simple_write(method, key, body, self._now())
             if simple_write is not None:
-                self._propose(simple_write, written)
+                self._propose(simple_write, self._is_open, written)
                 self.received[method] += 1
                 return True
             try:
@@ -262,7 +271,7 @@ class KeysHandler:
                 parsed = parse_write(method, key, form, self._now())
             except (V2Error, UnicodeDecodeError):
                 return False
-            self._write(parsed, form, done)
+            self._write(parsed, form, self._is_open, done)
             self.received[method] += 1
             return True
 
@@ -328,18 +337,40 @@ class KeysHandler:
     def _now(self) -> int:
         return int(self._clock.wall() * SECOND)
 
-    def _write(self, write: Write, form: Form, done: _Done) -> None:
+    def _is_open(self) -> bool:
+        return not self._access.auth_enabled
+
+    def _write(self, write: Write, form: Form, is_allowed: Callable[[], bool], done: _Done) -> None:
         """Propose a write and call ``done`` with the result, immediately or from the node's task."""
         silent = form.get("noValueOnSuccess") in ("true", "1")
-        self._propose(write, self._guarded(partial(self._written, silent, done), done))
+        self._propose(write, is_allowed, self._guarded(partial(self._written, silent, done), done))
 
-    def _propose(self, write: Write, done: Callable[[ApplyResult | RpcError], None]) -> None:
-        """Propose a write unless it exceeds the quota. Deletions and refreshes need no space."""
+    def _propose(
+        self, write: Write, is_allowed: Callable[[], bool], done: Callable[[ApplyResult | RpcError], None]
+    ) -> None:
+        """Propose a write when it is its turn, unless it exceeds the quota.
+
+        Deletions and refreshes need no space.
+        """
         payload = _encode(write)
-        if write.method == "DELETE" or write.refresh or self._quota.admit_v2(len(payload)):
-            self._node.propose(_WRITE, payload, done)
+        needs_space = write.method != "DELETE" and not write.refresh
+
+        def propose(_: object, deadline: float | None) -> None:
+            if not is_allowed():  # the permission was lost while the write waited
+                done(_NO_CREDENTIALS)
+            elif needs_space and not self._quota.admit_v2(len(payload)):
+                done(NO_SPACE)
+            else:
+                self._node.propose(_WRITE, payload, done, deadline)
+
+        def fail(call: CallbackCall) -> None:
+            assert call.error is not None
+            done(call.error)
+
+        if self._write_queue.admits(len(payload)):
+            propose(None, None)
         else:
-            done(NO_SPACE)
+            self._write_queue.enqueue(CallbackCall(payload, {}, fail), propose)
 
     def _confirmed(self, read: Read, done: _Done, error: RpcError | None) -> None:
         if error is None and not self._access.allows_guest(read.path):  # auth was enabled in the meantime

@@ -22,6 +22,7 @@ from ...call import Methods
 from ..http.handlers import Request, Response, plain_error
 from ..http.parser import Head
 from ..http.protocol import HttpProtocol, InlineHandler
+from ..services.write_queue import WriteQueue
 from .auth import Access
 from .auth_handler import AUTH_PATH, AuthHandler
 from .keys import KEYS_PATH, KeysHandler
@@ -42,13 +43,14 @@ class V2Router:
         config: MemberConfig,
         methods: Methods,
         quota: Quota,
+        write_queue: WriteQueue,
         peers: Peers,
         server: PeerServer,
     ) -> None:
         self._expiry = V2Expiry(world, node)
         access = Access(node, Passwords(world, config.bcrypt_cost))
         cluster = ("X-Etcd-Cluster-Id", f"{node.cluster_id:x}")
-        self._keys = KeysHandler(world, node, access, quota, cluster)
+        self._keys = KeysHandler(world, node, access, quota, write_queue, cluster)
         self._users = AuthHandler(access, cluster, world.probe)
         self._members = MembersHandler(node, methods, access, cluster)
         self._stats = StatsHandler(world, node, config.name, self._keys.watchers, peers, server)

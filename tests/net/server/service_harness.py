@@ -42,6 +42,7 @@ class FakeMember:
         self.machine = Machine()
         self.machine.members.load([MemberView(101, "", ("http://localhost:2380",))], [])
         self.is_learner = False
+        self.pending_bytes = 0
         self.database_size = lambda: (8192, 4096)
         self.on_installed: list[Callable[[int], None]] = []
         self.on_applied: list[Callable[[], None]] = []
@@ -175,6 +176,9 @@ class FakeCommitter:
         self._world, self._member = world, member
         self.meta = Meta(0, 0, 1, -1, SnapshotMeta(0, 0, ()))
         self.on_commit: list[Callable[[], None]] = []
+
+    def unsaved_bytes(self) -> int:
+        return 0
 
     @cached_property
     def backend(self) -> Backend:

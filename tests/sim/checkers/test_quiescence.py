@@ -33,8 +33,8 @@ NOT_PENDING_WORK = {
     "Fanout": "_budget",
     "Leader": "_is_suspect_queued",
     "Queries": "_is_closed",
-    "RequestMemory": "_has_committed",
     "Router": "_should_pause",
+    "WriteQueue": "_guaranteed_bytes credit",
     # These describe live leases and keys, or background tasks.
     "LeaseExpirer": "_checkpointing _deadlines _extended",
     "V2Expiry": "_failed _tracked _tracking",

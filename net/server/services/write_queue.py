@@ -1,0 +1,170 @@
+"""Backpressure for the writes of keys, in both APIs: they wait while the log or the backend is behind.
+
+From its proposal to the backend's commit, a write is in memory several times: in the request, the log, the
+store and the backend's transaction. The *backlog* estimates the bytes in that state. While it exceeds its
+limit, further writes wait here, where they exist once, and connections take turns.
+
+A waiting write has not been proposed, so its errors are definite.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+import trio
+
+from tercet.core import rpc_errors
+from tercet.core.rpc_errors import RpcError
+from tercet.net.common.wakeup import Waker
+from tercet.net.parts import MemberParts
+from tercet.net.world import Clock
+
+from ...call import Client, UnaryCall
+from .base import ResponseWriter
+
+__all__ = ["WriteQueue"]
+
+#: Limit on this member's proposals in flight together with the entries that wait for a backend commit.
+BACKLOG_BYTES: Final = 4 << 20
+#: A write of at most this size waits only at twice that limit, so that bulk writes do not delay a lock.
+TINY_BYTES: Final = 1024
+#: Waiting bytes at which a connection that has more than its share of them gets "too many requests".
+QUEUED_BYTES_MAX: Final = 128 << 20
+#: The backlog is measured again after this fraction of its limit has been admitted.
+_CREDIT_SHARE: Final = 32
+#: After a commit, this fraction of the limit is admitted even if the writes of other members fill it.
+_COMMIT_SHARE: Final = 8
+_WRITES_PER_STEP: Final = 256
+_POLL_SECONDS: Final = 0.1
+
+
+class _Write(NamedTuple):
+    """A waiting write."""
+
+    call: UnaryCall
+    propose: Callable[[UnaryCall, float], None]
+    deadline: float
+
+
+class _Line:
+    """The waiting writes of one connection, oldest first, and the bytes of their requests."""
+
+    __slots__ = ("size", "writes")
+
+    def __init__(self) -> None:
+        self.writes: deque[_Write] = deque()
+        self.size = 0
+
+
+class WriteQueue:
+    """The waiting writes of one member. ``run`` must be running while writes are served."""
+
+    def __init__(self, clock: Clock, parts: MemberParts, responses: ResponseWriter) -> None:
+        #: Bytes that need no check. A writer subtracts its size, and calls ``admits`` if that is negative.
+        self.credit = 0
+        self._clock = clock
+        self._node = parts.node
+        self._committer = parts.committer
+        self._flush = parts.flush
+        self._responses = responses
+        # By connection, in the order of their turns.
+        self._lines: dict[Client, _Line] = {}
+        self._queued_bytes = 0
+        # What is left of the bytes that the last commit has guaranteed.
+        self._guaranteed_bytes = 0
+        # Wakes ``run`` for the first write and after a commit.
+        self._waker = Waker()
+        parts.committer.on_commit.append(self._on_commit)
+
+    def admits(self, size: int) -> bool:
+        """Return whether a write of ``size`` bytes may be proposed now. If not, ``enqueue`` it."""
+        backlog = self._backlog()
+        if backlog < BACKLOG_BYTES and not self._lines:
+            self.credit = min(BACKLOG_BYTES // _CREDIT_SHARE, BACKLOG_BYTES - backlog - size)
+            return True
+        self.credit = 0
+        return (size <= TINY_BYTES and backlog < 2 * BACKLOG_BYTES) or self._node.is_stopping
+
+    def enqueue(self, call: UnaryCall, propose: Callable[[UnaryCall, float], None]) -> None:
+        """Call ``propose(call, deadline)`` later, or fail the call. The deadline is in monotonic seconds.
+
+        Raises:
+            RpcError: TOO_MANY_REQUESTS.
+        """
+        line = self._lines.get(call.client)
+        if line is None:
+            line = self._lines[call.client] = _Line()
+        elif min(self._queued_bytes, line.size * len(self._lines)) >= QUEUED_BYTES_MAX:
+            raise rpc_errors.TOO_MANY_REQUESTS.with_traceback(None)
+        deadline = self._clock.monotonic() + self._node.limits.request_timeout
+        if call.deadline is not None:
+            deadline = min(deadline, call.deadline)
+        line.writes.append(_Write(call, propose, deadline))
+        line.size += len(call.message)
+        self._queued_bytes += len(call.message)
+        if not self._committer.is_urgent:
+            self._committer.is_urgent = True
+            self._waker.wake()
+
+    async def run(self) -> None:
+        """Propose waiting writes as the backlog shrinks, and fail those that time out, until cancelled."""
+        try:
+            while True:
+                if self._lines:
+                    with self._clock.timeout(_POLL_SECONDS):
+                        await self._waker.sleep()
+                else:
+                    self._committer.is_urgent = False
+                    await self._waker.sleep()
+                self._expire(self._clock.monotonic(), rpc_errors.NOT_PROPOSED)
+                while self._propose_some():
+                    await trio.lowlevel.checkpoint()
+                self._flush()
+        finally:
+            self._expire(float("inf"), rpc_errors.STOPPED)
+
+    def _backlog(self) -> int:
+        return self._node.pending_bytes + self._committer.unsaved_bytes()
+
+    def _on_commit(self) -> None:
+        if self._lines:
+            self._guaranteed_bytes = BACKLOG_BYTES // _COMMIT_SHARE
+            self._waker.wake()
+
+    def _has_room(self) -> bool:
+        if self._guaranteed_bytes > 0:
+            return self._node.pending_bytes < BACKLOG_BYTES
+        return self._backlog() < BACKLOG_BYTES
+
+    def _propose_some(self) -> bool:
+        """Propose one write of each connection in turn. Return whether the step ended before the room."""
+        for _ in range(_WRITES_PER_STEP):
+            if not (self._lines and self._has_room()):
+                return False
+            client = next(iter(self._lines))
+            write = self._take(client)
+            if client in self._lines:
+                self._lines[client] = self._lines.pop(client)
+            if not write.call.responded:
+                self._guaranteed_bytes -= len(write.call.message)
+                self._responses.resume(write.call, write.propose, (write.deadline,), None)
+        return True
+
+    def _expire(self, now: float, error: RpcError) -> None:
+        """Remove the oldest writes of each connection for as long as they are overdue or abandoned."""
+        for client, line in list(self._lines.items()):
+            while line.writes and (line.writes[0].deadline <= now or line.writes[0].call.responded):
+                call = self._take(client).call
+                if not call.responded:
+                    self._responses.fail(call, error)
+
+    def _take(self, client: Client) -> _Write:
+        line = self._lines[client]
+        write = line.writes.popleft()
+        line.size -= len(write.call.message)
+        self._queued_bytes -= len(write.call.message)
+        if not line.writes:
+            del self._lines[client]
+        return write
