@@ -349,14 +349,17 @@ class Disk(Protocol):
 
     def open(self, path: str, *, create: bool = False) -> DiskFile: ...
 
-    def open_backend(self, path: str) -> Backend:
+    def open_backend(self, path: str, *, quota_bytes: int = 0) -> Backend:
         """Open a backend, creating it durably if needed. The caller ensures exclusive access (``lock``).
 
         A closed backend can be moved with ``rename`` and deleted with ``remove``.
 
+        Args:
+            quota_bytes: The size to which a member lets it grow; negative without a quota, and 0 for a tool.
+
         Raises:
             Corruption: The file is not a backend or is corrupt.
-            OSError: The disk failed or is full.
+            OSError: The disk failed or is full, or the process lacks the address space for the quota.
         """
 
     def rename(self, old: str, new: str) -> None: ...

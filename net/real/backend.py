@@ -5,8 +5,9 @@ and then writes the new root, so it is atomic across crashes. Readers see a snap
 reused until it is released. The file never shrinks by itself.
 
 All buckets share one tree, with the bucket name as a key prefix, so a small database takes only a few pages.
-The map only reserves address space and is far larger than any database, so it never has to grow. Reads are
-memory accesses in the caller's thread; commits run in a worker thread.
+The map only reserves address space, and cannot grow while a view is open. It is far larger than any database,
+unless the process has a limit on address space; then the quota sizes it (``map_bytes``). Reads are memory
+accesses in the caller's thread; commits run in a worker thread.
 """
 
 from __future__ import annotations
@@ -29,12 +30,17 @@ from ..common import portable
 from ..world import Change
 from .thread_pool import DiskThreads
 
-__all__ = ["OnDamage", "RealBackend"]
+__all__ = ["OnDamage", "RealBackend", "map_bytes"]
 
 T = TypeVar("T")
 
 _MAP_BYTES = 1 << 40
 _MAP_BYTES_MIN = 1 << 31
+#: A map has this much room beyond the quota, and a quarter of the quota, for writes that were admitted before
+#: the alarm and for the pages that a compaction copies.
+_MAP_MARGIN_BYTES = 64 << 20
+#: The address space that a member needs besides its maps: code, heap and the stacks of its threads.
+_HEAP_BYTES = 768 << 20
 _FREE_BYTES_MIN = 1 << 20
 #: Free space that a defragmentation leaves for the log.
 _DEFRAGMENT_MARGIN_BYTES = 4 << 20
@@ -50,7 +56,11 @@ def _translated(path: str) -> Iterator[None]:
     try:
         yield
     except lmdb.MapFullError as error:
-        raise OSError(errno.ENOSPC, "the database's memory map is full", path) from error
+        raise _no_address_space("the database's memory map is full", path) from error
+    except lmdb.MemoryError as error:
+        raise _no_address_space(
+            "there is not enough memory or address space for the database", path
+        ) from error
     except (
         lmdb.CorruptedError,
         lmdb.InvalidError,
@@ -66,6 +76,38 @@ def _translated(path: str) -> Iterator[None]:
         raise OSError(errno.ENOSPC if full else errno.EIO, str(error), path) from error
 
 
+def _no_address_space(problem: str, path: str) -> OSError:
+    """Return an ENOMEM error, which names the limit on address space if there is one."""
+    limit = portable.address_space_limit()
+    if limit < 4 * _MAP_BYTES:
+        problem += f": raise the limit on address space (ulimit -v, LimitAS=), which is {limit >> 20} MiB"
+    return OSError(errno.ENOMEM, problem, path)
+
+
+def map_bytes(path: str, quota_bytes: int = 0) -> int:
+    """Return the size of the map for a backend file, which need not exist.
+
+    Args:
+        quota_bytes: A member's quota; negative if it has none. 0 is for a tool, which needs only one map.
+
+    Raises:
+        OSError: ENOMEM, because the limit on address space is too low for a member with this quota.
+    """
+    limit = portable.address_space_limit()
+    data_bytes = max(quota_bytes, os.path.getsize(path) if os.path.exists(path) else 0)
+    needed = data_bytes + data_bytes // 4 + _MAP_MARGIN_BYTES
+    # A defragmentation and a received snapshot map a second file.
+    total = 2 * needed + _HEAP_BYTES
+    if quota_bytes and total > limit:
+        problem = (
+            f"a database of up to {data_bytes >> 20} MiB needs {(total >> 20) + 1} MiB of address space, but "
+            f"the limit is {limit >> 20} MiB: raise it (ulimit -v, LimitAS=), or lower --quota-backend-bytes"
+        )
+        raise OSError(errno.ENOMEM, problem, path)
+    # Take more if there is room, because a leader with a larger quota can fill this member's backend too.
+    return max(needed, min(_MAP_BYTES, (limit - _HEAP_BYTES) // 4)) >> 20 << 20
+
+
 def _is_full(path: str) -> bool:
     """Return whether the disk is full. LMDB reports the first symptom, a short write, as an I/O error."""
     try:
@@ -77,9 +119,9 @@ def _is_full(path: str) -> bool:
 class _Environment:
     """A reference-counted LMDB environment."""
 
-    def __init__(self, path: str, on_damage: OnDamage | None) -> None:
+    def __init__(self, path: str, on_damage: OnDamage | None, quota_bytes: int) -> None:
         self.path = path
-        self.handle = _open(path)
+        self.handle = _open(path, map_bytes(path, quota_bytes))
         self.users = 1
         self._on_damage = on_damage
         self._pad_truncated_file()
@@ -222,17 +264,21 @@ class RealBackend:
         threads: Runs the commits.
         on_damage: Called with the bucket and key of a corrupt row, which is then returned as is. If None, a
             corrupt row raises ``Corruption``.
+        quota_bytes: See ``map_bytes``.
     """
 
-    def __init__(self, path: str, threads: DiskThreads, on_damage: OnDamage | None = None) -> None:
+    def __init__(
+        self, path: str, threads: DiskThreads, on_damage: OnDamage | None = None, *, quota_bytes: int = 0
+    ) -> None:
         portable.require_unix("a data directory")
         self._path = path
         self._threads = threads
+        self._quota_bytes = quota_bytes
         _remove_copy(path)  # of an interrupted defragmentation or creation
         if not os.path.exists(path):
             _create(path)
         self._on_damage = on_damage
-        self._environment = _Environment(path, on_damage)
+        self._environment = _Environment(path, on_damage, quota_bytes)
         self._current = _View(self._environment)
         self._sizes = self._environment.measure()
         self._closed = False
@@ -305,7 +351,7 @@ class RealBackend:
             with _translated(path):
                 self._environment.handle.copyfd(file, compact=True)
             portable.sync_file(file)
-            environment = _Environment(copy, self._on_damage)
+            environment = _Environment(copy, self._on_damage, self._quota_bytes)
             undo.callback(environment.release)
             os.replace(copy, path)
             try:
@@ -344,7 +390,7 @@ def _create(path: str) -> None:
     """
     copy = f"{path}.defrag"
     try:
-        with _translated(path), _open(copy) as handle:
+        with _translated(path), _open(copy, _MAP_MARGIN_BYTES) as handle:
             handle.sync(True)
         os.replace(copy, path)
     finally:
@@ -362,14 +408,14 @@ def _full_key(bucket: str, key: bytes) -> bytes:
     return bucket.encode() + _NAME_END + key
 
 
-def _open(path: str) -> lmdb.Environment:
-    size = _MAP_BYTES
+def _open(path: str, size: int) -> lmdb.Environment:
     while True:
         try:
             with _translated(path):
                 return lmdb.open(path, subdir=False, map_size=size, mode=0o600)
-        except OSError as error:  # retry with a smaller map if address space is limited
-            if size <= _MAP_BYTES_MIN or os.strerror(errno.ENOMEM) not in str(error):
+        except OSError as error:  # some processors have less address space than the default map needs
+            is_limited = portable.address_space_limit() < 4 * _MAP_BYTES
+            if error.errno != errno.ENOMEM or is_limited or size <= _MAP_BYTES_MIN:
                 raise
             size >>= 2
 

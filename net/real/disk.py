@@ -202,10 +202,10 @@ class RealDisk:
         flags = os.O_RDWR | (os.O_CREAT if create else 0)
         return self._file_class(path, portable.open_file(self._resolve(path), flags), self._threads)
 
-    def open_backend(self, path: str) -> RealBackend:
+    def open_backend(self, path: str, *, quota_bytes: int = 0) -> RealBackend:
         from .backend import RealBackend  # imported lazily: plain file access does not need LMDB
 
-        return RealBackend(self._resolve(path), self._threads)
+        return RealBackend(self._resolve(path), self._threads, quota_bytes=quota_bytes)
 
     def rename(self, old: str, new: str) -> None:
         os.replace(self._resolve(old), self._resolve(new))

@@ -113,7 +113,7 @@ class Committer:
         self._saved_wal_bytes = 0  # ``written_bytes`` of the WAL when the last finished commit began
         self._announced = 0  # the last log base reported to Raft and the WAL
         self._remove_leftovers()
-        self.backend: Backend = world.disk.open_backend(self._path)
+        self.backend: Backend = self._open_backend(self._path)
         try:
             with gc_paused():
                 loaded = load_machine(self.backend)
@@ -298,7 +298,7 @@ class Committer:
         async with self._staging:
             await disk.offload(self._remove_leftovers)
             self._discarded = False
-            return await disk.offload(partial(disk.open_backend, f"{self._path}.new"))
+            return await disk.offload(partial(self._open_backend, f"{self._path}.new"))
 
     def discard(self, received: Backend) -> None:
         """Close a backend from ``receive``; ``run`` deletes its file in the background."""
@@ -344,7 +344,7 @@ class Committer:
             await stall(self._world, self._world.probe.point("committer.install.durable"))
             await disk.offload(self._remove_leftovers)
             await disk.offload(partial(self._remove, f"{self._path}-lock"))  # of the old file
-            self.backend = await disk.offload(partial(disk.open_backend, self._path))
+            self.backend = await disk.offload(partial(self._open_backend, self._path))
             self._adopt(loaded)
             await self._storage.restart_at(meta.index, meta.term, hard_state)
             await stall(self._world, self._world.probe.point("committer.install.done"))
@@ -451,6 +451,10 @@ class Committer:
             await self._storage.release(meta.base_index)
 
     # ---- loading
+
+    def _open_backend(self, path: str) -> Backend:
+        quota_bytes = self._limits.quota_bytes or DEFAULT_QUOTA_BYTES
+        return self._world.disk.open_backend(path, quota_bytes=quota_bytes)
 
     def _adopt(self, loaded: LoadedState) -> None:
         self.machine, self._chunks = loaded.machine, loaded.chunks

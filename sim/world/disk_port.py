@@ -218,7 +218,7 @@ class DiskPort:
             self._disk.change_files({path: inode})
         return _File(self._process, self._disk, path, inode)
 
-    def open_backend(self, path: str) -> SimBackend:
+    def open_backend(self, path: str, *, quota_bytes: int = 0) -> SimBackend:
         self._process.blocking_disk_operation("open_backend")
         path = _absolute(path)
         self._disk.check_error()

@@ -22,7 +22,7 @@ from tercet.core.errors import TercetError
 from tercet.core.mvcc.chunks import DATA_BUCKET, GONE_BUCKET, INDEX_BUCKET
 from tercet.core.raft.types import Entry, EntryKind, HardState
 from tercet.core.wal import Identity, recover
-from tercet.net.real.backend import RealBackend
+from tercet.net.real.backend import RealBackend, map_bytes
 from tercet.net.real.thread_pool import DiskThreads
 from tercet.net.storage.data_format import mark_directory
 from tercet.net.storage.wal import Storage
@@ -33,7 +33,6 @@ from .errors import plain
 
 __all__ = ["back_up_member"]
 
-_MAP_BYTES: Final = 1 << 40  # same as the member's map size
 _V3_COMMANDS: Final = (
     Command.PUT, Command.DELETE_RANGE, Command.TXN, Command.COMPACTION, Command.LEASE_GRANT,
     Command.LEASE_REVOKE, Command.LEASE_CHECKPOINT,
@@ -54,7 +53,8 @@ def back_up_member(log: Path, source: Path, target: Path, log_copy: Path, *, wit
     """
     copy = target / "backend"
     try:
-        with lmdb.open(str(source / "backend"), subdir=False, readonly=True, map_size=_MAP_BYTES) as database:
+        original = str(source / "backend")
+        with lmdb.open(original, subdir=False, readonly=True, map_size=map_bytes(original)) as database:
             database.copy(str(copy))
         found = recover(((path.name, path.read_bytes()) for path in sorted(log.glob("*.wal"))), None)
         if found.tail is None:

@@ -148,3 +148,18 @@ def test_interrupted_creation_leaves_no_damaged_backend(
         RealBackend(path, DiskThreads(1))
     RealBackend(path, DiskThreads(1)).close()
     assert sorted(os.listdir(tmp_path)) == ["backend", "backend-lock"]
+
+
+def test_limit_on_address_space_sizes_the_map_or_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tercet.net.common.portable.address_space_limit", lambda: 1200 << 20)
+    path = str(tmp_path / "backend")
+    with pytest.raises(
+        OSError, match=r"needs 6017 MiB .* the limit is 1200 MiB: .*--quota-backend"
+    ) as raised:
+        RealBackend(path, DiskThreads(1), quota_bytes=2 << 30)
+    assert raised.value.errno == errno.ENOMEM
+    backend = RealBackend(path, DiskThreads(1), quota_bytes=100 << 20)
+    assert backend._environment.handle.info()["map_size"] == 189 << 20
+    backend.close()
