@@ -1,7 +1,7 @@
 """Admission control for large requests: bounds the memory that they take, per connection and per member.
 
 A request that exceeds the first window of its transport is an ``Upload``. It is charged as it arrives, never
-for the size that it announces: the transport asks for the next window only when the client has used the last
+for the size that it announces: the transport requests the next window only when the client has used the last
 one. The request then counts until its response exists, so a member that falls behind receives less.
 
 - The first ``FREE_BYTES`` of a connection never wait for other connections.
@@ -50,13 +50,13 @@ class Upload:
     pool: _Pool
     #: The announced size, or an upper bound.
     size: int
-    #: What the transport may hold. It only grows.
+    #: The bytes that the transport may hold. It only grows.
     allowed: int
     #: Called when a request for more is granted. It must not block or call the account.
     on_granted: Callable[[], None]
-    #: What the transport has asked to hold; 0 unless it waits.
+    #: The total that the transport has requested; 0 unless it waits.
     wanted: int = 0
-    #: What has arrived.
+    #: The bytes that have arrived.
     received: int = 0
     #: The parts of ``allowed`` that count against the pool and against ``FREE_BYTES``.
     charged: int = 0
@@ -180,7 +180,7 @@ class RequestAccount:
         self._queue: dict[Upload, None] = {}
         # The sizes of the numbered uploads.
         self._announced_bytes = 0
-        # What is left of ``FREE_BYTES``.
+        # The rest of ``FREE_BYTES``.
         self._free_bytes = FREE_BYTES
         # The consecutive checks at which the member was waiting for the client.
         self._idle_checks = 0
@@ -201,7 +201,7 @@ class RequestAccount:
 
         Args:
             size: The announced size of the request, or an upper bound.
-            window: The bytes that the transport receives without asking.
+            window: The bytes that the transport receives without a grant.
             metadata: Lower-case request metadata, which may contain a token.
             common_name: Of the client certificate; "" if there is none.
         """

@@ -31,7 +31,7 @@ __all__ = ["References", "encode_response"]
 
 
 class References(msgspec.Struct, gc=False):
-    """What a request has done: enough to encode its response, but without any value."""
+    """The result of a request: enough to encode its response, but without any value."""
 
     #: The request, or the selected operations of a transaction.
     operation: rpc.PutRequest | rpc.DeleteRangeRequest | Branch

@@ -10,7 +10,7 @@ A party is any hashable object, usually a client connection.
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import chain
 from typing import Final, Generic, TypeVar
 
@@ -57,6 +57,17 @@ class FairQueue(Generic[T]):
         if queue:
             self._queues[party] = queue
         return item
+
+    def remove_while(self, condition: Callable[[T], bool]) -> list[T]:
+        """Remove and return the first items of each party, for as long as they meet the condition."""
+        removed = []
+        for party, queue in list(self._queues.items()):
+            while queue and condition(queue[0]):
+                removed.append(queue.popleft())
+            if not queue:
+                del self._queues[party]
+        self._length -= len(removed)
+        return removed
 
 
 class Slots:

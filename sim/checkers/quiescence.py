@@ -95,7 +95,7 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     "WatchRetention": "_pin",
     "WatchService": "_streams _need_leader long_read",
     "Watchers": "_by_path count",
-    "WriteQueue": "_lines _queued_bytes",
+    "WriteQueue": "_writes _queued_bytes",
     "WriteResponses": "_pinned",
     # User state machines.
     "AttemptChecks": "_asking",

@@ -45,7 +45,7 @@ T = TypeVar("T")
 
 _CALL_SECONDS: Final = 2.0
 _FINAL_ATTEMPTS: Final = 3
-#: A write that was lost in the last fault holds its admission until it times out, and others wait behind it.
+#: A write that was lost in the last fault holds its memory until it times out, and others wait behind it.
 _PROGRESS_SECONDS: Final = HOLD_SECONDS + 2
 _RETRY_SECONDS: Final = 1.0
 _JUSTIFIED: Final = "justified rejection"  # the property that an unexpected error violates

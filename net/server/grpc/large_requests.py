@@ -47,7 +47,7 @@ class LargeRequests:
         self._most_open = 0
 
     def update(self) -> None:
-        """Charge what has arrived, ask for the next windows, and release the requests that have ended."""
+        """Charge what has arrived, request the next windows, and release the requests that have ended."""
         protocol = self._protocol
         for stream_id in list(protocol.active_requests):
             stream = protocol.streams.get(stream_id)

@@ -9,7 +9,6 @@ A waiting write has not been proposed, so its errors are definite.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
@@ -17,11 +16,12 @@ import trio
 
 from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError
+from tercet.net.common.fairness import FairQueue, Shares
 from tercet.net.common.wakeup import Waker
 from tercet.net.parts import MemberParts
 from tercet.net.world import Clock
 
-from ...call import Client, UnaryCall
+from ...call import UnaryCall
 from .base import ResponseWriter
 
 __all__ = ["WriteQueue"]
@@ -30,7 +30,7 @@ __all__ = ["WriteQueue"]
 BACKLOG_BYTES: Final = 4 << 20
 #: A write of at most this size waits only at twice that limit, so that bulk writes do not delay a lock.
 TINY_BYTES: Final = 1024
-#: Waiting bytes at which a connection that has more than its share of them gets "too many requests".
+#: Limit on the waiting bytes, which the connections share (``Shares``).
 QUEUED_BYTES_MAX: Final = 128 << 20
 #: The backlog is measured again after this fraction of its limit has been admitted.
 _CREDIT_SHARE: Final = 32
@@ -48,16 +48,6 @@ class _Write(NamedTuple):
     deadline: float
 
 
-class _Line:
-    """The waiting writes of one connection, oldest first, and the bytes of their requests."""
-
-    __slots__ = ("size", "writes")
-
-    def __init__(self) -> None:
-        self.writes: deque[_Write] = deque()
-        self.size = 0
-
-
 class WriteQueue:
     """The waiting writes of one member. ``run`` must be running while writes are served."""
 
@@ -69,9 +59,9 @@ class WriteQueue:
         self._committer = parts.committer
         self._flush = parts.flush
         self._responses = responses
-        # By connection, in the order of their turns.
-        self._lines: dict[Client, _Line] = {}
-        self._queued_bytes = 0
+        # The waiting writes and the bytes of their requests, by connection.
+        self._writes: FairQueue[_Write] = FairQueue()
+        self._queued_bytes = Shares()
         # What is left of the bytes that the last commit has guaranteed.
         self._guaranteed_bytes = 0
         # Wakes ``run`` for the first write and after a commit.
@@ -81,7 +71,7 @@ class WriteQueue:
     def admits(self, size: int) -> bool:
         """Return whether a write of ``size`` bytes may be proposed now. If not, ``enqueue`` it."""
         backlog = self._backlog()
-        if backlog < BACKLOG_BYTES and not self._lines:
+        if backlog < BACKLOG_BYTES and not self._writes:
             self.credit = min(BACKLOG_BYTES // _CREDIT_SHARE, BACKLOG_BYTES - backlog - size)
             return True
         self.credit = 0
@@ -93,17 +83,13 @@ class WriteQueue:
         Raises:
             RpcError: TOO_MANY_REQUESTS.
         """
-        line = self._lines.get(call.client)
-        if line is None:
-            line = self._lines[call.client] = _Line()
-        elif min(self._queued_bytes, line.size * len(self._lines)) >= QUEUED_BYTES_MAX:
+        if not self._queued_bytes.admits(call.client, QUEUED_BYTES_MAX):
             raise rpc_errors.TOO_MANY_REQUESTS.with_traceback(None)
         deadline = self._clock.monotonic() + self._node.limits.request_timeout
         if call.deadline is not None:
             deadline = min(deadline, call.deadline)
-        line.writes.append(_Write(call, propose, deadline))
-        line.size += len(call.message)
-        self._queued_bytes += len(call.message)
+        self._writes.append(call.client, _Write(call, propose, deadline))
+        self._queued_bytes.add(call.client, len(call.message))
         if not self._committer.is_urgent:
             self._committer.is_urgent = True
             self._waker.wake()
@@ -112,7 +98,7 @@ class WriteQueue:
         """Propose waiting writes as the backlog shrinks, and fail those that time out, until cancelled."""
         try:
             while True:
-                if self._lines:
+                if self._writes:
                     with self._clock.timeout(_POLL_SECONDS):
                         await self._waker.sleep()
                 else:
@@ -129,7 +115,7 @@ class WriteQueue:
         return self._node.pending_bytes + self._committer.unsaved_bytes()
 
     def _on_commit(self) -> None:
-        if self._lines:
+        if self._writes:
             self._guaranteed_bytes = BACKLOG_BYTES // _COMMIT_SHARE
             self._waker.wake()
 
@@ -141,30 +127,20 @@ class WriteQueue:
     def _propose_some(self) -> bool:
         """Propose one write of each connection in turn. Return whether the step ended before the room."""
         for _ in range(_WRITES_PER_STEP):
-            if not (self._lines and self._has_room()):
+            if not (self._writes and self._has_room()):
                 return False
-            client = next(iter(self._lines))
-            write = self._take(client)
-            if client in self._lines:
-                self._lines[client] = self._lines.pop(client)
-            if not write.call.responded:
-                self._guaranteed_bytes -= len(write.call.message)
-                self._responses.resume(write.call, write.propose, (write.deadline,), None)
+            call, propose, deadline = self._writes.popleft()
+            self._queued_bytes.add(call.client, -len(call.message))
+            if not call.responded:
+                self._guaranteed_bytes -= len(call.message)
+                self._responses.resume(call, propose, (deadline,), None)
         return True
 
     def _expire(self, now: float, error: RpcError) -> None:
         """Remove the oldest writes of each connection for as long as they are overdue or abandoned."""
-        for client, line in list(self._lines.items()):
-            while line.writes and (line.writes[0].deadline <= now or line.writes[0].call.responded):
-                call = self._take(client).call
-                if not call.responded:
-                    self._responses.fail(call, error)
-
-    def _take(self, client: Client) -> _Write:
-        line = self._lines[client]
-        write = line.writes.popleft()
-        line.size -= len(write.call.message)
-        self._queued_bytes -= len(write.call.message)
-        if not line.writes:
-            del self._lines[client]
-        return write
+        for call, _, _ in self._writes.remove_while(
+            lambda write: write.deadline <= now or write.call.responded
+        ):
+            self._queued_bytes.add(call.client, -len(call.message))
+            if not call.responded:
+                self._responses.fail(call, error)

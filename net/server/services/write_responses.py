@@ -1,7 +1,7 @@
 """Respond to an applied write whose result is references (``core.mvcc.responses``).
 
-Only the member whose client waits gets here. A small response is sent at once. A large one is a job of the
-``ReadScheduler``, so it reserves its memory and waits for its client like a range. Meanwhile, a pin keeps
+Only the member whose client waits gets here. A small response is sent immediately. A large one is a job of
+the ``ReadScheduler``, so it reserves its memory and waits for its client like a range. Meanwhile, a pin keeps
 compaction from dropping its values.
 
 The write has taken effect, so no error of this module is a rejection: see ``RESPONSE_DISCARDED``.
@@ -129,7 +129,7 @@ class _Job:
         return self._revision, (yield from machine.encode_response(self._references))
 
     def fail(self, code: int, message: str) -> None:
-        """Discard the response. The given status is ignored, because it may say that nothing has changed."""
+        """Discard the response. The given status is ignored, because it may mean that nothing has changed."""
         self._discard()
 
     def check(self) -> None:

@@ -369,8 +369,11 @@ class KeysHandler:
 
         if self._write_queue.admits(len(payload)):
             propose(None, None)
-        else:
+            return
+        try:
             self._write_queue.enqueue(CallbackCall(payload, {}, fail), propose)
+        except RpcError as error:
+            done(error)
 
     def _confirmed(self, read: Read, done: _Done, error: RpcError | None) -> None:
         if error is None and not self._access.allows_guest(read.path):  # auth was enabled in the meantime

@@ -109,7 +109,7 @@ def start_of_put(framing: ClientFraming, size: int, path: str = PUT) -> bytes:
 
 
 def begin(account: RequestAccount, size: int, on_granted: Callable[[], None] = lambda: None) -> Upload:
-    """Begin an upload, and ask for all of it."""
+    """Begin an upload, and request all of it."""
     upload = account.begin(size, 0, {}, "", on_granted)
     account.request(upload, size)
     return upload
