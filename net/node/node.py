@@ -143,6 +143,8 @@ class Node:
         self.on_soft_state: list[Callable[[SoftState], None]] = []
         #: Called with the previous revision after a snapshot replaces the state machine.
         self.on_installed: list[Callable[[int], None]] = []
+        #: Called once when ``run`` ends, after the pending requests have failed.
+        self.on_stopped: list[Callable[[], None]] = []
         self._world = world
         self._state = state
         self._outbox = outbox
@@ -424,6 +426,8 @@ class Node:
             self._stopped, self._proposal_limit = True, -1
             self._pending.fail_all(rpc_errors.STOPPED)
             self._reads.fail_all(rpc_errors.STOPPED)
+            for listener in self.on_stopped:
+                listener()
             self._flush()
 
     async def _loop(self) -> None:

@@ -10,6 +10,7 @@ A waiting write has not been proposed, so its errors are definite.
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 from typing import Final, NamedTuple
 
 import trio
@@ -67,6 +68,7 @@ class WriteQueue:
         # Wakes ``run`` for the first write and after a commit.
         self._waker = Waker()
         parts.committer.on_commit.append(self._on_commit)
+        parts.node.on_stopped.append(lambda: self._expire(inf, rpc_errors.STOPPED))
 
     def admits(self, size: int) -> bool:
         """Return whether a write of ``size`` bytes may be proposed now. If not, ``enqueue`` it."""
@@ -96,20 +98,17 @@ class WriteQueue:
 
     async def run(self) -> None:
         """Propose waiting writes as the backlog shrinks, and fail those that time out, until cancelled."""
-        try:
-            while True:
-                if self._writes:
-                    with self._clock.timeout(_POLL_SECONDS):
-                        await self._waker.sleep()
-                else:
-                    self._committer.is_urgent = False
+        while True:
+            if self._writes:
+                with self._clock.timeout(_POLL_SECONDS):
                     await self._waker.sleep()
-                self._expire(self._clock.monotonic(), rpc_errors.NOT_PROPOSED)
-                while self._propose_some():
-                    await trio.lowlevel.checkpoint()
-                self._flush()
-        finally:
-            self._expire(float("inf"), rpc_errors.STOPPED)
+            else:
+                self._committer.is_urgent = False
+                await self._waker.sleep()
+            self._expire(self._clock.monotonic(), rpc_errors.NOT_PROPOSED)
+            while self._propose_some():
+                await trio.lowlevel.checkpoint()
+            self._flush()
 
     def _backlog(self) -> int:
         return self._node.pending_bytes + self._committer.unsaved_bytes()

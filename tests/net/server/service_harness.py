@@ -45,6 +45,7 @@ class FakeMember:
         self.pending_bytes = 0
         self.database_size = lambda: (8192, 4096)
         self.on_installed: list[Callable[[int], None]] = []
+        self.on_stopped: list[Callable[[], None]] = []
         self.on_applied: list[Callable[[], None]] = []
         self.connected: dict[int, float] = {}
         self.matches: dict[int, int] = {}
