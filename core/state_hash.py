@@ -22,6 +22,7 @@ import msgspec
 
 from .auth.values import User, encode_role
 from .command import Handled
+from .members import MemberView
 from .mvcc.incremental import PAGE_BYTES, PAGE_KEYS, Steps, run_first_step
 from .mvcc.record import Delta
 from .serialize import Serializable
@@ -119,7 +120,7 @@ def _sources(machine: Serializable) -> Iterator[_Source]:
     yield _component("alarms", enumerate(machine.alarms))
     yield _component("versions", enumerate((machine.versions.cluster, machine.versions.downgrade)))
     yield _component("apply version", enumerate((machine.apply_version.active,)))
-    yield _component("members", enumerate(machine.members.all()))
+    yield _component("members", enumerate(machine.members.all()), _without_initial_name)
     yield _component("removed members", machine.members.removed.items())
     yield _component("auth", enumerate((auth.enabled, auth.revision)))
     yield _component("auth users", auth.users.items(), _without_password)
@@ -133,6 +134,11 @@ def _sources(machine: Serializable) -> Iterator[_Source]:
     yield _component("state machine groups", dict.fromkeys(custom.groups).items())
     for name, rows in custom.groups.items():
         yield _component(f"state machine {name}", rows.items())
+
+
+def _without_initial_name(member: MemberView) -> MemberView:
+    """Drop the name until the member has published it. Until then, it is from the local --initial-cluster."""
+    return member if member.client_urls else msgspec.structs.replace(member, name="")
 
 
 def _without_password(user: User) -> User:

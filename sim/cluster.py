@@ -7,6 +7,8 @@ to find the leader, and trace recorders and checkers subscribe to it.
 
 from __future__ import annotations
 
+import random
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from types import MappingProxyType
@@ -109,6 +111,9 @@ class Cluster:
         self._upgrade = upgrade or {}
         #: Per-member ``MemberConfig`` overrides that apply from the next start, as after an upgrade.
         self.options_of: dict[str, Mapping[str, Any]] = {}
+        #: Returns further ``MemberConfig`` fields for one start of a member. ``options_of`` overrides them.
+        self.vary: Callable[[MemberConfig, random.Random], Mapping[str, Any]] | None = None
+        self._starts: Counter[str] = Counter()  # the calls of ``vary``, by host
         self._shutdowns: dict[str, trio.CancelScope] = {}  # of the latest process, by host
         self._moved: set[str] = set()  # members that listen on the second of ``PEER_PORTS``
         self._initial_clusters = dict.fromkeys(self.names, self.names)  # each member's initial cluster
@@ -238,13 +243,13 @@ class Cluster:
 
     def _program(self, name: str) -> Program:
         """Return a member's program. A joining member retries until it can fetch the membership."""
-        config = self.config(name)
+        common = self.config(name)
 
         async def program(world: World) -> None:
             with trio.CancelScope() as self._shutdowns[name]:
-                await run(world)
+                await run(world, self._varied(world, common))
 
-        async def run(world: World) -> None:
+        async def run(world: World, config: MemberConfig) -> None:
             if config.auth_token == SIGNED_TOKENS:
                 world.disk.make_dirs(_KEY_FILE.rpartition("/")[0])
                 world.disk.write_atomic(_KEY_FILE, b"known to all members, and to nobody else")
@@ -258,6 +263,17 @@ class Cluster:
                 await world.clock.sleep(_JOIN_SECONDS)
 
         return program
+
+    def _varied(self, world: World, config: MemberConfig) -> MemberConfig:
+        """Return the configuration for one start of a member, and log its own settings for the report."""
+        if self.vary is None:
+            return config
+        name = config.name
+        self._starts[name] += 1
+        drawn = self.vary(config, stream(self.sim.seed, "settings", f"{name}/{self._starts[name]}"))
+        own = {field: value for field, value in drawn.items() if field not in self.options_of.get(name, {})}
+        world.probe.log("info", "starting with its own settings", **own)
+        return replace(config, **own)
 
     def _recorder_for(self, name: str) -> StepRecorder | None:
         if name not in self.names:

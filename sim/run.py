@@ -12,6 +12,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, Protocol
 
 import msgspec
@@ -34,6 +35,7 @@ from .faults.catalog import Schedule, generate_schedule
 from .faults.client_faults import client_names
 from .faults.divergence import alarm_drill
 from .faults.knobs import Knobs, generate_knobs, member_options, override_knobs
+from .faults.mixed_settings import generate_settings
 from .simulation import Simulation
 from .timeline import ElectionEvent, TimelineEvent
 from .violation import Checker, Violation
@@ -210,6 +212,7 @@ def run_simulation(
     options: Mapping[str, Any] | None = None,
     upgrade: Mapping[str, Any] | None = None,
     knobs: Knobs | None = None,
+    mixed_settings: bool = False,
     drill: bool = False,
     until: float | None = None,
     has_failed: Callable[[], bool] | None = None,
@@ -226,6 +229,8 @@ def run_simulation(
         options: ``MemberConfig`` fields for all members.
         upgrade: Fields that change in a rolling restart.
         knobs: Knob overrides (``sim.faults.knobs``). None generates them from the seed.
+        mixed_settings: Give each start of a member its own settings (``sim.faults.mixed_settings``), except
+            for the fields in ``options``.
         drill: End a run that has no violations with ``divergence.alarm_drill``, if it has at least three
             voters. ``options`` must set ``corrupt_check_time``.
         until: Stop at this virtual time in seconds, and skip the remaining phases. None runs them all.
@@ -243,6 +248,8 @@ def run_simulation(
         trace=trace,
         full_log=full_log,
     )
+    if mixed_settings:
+        simulation.cluster.vary = partial(generate_settings, fixed=options or {})
     plan = generate_schedule(seed, simulation.cluster.names, seconds, kinds) if schedule is None else schedule
     run = _Run(simulation, experiment, plan, seconds, clients)
     started = time.process_time()

@@ -4,7 +4,7 @@ Independent random draws multiply: a bug that needs one workload, one fault and 
 three to coincide. Here each run takes the values that the campaign has used least. Among those it prefers the
 ones that it has combined least with the run's other values, which is the greedy construction of a pairwise
 covering array (Cohen et al. 1997, AETG). Workloads, scenarios and failpoints bring the knobs and faults that
-they need. Times, targets and magnitudes stay random.
+they need. Times, targets and magnitudes stay random, and so do the members' own settings.
 
 Most runs are short, and inject their faults at events and failpoints (``event_faults``). Every third run has
 a timed scenario instead. The first ``OPENING_RUNS`` runs together use every feature workload, and
@@ -74,6 +74,7 @@ _PAUSES_MS: Final = (500, 1500, 2500)  # of the main workload
 _FOCUS_FRACTION: Final = 0.8
 _UNCONSTRAINED_FRACTION: Final = 0.05
 _PREFERRED_FRACTION: Final = 0.4  # fraction of a main workload's runs that have only one of its scenarios
+_UNIFORM_EVERY: Final = 5  # in one of this many runs, from the first on, all members have the same settings
 _CALM_EVERY: Final = 4  # one in this many runs adds no random faults, so that the others have their effect
 
 
@@ -140,6 +141,7 @@ class Design:
         self._runs += 1
         nodes = int(pick("size", self._sizes, self._sizes))
         plan = replace(self._template, seed=seed, nodes=nodes, fail_fast=True)
+        plan = replace(plan, mixed_settings=self._runs % _UNIFORM_EVERY != 1)
         if self._runs > COVERING_RUNS and rng.random() < _UNCONSTRAINED_FRACTION:
             return replace(plan, seconds=self._seconds or plan.seconds)
         main = plan.main_workload or pick("main", _MAIN, _WEIGHTS)

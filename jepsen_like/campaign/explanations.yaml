@@ -94,6 +94,12 @@ properties:
   TTL counts from the request:
     - A client relied on a lease for too long
     - The server may start a TTL as soon as the request arrives, so the client must count it from before the request.
+  load only delays renewals:
+    - Load ended a keep-alive stream
+    - Members queue their calls to the leader, so other calls may delay a renewal but must not fail it.
+  compaction cancels only slow watchers:
+    - A compaction canceled a watcher too early
+    - A member keeps compacted events until its existing watchers have had time to receive them.
   mutual exclusion:
     - Mutual exclusion violated
     - A lock or an election may have only one holder at a time, and a semaphore no more than its size.

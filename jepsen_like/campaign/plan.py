@@ -110,6 +110,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     faults: str = "all"
     schedule: Schedule | None = None
     knobs: dict[str, int] | None = None  # overrides (``sim.faults.knobs``); None: random
+    mixed_settings: bool = False  # each start of a member has its own (``sim.faults.mixed_settings``)
     mutation: str = ""
     against: str = ""  # command that accepts etcd's flags, to test real processes; see ``real.runner``
     endpoints: tuple[str, ...] = ()  # URLs of an existing cluster, see ``real.observe``
@@ -212,6 +213,7 @@ def run_plan(plan: Plan, trace: Callable[[bytes], None] | None = None) -> tuple[
             options={"corrupt_check_time": _CORRUPT_CHECK_SECONDS, **workload.options},
             upgrade=workload.upgrade,
             knobs=plan.knobs,
+            mixed_settings=plan.mixed_settings,
             until=plan.until,
             has_failed=(lambda: workload.recorder.has_anomaly) if plan.fail_fast else None,
             drill=stream(plan.seed, "campaign/drill").random() < _DRILL_FRACTION,

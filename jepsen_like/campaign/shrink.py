@@ -73,7 +73,7 @@ def shrink_plan(
     def one_round() -> None:
         shrinker.apply(stop_early, _fewer_workloads)
         _remove_operations(shrinker, _WHOLE_RUN_MS)  # early, because it makes all later runs cheaper
-        shrinker.apply(_no_knobs, stop_early)
+        shrinker.apply(_no_knobs, _same_settings, stop_early)
         shrinker.remove_faults()
         shrinker.apply(stop_early)
         _remove_operations(shrinker, *_IDLE_MS[:2])
@@ -124,6 +124,11 @@ def _shorter(plan: Plan) -> Iterator[Plan]:
 def _no_knobs(plan: Plan) -> Iterator[Plan]:
     if plan.knobs:
         yield replaced(plan, knobs={})
+
+
+def _same_settings(plan: Plan) -> Iterator[Plan]:
+    if plan.mixed_settings:
+        yield replaced(plan, mixed_settings=False)
 
 
 def _default_knobs(plan: Plan) -> Iterator[Plan]:

@@ -21,6 +21,7 @@ from . import (
     raft_reads,
     raft_stability,
     raft_votes,
+    shared_limits,
     state_machines,
     storage,
     tokens,
@@ -36,7 +37,7 @@ MUTATIONS: dict[str, Mutation] = {
     for module in (
         raft_votes, raft_logs, raft_members, raft_reads, raft_stability, storage, lease_auth, watches,
         clients, tokens, auto_compaction, v2, corruption_check, locks, state_machines, drivers,
-        deferred_work, liveness,
+        deferred_work, liveness, shared_limits,
     )
     for mutation in module.MUTATIONS
 }  # fmt: skip

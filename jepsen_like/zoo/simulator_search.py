@@ -40,6 +40,7 @@ class SearchHint(msgspec.Struct, frozen=True):
     once: bool = False  # the scenario occurs once per run, because overlapping ones would cost the quorum
     failpoint: str = ""  # instead of scenarios, a fault of this kind and the faults that lead to it
     knobs: Mapping[str, int] = {}  # override those that the seed generates
+    mixed_settings: bool = False  # as in ``Plan``
 
 
 #: The hint for each bug. A bug without an entry is searched with all scenarios; the rule checker
@@ -47,6 +48,9 @@ class SearchHint(msgspec.Struct, frozen=True):
 SEARCH_HINTS: Final[Mapping[str, SearchHint]] = MappingProxyType(
     {
         "single-node-early-read": SearchHint("scenarios:power-loss-all", (1,)),
+        "promise-forgotten-at-restart": SearchHint("scenarios:rolling-crash", (3,), mixed_settings=True),
+        "busy-peer-ends-keep-alive": SearchHint("all", (3,), "leases", seconds=3.0, mixed_settings=True),
+        "compaction-cancels-watchers": SearchHint("compact", (3,), "watchers", seconds=3.0),
         "single-node-skips-fsync": SearchHint("scenarios:power-loss-all", (1,), "register", 100),
         "applied-index-not-atomic": SearchHint("disk-errors:committer.commit.before", (3,), "txn"),
         "trust-page-cache": SearchHint("scenarios:trusted-page-cache", (3,), "register", 50, clients=1),
@@ -195,6 +199,7 @@ def _plans(mutation: str, first_seed: int, seeds: int, seconds: float | None) ->
             clients=hint.clients,
             faults=hint.scenarios,
             mutation=mutation,
+            mixed_settings=hint.mixed_settings,
         )
         if hint.knobs:
             plan = resolve_choices(plan)

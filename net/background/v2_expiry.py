@@ -131,7 +131,8 @@ class V2Expiry:
         if due:
             self._proposed.update(dict.fromkeys(path for path, _ in due))
             expiry = Expiry(int(self._clock.wall() * SECOND), tuple(due))
-            self._node.propose(Command.V2_EXPIRE, msgspec.msgpack.encode(expiry), self._done(due))
+            # A member with a higher --max-request-bytes may have accepted a path that exceeds this one's.
+            self._node.propose_internal(Command.V2_EXPIRE, msgspec.msgpack.encode(expiry), self._done(due))
 
     def _done(self, due: Sequence[tuple[str, int]]) -> Callable[[ApplyResult | RpcError], None]:
         def done(outcome: ApplyResult | RpcError) -> None:

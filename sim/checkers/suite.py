@@ -31,6 +31,7 @@ from .response_memory import ResponseMemoryChecker
 from .restart import RestartChecker
 from .safety import SafetyChecker
 from .serving import ServingChecker
+from .shared_limits import SharedLimitsChecker
 from .state import StateChecker
 
 __all__ = ["Checkers"]
@@ -72,6 +73,7 @@ class Checkers:
         self._evaluation = EvaluationChecker(sim, self._replay)
         self._rejections = RejectionChecker(sim, self._replay, self._evaluation)
         self._holders = LeaseHolderChecker(sim)
+        self._shared_limits = SharedLimitsChecker(sim)
         self._pending_work = PendingWorkChecker(sim)
         self._applied = 0  # the highest index that any member has applied
         self._replayed: list[Violation | None] = []  # the results of ``finish``
@@ -103,7 +105,7 @@ class Checkers:
     @contextmanager
     def observing(self) -> Iterator[None]:
         """Observe all clients. The run must be inside this context manager."""
-        with self._rejections.observing(), self._holders.observing():
+        with self._rejections.observing(), self._holders.observing(), self._shared_limits.observing():
             yield
 
     def attach(self, name: str) -> None:
@@ -117,6 +119,7 @@ class Checkers:
         self._state.attach(name, parts.node, services, is_alive)
         self._evaluation.attach(name, parts.node, services, is_alive)
         self._restart.attach(name, parts.committer, is_alive)
+        self._shared_limits.attach(name, parts.node)
         if process is not None:
             self._pending_work.attach(name, process)
 
@@ -147,7 +150,7 @@ class Checkers:
         """Whether a checker has found a violation so far."""
         if self._frozen:
             return False
-        checkers = (self._safety, self._evaluation, self._holders, *self._checkers)
+        checkers = (self._safety, self._evaluation, self._holders, self._shared_limits, *self._checkers)
         return any(self._replayed) or any(checker.violation for checker in checkers)
 
     def freeze(self) -> bool:
@@ -160,4 +163,5 @@ class Checkers:
         """Return the first violation of each checker. Call this after ``finish``."""
         found = [self._safety.finish(), *(one.violation for one in self._checkers if not self._frozen)]
         found += (*self._replayed, self._evaluation.violation, self._holders.violation)
+        found.append(self._shared_limits.violation)
         return [one for one in found if one]

@@ -98,6 +98,19 @@ def test_losing_any_bucket_of_the_backend_changes_the_hash(bucket: str) -> None:
     assert mismatches(populated(), restarted(populated(), without=bucket))
 
 
+def test_names_in_the_initial_cluster_do_not_change_the_hash_until_a_member_publishes_its_own() -> None:
+    """The cluster ID covers the peer URLs of ``--initial-cluster``, but members may differ in its names."""
+    machines = {"b": Machine(), "second": Machine()}
+    for name, machine in machines.items():
+        for bootstrap in bootstrap_entries([(1, "a", ("http://a",)), (2, name, ("http://b",))]):
+            machine.apply(bootstrap)
+    assert mismatches(*machines.values()) == []
+    for name, machine in machines.items():
+        published = internal.MemberAttributes(member_id=2, name=name, client_urls=["http://b:2379"])
+        apply(machine, Command.MEMBER_ATTRIBUTES, published)
+    assert mismatches(*machines.values()) == ["members"]
+
+
 def test_the_apply_version_changes_the_hash() -> None:
     other = populated()
     other.apply_version.active += 1

@@ -1,4 +1,4 @@
-"""Safety does not depend on equal settings: tests for "Settings that differ" in docs/operations.md."""
+"""Safety does not depend on equal settings (docs/operations.md, "Flags that differ between members")."""
 
 from __future__ import annotations
 
@@ -7,7 +7,12 @@ from typing import Any
 import pytest
 
 from tercet.core.errors import Corruption, TercetError
-from tercet.sim.cluster import Cluster
+from tercet.core.rpc_errors import RpcError
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.jepsen_like.workloads.clients.v2 import V2Client
+from tercet.net.client.rpc import Put, open_client
+from tercet.sim.cluster import SIGNED_TOKENS, Cluster
+from tercet.sim.faults.operator import call_unary
 from tercet.sim.simulation import Simulation
 from tercet.sim.world.world import SimWorld
 
@@ -103,3 +108,109 @@ def test_member_with_a_damaged_promise_does_not_start() -> None:
         assert isinstance(error, Corruption) and "vote-promise should hold a number" in str(error)
 
     in_cluster(test, read_only_lease=True)
+
+
+def test_all_members_apply_what_exceeds_their_own_request_limits() -> None:
+    """n1 leads with small limits. The member that receives a request decides on it."""
+    simulation = mixed_cluster(
+        {}, n1={"max_request_bytes": 1000, "max_txn_ops": 2, "election_timeout_ms": 2000}
+    )
+    cluster = simulation.cluster
+    puts = [Put(b"k%d" % number, b"v" * 1000) for number in range(5)]
+
+    async def test() -> None:
+        await make_leader(simulation.sim, cluster, "n1")
+        async with (
+            cluster.client("c1", cluster.endpoints[:1]) as strict,
+            cluster.client("c2", cluster.endpoints[1:2]) as lenient,
+        ):
+            with pytest.raises(RpcError, match="too many operations"):
+                await strict.txn((), [Put(put.key) for put in puts])
+            await lenient.txn((), puts)
+            assert (await strict.get(b"k", range_end=b"l")).count == 5
+            assert (await strict.lease_grant(1)).ttl == 3
+            short = await lenient.lease_grant(1)
+            assert short.ttl == await strict.lease_keep_alive_once(short.id) == 2
+
+    run_checked(simulation, test)
+
+
+def test_leader_expires_a_v2_key_whose_path_exceeds_its_request_limit() -> None:
+    simulation = mixed_cluster({"enable_v2": True}, n1={"max_request_bytes": 1000, "enable_v2": False})
+    sim = simulation.sim
+    path = "/" + "x" * 2000
+
+    async def test() -> None:
+        await make_leader(sim, simulation.cluster, "n1")
+        async with V2Client(sim.world_for("c1"), "n2") as client:
+            assert (await client.request("PUT", path, value="v", ttl=1)).status == 201
+            await sim.sleep(3.0)
+            assert (await client.request("GET", path)).status == 404
+
+    run_checked(simulation, test)
+
+
+def test_member_stores_what_exceeds_its_own_quota_and_its_alarm_applies_to_all() -> None:
+    simulation = mixed_cluster({}, n1={"quota_backend_bytes": 50_000})
+    cluster = simulation.cluster
+
+    async def test() -> None:
+        async with (
+            cluster.client("c1", cluster.endpoints[:1]) as small,
+            cluster.client("c2", cluster.endpoints[1:2]) as large,
+        ):
+            await large.put(b"k", b"v" * 100_000)
+            await simulation.sim.sleep(0.5)
+            assert len((await small.get(b"k")).kvs[0].value) == 100_000
+            for client in (small, large):
+                with pytest.raises(RpcError, match="database space exceeded"):
+                    await client.put(b"other", b"v")
+
+    run_checked(simulation, test)
+
+
+def test_leader_without_checkpoints_clears_those_of_its_predecessor_when_it_renews() -> None:
+    """Otherwise the next leader would resume from the checkpoint, and expire the renewed lease early."""
+    simulation = mixed_cluster({}, n1={"enable_lease_checkpoint": True, "lease_checkpoint_interval": 1.0})
+    sim = simulation.sim
+    cluster = simulation.cluster
+
+    async def test() -> None:
+        await make_leader(sim, cluster, "n1")
+        async with cluster.client("c1") as client:
+            lease = await client.lease_grant(10)
+            await sim.sleep(6.0)
+            await make_leader(sim, cluster, "n2")
+            assert (await client.lease_time_to_live(lease.id)).ttl < 8
+            await client.lease_keep_alive_once(lease.id)
+            await make_leader(sim, cluster, "n3")
+            assert (await client.lease_time_to_live(lease.id)).ttl >= 9
+
+    run_checked(simulation, test)
+
+
+def test_member_rejects_a_token_of_another_kind_and_accepts_a_password_of_another_cost() -> None:
+    simulation = mixed_cluster({}, n1={"auth_token": SIGNED_TOKENS, "bcrypt_cost": 5})
+    cluster = simulation.cluster
+    world = simulation.sim.world_for("c1")
+
+    async def test() -> None:
+        async with cluster.client("c1", cluster.endpoints[:1]) as client:
+            await call_unary(client, "Auth/UserAdd", rpc.AuthUserAddRequest(name="root", password="secret"))
+            await call_unary(
+                client, "Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user="root", role="root")
+            )
+            await call_unary(client, "Auth/AuthEnable", rpc.AuthEnableRequest())
+        async with (
+            open_client(world, cluster.endpoints[:1], login=("root", "secret")) as signed,
+            open_client(world, cluster.endpoints[1:2], login=("root", "secret")) as simple,
+        ):
+            await signed.put(b"k", b"1")
+            await simple.put(b"k", b"2")
+            for owner, other in ((signed, simple), (simple, signed)):
+                connection = await other.connection()
+                request = rpc.RangeRequest(key=b"k").SerializeToString()
+                with pytest.raises(RpcError, match="invalid auth token"):
+                    await connection.unary("/etcdserverpb.KV/Range", request, owner.metadata)
+
+    run_checked(simulation, test)

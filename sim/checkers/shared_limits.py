@@ -1,0 +1,125 @@
+"""Check that a limit which clients share does not end the stream of a client that stays within its share.
+
+Clients retry an ended stream, and faults end streams too, so a history does not show these failures. This
+checker sees why a member ends a stream:
+
+- A keep-alive stream ends with "too many requests" only if the member's pending renewals are at their limit.
+  The load of the leader, or of the connection to it, only delays a renewal.
+- A compaction cancels an existing watcher only after its client has had time to receive the events.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from math import inf
+from typing import Final
+from unittest.mock import patch
+
+from tercet.core import rpc_errors
+from tercet.core.mvcc.store import Store
+from tercet.core.rpc_errors import RpcError
+from tercet.net.node.node import Node
+from tercet.net.server.services.renewals import Renewals, _Progress
+from tercet.net.server.services.watch import _Stream
+from tercet.net.server.services.watcher import Watcher
+
+from ..violation import Checker, Violation
+from ..world.host import CURRENT_PROCESS
+from ..world.world import SimWorld
+
+__all__ = ["SharedLimitsChecker"]
+
+_MARGIN_SECONDS: Final = 0.06  # a member counts the wait in checks, of which the first is immediate
+
+
+class _Compactions:
+    """The compactions that one incarnation of a member has applied."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._store = node.machine.store
+        # Ascending revisions, with times on the member's clock. The first is that of the start.
+        self._times = [(self._store.compacted, -inf)]
+        node.on_applied.append(self._observe)
+
+    def _observe(self) -> None:
+        store = self._node.machine.store
+        if store is not self._store:  # a snapshot has no older history
+            self._store = store
+            self._times = [(store.compacted, -inf)]
+        elif store.compacted != self._times[-1][0]:
+            self._times.append((store.compacted, self._node._world.clock.monotonic()))
+
+    def seconds_since(self, revision: int) -> float:
+        """Return for how long ``revision`` has been compacted: infinity if it was from the start, or 0."""
+        self._observe()
+        now = self._node._world.clock.monotonic()
+        return next((now - time for compacted, time in self._times if compacted > revision), 0.0)
+
+
+class SharedLimitsChecker:
+    """``violation`` is the first stream that a member has ended without cause, or None."""
+
+    def __init__(self, sim: SimWorld) -> None:
+        self.violation: Violation | None = None
+        self._sim = sim
+        # Of the latest incarnation, by host.
+        self._compactions: dict[str, _Compactions] = {}
+        # Whether a member is rejecting renewals at its own limit right now.
+        self._is_at_limit = False
+
+    def attach(self, name: str, node: Node) -> None:
+        """Observe the member that has just started on a host."""
+        self._compactions[name] = _Compactions(node)
+
+    @contextmanager
+    def observing(self) -> Iterator[None]:
+        """Observe all members of this process while the body runs."""
+        enqueue = Renewals._enqueue
+        record_error = _Progress.record_error
+        cancel = _Stream._cancel_compacted
+
+        def observed_enqueue(renewals: Renewals, progress: _Progress, positions: Sequence[int]) -> None:
+            self._is_at_limit = renewals._pending.total >= renewals._pending_max
+            enqueue(renewals, progress, positions)
+            self._is_at_limit = False
+
+        def observed_error(progress: _Progress, position: int, error: RpcError) -> None:
+            if error == rpc_errors.TOO_MANY_REQUESTS and not self._is_at_limit:
+                detail = f'it ended a keep-alive stream with "{error.message}" below its limit on renewals'
+                self._report("load only delays renewals", detail)
+            record_error(progress, position, error)
+
+        def observed_cancel(stream: _Stream, watcher: Watcher, store: Store) -> None:
+            self._check_cancellation(stream, watcher)
+            cancel(stream, watcher, store)
+
+        with (
+            patch.object(Renewals, "_enqueue", observed_enqueue),
+            patch.object(_Progress, "record_error", observed_error),
+            patch.object(_Stream, "_cancel_compacted", observed_cancel),
+        ):
+            yield
+
+    def _check_cancellation(self, stream: _Stream, watcher: Watcher) -> None:
+        process = CURRENT_PROCESS.get(None)
+        compactions = None if process is None else self._compactions.get(process.host.name)
+        oldest = watcher.oldest_unsent
+        if compactions is None or oldest is None or oldest < watcher._compacted:  # it began too late
+            return
+        limits = stream._service.limits
+        allowed = min(limits.watch_stall_ms, limits.watch_retention_ms) / 1000
+        waited = compactions.seconds_since(oldest)
+        if waited < allowed - _MARGIN_SECONDS:
+            client = "had unread responses" if stream.waits_for_client else "had read everything"
+            self._report(
+                "compaction cancels only slow watchers",
+                f"it canceled a watcher at revision {oldest} only {waited:.3f} s after the compaction, "
+                f"instead of waiting for {allowed:g} s; the client {client}",
+            )
+
+    def _report(self, rule: str, detail: str) -> None:
+        process = CURRENT_PROCESS.get(None)
+        if process is not None and process.alive and not self.violation:
+            self.violation = Violation(Checker.DRIVER, rule, detail, process.host.name, self._sim.now)
