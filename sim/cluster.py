@@ -265,7 +265,7 @@ class Cluster:
         return program
 
     def _varied(self, world: World, config: MemberConfig) -> MemberConfig:
-        """Return the configuration for one start of a member, and log its own settings for the report."""
+        """Return the configuration for one start of a member, and log its own settings."""
         if self.vary is None:
             return config
         name = config.name

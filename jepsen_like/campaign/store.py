@@ -115,7 +115,7 @@ def describe_run(directory: Path, outcome: RunResult, record: Record) -> list[st
         f"{plan.seconds:g} s of faults" + (f", mutation {plan.mutation}" if plan.mutation else ""),
         "",
         f"knobs     {', '.join(f'{name} {size}' for name, size in (plan.knobs or {}).items()) or 'default'}",
-        *(["settings  differ between members and starts; see their logs"] if plan.mixed_settings else []),
+        *(["settings  differ between members and starts; see logs.jsonl"] if plan.mixed_settings else []),
         f"schedule  {counted(len(plan.all_faults), 'fault')}"
         + (", timed from the first election" if plan.all_faults else ""),
         *(f"  {line}" for line in describe_schedule(plan.all_faults)),
