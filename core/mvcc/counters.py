@@ -26,13 +26,16 @@ class Counters:
         "ranges",
         "response_bytes",
         "txns",
+        "unsaved_kept_bytes",
     )
 
     def __init__(self) -> None:
+        #: The values that ``ignore_value`` has copied, which no entry holds. A backend commit subtracts them.
+        self.unsaved_kept_bytes = 0
         self.clear()
 
     def clear(self) -> None:
-        """Reset all counters, to exclude the replay of the log."""
+        """Reset the totals, to exclude the replay of the log."""
         self.puts = self.deletes = self.ranges = self.txns = 0
         self.put_bytes = 0  # of keys and values
         self.response_bytes = 0  # built by incremental reads, which measure their memory with it

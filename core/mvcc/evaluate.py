@@ -12,6 +12,7 @@ state at the first step. Most finish in one step.
 from __future__ import annotations
 
 from collections.abc import Container
+from typing import Final
 
 from .. import rpc_errors
 from ..wire.proto import rpc_pb2 as rpc
@@ -26,6 +27,10 @@ from .store import Store
 from .write_txn import WriteTxn
 
 __all__ = ["evaluate_delete", "evaluate_put", "evaluate_txn"]
+
+#: Limit on the encoded records whose values one transaction copies with ``ignore_value``. A single one may be
+#: larger. It decides the result of an entry, so it is not a setting.
+KEPT_BYTES_MAX: Final = 32 << 20
 
 
 def evaluate_put(
@@ -53,6 +58,8 @@ def evaluate_put(
         counters.txns += 1
     counters.puts += 1
     counters.put_bytes += len(key) + len(value)
+    if request.ignore_value:
+        counters.unsaved_kept_bytes += len(value)
     revision = store.revision + 1
     if previous is None:
         record = make_record(key, revision, revision, 0, 1, value, lease)
@@ -88,15 +95,18 @@ def evaluate_txn(
         writes: False for a read-only transaction, which counts as one unit of work.
 
     Raises:
-        RpcError: An operation is invalid (KEY_NOT_FOUND, LEASE_NOT_FOUND, COMPACTED, FUTURE_REVISION). The
-            transaction has no effect.
+        RpcError: An operation is invalid (KEY_NOT_FOUND, LEASE_NOT_FOUND, COMPACTED, FUTURE_REVISION), or
+            REQUEST_TOO_LARGE (see ``KEPT_BYTES_MAX``). The transaction has no effect.
     """
     before = counters.operations
     txn, pace = WriteTxn(store), Pace()
     execution = _Execution(txn, counters, pace)
     try:
         branch = yield from select_branch(txn, request, counters, pace)
-        yield from _check_operations(branch, txn, leases, counters, pace)
+        kept: list[Record] = []
+        yield from _check_operations(branch, txn, leases, counters, pace, kept)
+        if len(kept) > 1:
+            yield from _check_kept_bytes(txn, kept, pace)
         if writes:
             counters.end(before)
             before = counters.operations
@@ -119,22 +129,41 @@ def _resolve_ignored(view: Readable, previous: Record | None, request: rpc.PutRe
 
 
 def _check_operations(
-    branch: Branch, view: Readable, leases: Container[int], counters: Counters, pace: Pace
+    branch: Branch, view: Readable, leases: Container[int], counters: Counters, pace: Pace, kept: list[Record]
 ) -> Steps[None]:
-    """Raise the ``RpcError`` of the first invalid operation of a branch, as etcd 3.7 does."""
+    """Raise the ``RpcError`` of the first invalid operation of a branch, as etcd 3.7 does.
+
+    Args:
+        kept: Receives the records whose values the puts keep.
+    """
     for operation in branch.operations:
         if type(operation) is rpc.PutRequest:
             if operation.lease and operation.lease not in leases:
                 raise rpc_errors.LEASE_NOT_FOUND.with_traceback(None)
             if operation.ignore_value or operation.ignore_lease:
                 counters.ranges += 1
-                if view.latest(operation.key) is None:
+                previous = view.latest(operation.key)
+                if previous is None:
                     raise rpc_errors.KEY_NOT_FOUND.with_traceback(None)
+                if operation.ignore_value:
+                    kept.append(previous)
         elif type(operation) is rpc.RangeRequest:
             _check_revision(operation.revision, view)
         elif type(operation) is Branch:
-            yield from _check_operations(operation, view, leases, counters, pace)
+            yield from _check_operations(operation, view, leases, counters, pace, kept)
         if pace.add():
+            yield
+
+
+def _check_kept_bytes(txn: WriteTxn, kept: list[Record], pace: Pace) -> Steps[None]:
+    """Raise REQUEST_TOO_LARGE if the records exceed ``KEPT_BYTES_MAX``. Holds one value at a time."""
+    total = 0
+    for record in kept:
+        size = len(txn.data_of(record, keep=False))
+        total += size
+        if total > KEPT_BYTES_MAX:
+            raise rpc_errors.REQUEST_TOO_LARGE.with_traceback(None)
+        if pace.add(size=size):
             yield
 
 
@@ -196,6 +225,8 @@ def _put(txn: WriteTxn, request: rpc.PutRequest, counters: Counters) -> int:
     size = len(key) + len(value)
     counters.puts += 1
     counters.put_bytes += size
+    if request.ignore_value:
+        counters.unsaved_kept_bytes += len(value)
     txn.put(key, value, lease)
     return size
 

@@ -8,16 +8,26 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from .. import rpc_errors
 from ..rpc_errors import RpcError
 from ..wire.proto import rpc_pb2 as rpc
 from .incremental import Pace, Steps
 
-__all__ = ["check_compaction", "check_delete", "check_put", "check_range", "check_txn"]
+__all__ = ["TxnSummary", "check_compaction", "check_delete", "check_put", "check_range", "check_txn"]
 
 _SORT_ORDERS = frozenset(rpc.RangeRequest.SortOrder.values())
 _SORT_TARGETS = frozenset(rpc.RangeRequest.SortTarget.values())
+
+
+class TxnSummary(NamedTuple):
+    """What the branches of a valid transaction can do, including nested ones."""
+
+    #: If false, the transaction needs no log entry.
+    can_write: bool
+    #: The number of puts with ``ignore_value``.
+    kept_values: int
 
 
 def check_range(request: rpc.RangeRequest) -> RpcError | None:
@@ -52,25 +62,25 @@ def check_compaction(revision: int, compacted: int, newest: int) -> RpcError | N
     return rpc_errors.FUTURE_REVISION if revision > newest else None
 
 
-def check_txn(request: rpc.TxnRequest, max_operations: int) -> Steps[bool]:
+def check_txn(request: rpc.TxnRequest, max_operations: int) -> Steps[TxnSummary]:
     """Check a transaction's size and operations, and that it writes no key twice.
 
     Args:
         max_operations: The maximum length of a list of comparisons or operations. Nested transactions get
             what their parent leaves over.
 
-    Returns:
-        Whether a branch can write. If none can, the transaction needs no log entry.
-
     Raises:
         RpcError: The transaction is invalid.
     """
-    pace, writes = Pace(), False
+    pace = Pace()
+    can_write = False
+    kept_values = 0
     for branch in (yield from _read_branches(request, max_operations, pace)):
         if branch.can_write:
-            writes = True
+            can_write = True
+            kept_values += branch.kept_values
             yield from branch.check_duplicates(pace)
-    return writes
+    return TxnSummary(can_write, kept_values)
 
 
 def _read_branches(request: rpc.TxnRequest, max_operations: int, pace: Pace) -> Steps[list[_Writes]]:
@@ -134,10 +144,11 @@ class _Writes:
     The two branches of a nested transaction exclude each other, so the same key may be put in both.
     """
 
-    __slots__ = ("_deletes", "_nested", "_puts", "can_write")
+    __slots__ = ("_deletes", "_nested", "_puts", "can_write", "kept_values")
 
     def __init__(self) -> None:
         self.can_write = False
+        self.kept_values = 0  # see ``TxnSummary``
         self._puts: list[bytes] = []
         self._deletes = _KeyRanges()
         self._nested: list[list[_Writes]] = []  # the branches of each nested transaction
@@ -150,6 +161,7 @@ class _Writes:
         if kind == "request_put":
             put = operation.request_put
             self._puts.append(put.key)
+            self.kept_values += put.ignore_value
             return check_put(put)
         if kind == "request_delete_range":
             delete = operation.request_delete_range
@@ -162,6 +174,7 @@ class _Writes:
         """Record the branches of a nested transaction."""
         if any(branch.can_write for branch in branches):
             self.can_write = True
+            self.kept_values += sum(branch.kept_values for branch in branches)
             self._nested.append(branches)
 
     def check_duplicates(self, pace: Pace) -> Steps[None]:

@@ -130,8 +130,10 @@ class Committer:
     def unsaved_bytes(self) -> int:
         """Estimate the bytes that were applied but not committed. Unless it is 0, a commit will follow."""
         assert self._node is not None
-        is_behind = self._node.machine.applied_index != self.meta.index
-        return self._storage.written_bytes - self._saved_wal_bytes if is_behind else 0
+        machine = self._node.machine
+        if machine.applied_index == self.meta.index:
+            return 0
+        return self._storage.written_bytes - self._saved_wal_bytes + machine.counters.unsaved_kept_bytes
 
     def view(self) -> tuple[SnapshotMeta, BackendView]:
         """Return snapshot metadata and a consistent view. The caller closes the view.
@@ -371,6 +373,7 @@ class Committer:
     async def _commit(self, node: Node) -> None:
         machine, state = node.machine, node.state
         changes, wal_bytes = machine.take_rows(), self._storage.written_bytes
+        kept_bytes = machine.counters.unsaved_kept_bytes
         meta = self._next_meta(machine, state)
         records = ChunkCommit(self.backend, self._chunks, machine.store)
         await _run_in_steps(records.prepare(clean=not self._compaction.is_midway(machine)))
@@ -391,6 +394,7 @@ class Committer:
         await stall(self._world, self._world.probe.point("committer.commit.after"))
         self._world.probe.observe("etcd_disk_backend_commit_duration_seconds", clock.monotonic() - started)
         self.meta, self._saved_wal_bytes = meta, wal_bytes
+        machine.counters.unsaved_kept_bytes -= kept_bytes
         for first in range(0, len(records.records), _SETTLE_BATCH):
             if first:
                 await trio.lowlevel.checkpoint()

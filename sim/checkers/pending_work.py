@@ -230,7 +230,8 @@ class _Member:
             yield "WatchRetention sleeps although it delays a compaction"
         if self._router._queue and self._router._waker.task is not None:
             yield "Router sleeps although calls are queued"
-        if self._leader._queue and self._leader._waker.task is not None and self._can_serve_calls():
+        is_leader_idle = self._leader._waker.task is not None and not self._leader._awaits_commit
+        if self._leader._queue and is_leader_idle and self._can_serve_calls():
             yield "Leader sleeps although calls are queued"
         if self._maintenance._defragmented is not None and self._maintenance._waker.task is not None:
             yield "MaintenanceService sleeps although a defragmentation is requested"

@@ -95,11 +95,11 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     "WatchRetention": "_pin",
     "WatchService": "_streams _need_leader long_read",
     "Watchers": "_by_path count",
-    "WriteQueue": "_writes _queued_bytes",
+    "WriteQueue": "_writes _queued_bytes _reserved_bytes",
     "WriteResponses": "_pinned",
     # User state machines.
     "AttemptChecks": "_asking",
-    "Leader": "_queue _held _suspects _in_flight _queued_bytes _partial_bytes _should_pause",
+    "Leader": "_queue _held _suspects _in_flight _queued_bytes _partial_bytes _should_pause _awaits_commit",
     "MachineEventService": "_waiting",
     "MachineExportService": "_exports",
     "Queries": "_queues _queued_bytes",

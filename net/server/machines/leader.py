@@ -74,6 +74,16 @@ class Recipient(Protocol):
         """Whether so many of its results are in memory that no more should be produced."""
 
 
+class Backpressure(Protocol):
+    """Makes entries wait while the backend is behind (``services.write_queue``)."""
+
+    def admits_entry(self) -> bool:
+        """Return whether an entry may be evaluated now. If not, a commit of the backend will follow."""
+
+    def count_entry(self, size: int) -> None:
+        """Record that an entry of ``size`` bytes was proposed."""
+
+
 class _Pending(Progress):
     """A request that the leader has accepted. ``done`` is None once it has been called."""
 
@@ -116,12 +126,15 @@ class Leader:
         parts: MemberParts,
         definitions: Mapping[str, Definition],
         quota: Quota,
+        backpressure: Backpressure,
         call_seconds: float,
     ) -> None:
         self._world = world
         self._node = node = parts.node
         self._definitions = definitions
         self._quota = quota
+        self._backpressure = backpressure
+        self._awaits_commit = False  # the next entry waits for the backend
         self._call_seconds = call_seconds
         self._waker = Waker()
         self.rollout = Rollout(world, parts, definitions, self._waker.wake)
@@ -143,6 +156,7 @@ class Leader:
         world.probe.add_source(self._samples)
         node.on_applied.append(self._on_applied)
         node.on_soft_state.append(self._on_new_state)
+        parts.committer.on_commit.append(self._on_commit)
 
     def submit(
         self, request: Request, deadline: float, done: Done, recipient: Recipient,
@@ -184,6 +198,10 @@ class Leader:
         self.rollout.reset()
         self._waker.wake()
 
+    def _on_commit(self) -> None:
+        if self._awaits_commit:
+            self._waker.wake()
+
     def _on_applied(self) -> None:
         groups = self._node.machine.custom.groups
         if TIME in groups and groups[TIME][b""] is not self._time_row:
@@ -217,6 +235,9 @@ class Leader:
                     await clock.sleep(_POLL_SECONDS)
                 evaluator = self._current_evaluator()
                 if evaluator is not None and self._has_work(evaluator):
+                    if not self._backpressure.admits_entry():
+                        await self._await_commit()
+                        continue
                     await self._evaluate(evaluator)
                     if evaluator.attempts.questions:
                         self._checks.start(nursery, evaluator.attempts)
@@ -233,6 +254,14 @@ class Leader:
         finally:
             for pending in (*self._queue, *self._held, *self._suspects):
                 self._finish(pending, rpc_errors.STOPPED)
+
+    async def _await_commit(self) -> None:
+        """Fail the requests that have timed out, and sleep until the backlog may have shrunk."""
+        self._reject_waiting()
+        self._awaits_commit = True
+        with self._world.clock.timeout(_POLL_SECONDS):
+            await self._waker.sleep()
+        self._awaits_commit = False
 
     def _current_evaluator(self) -> Evaluator | None:
         """Return the evaluator if this member may evaluate now."""
@@ -343,6 +372,7 @@ class Leader:
             parts = [(one, one.is_complete or one.error is not None) for one in (*started, *denied)]
             self._in_flight += evaluator is self._evaluator
             self._quota.count(len(payload))
+            self._backpressure.count_entry(len(payload))
             done = partial(self._on_result, evaluator, parts, evaluator.attempts.take_written())
             node.propose_internal(Command.MACHINE_WRITES, payload, done)
 

@@ -88,7 +88,9 @@ class Services:
             world, node, responses, authenticator, self.leases, leader, quota, reads,
             election_timeout_ms=config.election_timeout_ms, limits=limits,
         )  # fmt: skip
-        self._machines = MachineService(world, parts, config, responses, authenticator, quota)
+        self._machines = MachineService(
+            world, parts, config, responses, authenticator, quota, self.write_queue
+        )
         self._machine_events = MachineEventService(world.clock, node, [one.name for one in config.machines])
 
         methods = Dispatcher(world.probe, node, authenticator, responses, reads)

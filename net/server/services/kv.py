@@ -15,7 +15,7 @@ from typing import TypeAlias
 from tercet.core.auth.authorize import check_delete as check_delete_permission
 from tercet.core.auth.authorize import check_keys, check_user, end_to_check, narrow_empty_ranges, require_txn
 from tercet.core.auth.values import READ
-from tercet.core.machine import Command, Machine
+from tercet.core.machine import ApplyResult, Command, Machine
 from tercet.core.mvcc.incremental import Pace, Steps, run_first_step
 from tercet.core.mvcc.validate import check_delete, check_put, check_range, check_txn
 from tercet.core.rpc_errors import AUTH_OLD_REVISION, RpcError
@@ -32,7 +32,7 @@ from ..read_scheduler import ReadScheduler
 from .base import ResponseWriter
 from .caller import Caller, Reply
 from .declare import Access, callback, unary
-from .write_queue import WriteQueue
+from .write_queue import KEPT_VALUE_BYTES, WriteQueue
 from .write_responses import WriteResponses
 
 __all__ = ["KvService"]
@@ -40,9 +40,10 @@ __all__ = ["KvService"]
 #: Of a read-only transaction, which can repeat a range and so be thousands of times larger than the store.
 TXN_RESPONSE_BYTES_MAX = 64 << 20
 
-#: A valid transaction, its estimated cost in bytes if it can write (else None), and whether it has empty
-#: ranges that must be authorized first (``authorize.end_to_check``).
-_CheckedTxn: TypeAlias = tuple[rpc.TxnRequest, int | None, bool]
+#: A valid transaction, its estimated cost in bytes if it can write (else None), its number of puts with
+#: ``ignore_value``, and whether it has empty ranges that must be authorized first
+#: (``authorize.end_to_check``).
+_CheckedTxn: TypeAlias = tuple[rpc.TxnRequest, int | None, int, bool]
 
 _parse_range = rpc.RangeRequest.FromString
 _parse_put = rpc.PutRequest.FromString
@@ -104,7 +105,7 @@ class KvService:
         request = _parse_put(call.message)
         if error := check_put(request):
             raise error.with_traceback(None)
-        self._write(call, _PUT, put_cost(request) if self._quota.near_limit else 0)
+        self._write(call, _PUT, put_cost(request) if self._quota.near_limit else 0, request.ignore_value)
 
     @callback("/etcdserverpb.KV/DeleteRange", access=Access.BY_REQUEST)
     def delete_range(self, call: UnaryCall) -> None:
@@ -116,7 +117,7 @@ class KvService:
             request.range_end = b""
             user = self._authenticator.identify(call)
             self._authenticator.require(user, partial(check_delete_permission, request=request))
-        self._write(call, Command.DELETE_RANGE, 0)
+        self._write(call, Command.DELETE_RANGE, 0, 0)
 
     @callback("/etcdserverpb.KV/Txn", access=Access.BY_REQUEST)
     def txn(self, call: UnaryCall) -> None:
@@ -139,44 +140,64 @@ class KvService:
     def _check_txn(self, call: UnaryCall) -> Steps[_CheckedTxn]:
         request = rpc.TxnRequest.FromString(call.message)
         cost = None
-        if (yield from check_txn(request, self._max_txn_ops)):
+        summary = yield from check_txn(request, self._max_txn_ops)
+        if summary.can_write:
             cost = (yield from txn_cost(request, Pace())) if self._quota.near_limit else 0
         narrowed = self._node.machine.auth.enabled and (yield from narrow_empty_ranges(request, Pace()))
-        return request, cost, narrowed
+        return request, cost, summary.kept_values, narrowed
 
     def _run_txn(self, call: UnaryCall, checked: _CheckedTxn) -> None:
         """Propose a transaction. A read-only one bypasses the log."""
-        request, cost, narrowed = checked
+        request, cost, kept_values, narrowed = checked
         if narrowed:
             machine = self._node.machine
             steps = require_txn(machine.auth, self._authenticator.identify(call), request, machine.lessor)
-            self._read_scheduler.enqueue(call, steps, lambda _: self._run_txn(call, (request, cost, False)))
+            self._read_scheduler.enqueue(
+                call, steps, lambda _: self._run_txn(call, (request, cost, kept_values, False))
+            )
         elif cost is not None:
-            self._write(call, _TXN, cost)
+            self._write(call, _TXN, cost, kept_values)
         elif _is_serializable(request):
             self._reply_incrementally(call, partial(self._read_txn, call), TXN_RESPONSE_BYTES_MAX)
         else:
             read = (partial(self._read_txn, call), TXN_RESPONSE_BYTES_MAX)
             self._node.read_index(partial(self._resume, call, self._reply_incrementally, read), call.deadline)
 
-    def _write(self, call: UnaryCall, kind: int, cost: int) -> None:
-        """Propose a write now, or when it is its turn. ``cost`` is for the quota; 0 skips that check."""
+    def _write(self, call: UnaryCall, kind: int, cost: int, kept_values: int) -> None:
+        """Propose a write now, or when it is its turn.
+
+        Args:
+            cost: For the quota; 0 skips that check.
+            kept_values: Its number of puts with ``ignore_value``.
+        """
         queue = self._write_queue
-        size = len(call.message)
+        size = len(call.message) + kept_values * KEPT_VALUE_BYTES
         queue.credit -= size
         if queue.credit >= 0 or queue.admits(size):
-            self._propose(kind, cost, call, call.deadline)
+            self._propose(kind, cost, kept_values, call, call.deadline)
         else:
             self._authenticator.require(self._authenticator.identify(call), check_user)
-            queue.enqueue(call, partial(self._propose, kind, cost))
+            queue.enqueue(call, partial(self._propose, kind, cost, kept_values))
 
-    def _propose(self, kind: int, cost: int, call: UnaryCall, deadline: float | None) -> None:
+    def _propose(
+        self, kind: int, cost: int, kept_values: int, call: UnaryCall, deadline: float | None
+    ) -> None:
         if cost and self._quota.reject_if_full(cost, partial(self._finish, call)):
             return
         payload = call.message
         if self._node.machine.auth.enabled or self._always_authenticates:
             kind, payload = as_user(self._authenticator.identify(call), kind, payload)
-        self._node.propose(kind, payload, partial(self._finish, call), deadline, call.client)
+        if kept_values:
+            done = partial(self._release_and_finish, self._write_queue.reserve(kept_values), call)
+        else:
+            done = partial(self._finish, call)
+        self._node.propose(kind, payload, done, deadline, call.client)
+
+    def _release_and_finish(
+        self, release: Callable[[], None], call: UnaryCall, outcome: ApplyResult | RpcError
+    ) -> None:
+        release()
+        self._finish(call, outcome)
 
     def _read_txn(self, call: UnaryCall, machine: Machine) -> Steps[tuple[int, list[bytes]]]:
         request = rpc.TxnRequest.FromString(call.message)

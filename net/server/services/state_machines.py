@@ -52,6 +52,7 @@ from ...call import UnaryCall
 from .base import ResponseWriter
 from .caller import Caller, Reply
 from .declare import Access, callback, unary
+from .write_queue import WriteQueue
 
 __all__ = ["MachineService"]
 
@@ -64,14 +65,16 @@ class MachineService:
 
     def __init__(
         self, world: World, parts: MemberParts, config: MemberConfig, responses: ResponseWriter,
-        authenticator: Authenticator, quota: Quota,
+        authenticator: Authenticator, quota: Quota, write_queue: WriteQueue,
     ) -> None:  # fmt: skip
         self._rng = world.rng
         self._node = parts.node
         self._responses = responses
         self._authenticator = authenticator
         self._definitions: Mapping[str, Definition] = {one.name: one for one in config.machines}
-        self._leader = Leader(world, parts, self._definitions, quota, config.machine_call_timeout)
+        self._leader = Leader(
+            world, parts, self._definitions, quota, write_queue, config.machine_call_timeout
+        )
         self._router = Router(world.clock, parts, self._leader)
         self._queries = Queries(
             world, parts, self._definitions, self._router.submit, config.machine_call_timeout

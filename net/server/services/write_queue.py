@@ -1,10 +1,13 @@
-"""Backpressure for the writes of keys, in both APIs: they wait while the log or the backend is behind.
+"""Backpressure for writes, also those of state machines: they wait while the log or the backend is behind.
 
 From its proposal to the backend's commit, a write is in memory several times: in the request, the log, the
 store and the backend's transaction. The *backlog* estimates the bytes in that state. While it exceeds its
 limit, further writes wait here, where they exist once, and connections take turns.
 
 A waiting write has not been proposed, so its errors are definite.
+
+Two kinds of small requests can write much. A put with ``ignore_value`` counts as large until it is applied,
+and then with the value that it has copied. The commands of state machines wait in the leader's own queue.
 """
 
 from __future__ import annotations
@@ -31,6 +34,8 @@ __all__ = ["WriteQueue"]
 BACKLOG_BYTES: Final = 4 << 20
 #: A write of at most this size waits only at twice that limit, so that bulk writes do not delay a lock.
 TINY_BYTES: Final = 1024
+#: Until it is applied, a put with ``ignore_value`` counts as this many bytes.
+KEPT_VALUE_BYTES: Final = 256 << 10
 #: Limit on the waiting bytes, which the connections share (``Shares``).
 QUEUED_BYTES_MAX: Final = 128 << 20
 #: The backlog is measured again after this fraction of its limit has been admitted.
@@ -65,6 +70,11 @@ class WriteQueue:
         self._queued_bytes = Shares()
         # What is left of the bytes that the last commit has guaranteed.
         self._guaranteed_bytes = 0
+        # What the proposals in flight may copy, in addition to their own size.
+        self._reserved_bytes = 0
+        # The leader's entries for state machines since the last commit, and whether another one waits.
+        self._entry_bytes = 0
+        self._is_entry_waiting = False
         # Wakes ``run`` for the first write and after a commit.
         self._waker = Waker()
         parts.committer.on_commit.append(self._on_commit)
@@ -79,6 +89,34 @@ class WriteQueue:
         self.credit = 0
         return (size <= TINY_BYTES and backlog < 2 * BACKLOG_BYTES) or self._node.is_stopping
 
+    def reserve(self, kept_values: int) -> Callable[[], None]:
+        """Count a proposal with this many ``ignore_value`` puts, until the returned function is called."""
+        size = min(kept_values * KEPT_VALUE_BYTES, BACKLOG_BYTES)
+        self._reserved_bytes += size
+        self._guaranteed_bytes -= size
+        self.credit = 0
+
+        def release() -> None:
+            self._reserved_bytes -= size
+            if self._writes:
+                self._waker.wake()
+
+        return release
+
+    def admits_entry(self) -> bool:
+        """Return whether the leader may evaluate an entry for state machines. If not, a commit will follow.
+
+        Like the waiting writes, these entries get a share of each commit, so that neither starves the other.
+        """
+        if self._entry_bytes < BACKLOG_BYTES // _COMMIT_SHARE or self._backlog() < BACKLOG_BYTES:
+            return True
+        self._is_entry_waiting = True
+        return False
+
+    def count_entry(self, size: int) -> None:
+        """Record that the leader has proposed such an entry, of ``size`` bytes."""
+        self._entry_bytes += size
+
     def enqueue(self, call: UnaryCall, propose: Callable[[UnaryCall, float], None]) -> None:
         """Call ``propose(call, deadline)`` later, or fail the call. The deadline is in monotonic seconds.
 
@@ -90,11 +128,11 @@ class WriteQueue:
         deadline = self._clock.monotonic() + self._node.limits.request_timeout
         if call.deadline is not None:
             deadline = min(deadline, call.deadline)
-        self._writes.append(call.client, _Write(call, propose, deadline))
-        self._queued_bytes.add(call.client, len(call.message))
-        if not self._committer.is_urgent:
+        if not self._writes:
             self._committer.is_urgent = True
             self._waker.wake()
+        self._writes.append(call.client, _Write(call, propose, deadline))
+        self._queued_bytes.add(call.client, len(call.message))
 
     async def run(self) -> None:
         """Propose waiting writes as the backlog shrinks, and fail those that time out, until cancelled."""
@@ -111,16 +149,19 @@ class WriteQueue:
             self._flush()
 
     def _backlog(self) -> int:
-        return self._node.pending_bytes + self._committer.unsaved_bytes()
+        return self._node.pending_bytes + self._reserved_bytes + self._committer.unsaved_bytes()
 
     def _on_commit(self) -> None:
+        self._committer.is_urgent = bool(self._writes) or self._is_entry_waiting
+        self._is_entry_waiting = False
+        self._entry_bytes = 0
         if self._writes:
             self._guaranteed_bytes = BACKLOG_BYTES // _COMMIT_SHARE
             self._waker.wake()
 
     def _has_room(self) -> bool:
         if self._guaranteed_bytes > 0:
-            return self._node.pending_bytes < BACKLOG_BYTES
+            return self._node.pending_bytes + self._reserved_bytes < BACKLOG_BYTES
         return self._backlog() < BACKLOG_BYTES
 
     def _propose_some(self) -> bool:

@@ -327,6 +327,18 @@ def test_txn_put_attaches_its_key_to_the_lease() -> None:
     assert machine.keys(key=b"a", range_end=b"c") == [b"a"]
 
 
+def test_txn_that_would_copy_too_many_values_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tercet.core.mvcc.evaluate.KEPT_BYTES_MAX", 250)
+    machine = KvMachine(a="1" * 100, b="2" * 100, c="3" * 100, large="4" * 1000)
+    a, b, c, large = (put_op(key, b"", ignore_value=True) for key in (b"a", b"b", b"c", b"large"))
+    for operations in ([a, b, c], [a, nested(b, nested(c))], [large, a]):
+        outcome = machine.apply(Command.TXN, rpc.TxnRequest(success=operations))
+        assert (outcome.error, outcome.revision, outcome.events) == (rpc_errors.REQUEST_TOO_LARGE, 5, ())
+    for operations in ([a, nested(b), put_op(b"c", ignore_lease=True)], [large]):
+        outcome = machine.apply(Command.TXN, rpc.TxnRequest(success=operations, failure=[a, b, c]))
+        assert outcome.error is None
+
+
 def test_txn_with_one_invalid_operation_has_no_effect() -> None:
     machine = KvMachine(a="1")
     machine.apply(Command.COMPACTION, rpc.CompactionRequest(revision=2))
@@ -408,9 +420,11 @@ def test_puts_and_ranges_are_checked_before_they_are_proposed() -> None:
 
 
 def test_only_ranges_make_a_transaction_read_only() -> None:
-    assert not finish(check_txn(rpc.TxnRequest(success=[range_op(b"a"), nested(range_op(b"b"))]), 4))
-    assert finish(check_txn(rpc.TxnRequest(success=[range_op(b"a")], failure=[delete_op(b"b")]), 4))
-    assert finish(check_txn(rpc.TxnRequest(success=[nested(put_op(b"b"))]), 4))
+    assert not finish(
+        check_txn(rpc.TxnRequest(success=[range_op(b"a"), nested(range_op(b"b"))]), 4)
+    ).can_write
+    assert finish(check_txn(rpc.TxnRequest(success=[range_op(b"a")], failure=[delete_op(b"b")]), 4)).can_write
+    assert finish(check_txn(rpc.TxnRequest(success=[nested(put_op(b"b"))]), 4)).can_write
 
 
 KEYS = st.text("ab\0", min_size=1, max_size=3).map(str.encode)

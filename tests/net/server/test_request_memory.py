@@ -11,6 +11,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
+import tercet
 from tercet.core.rpc_errors import NOT_PROPOSED, RpcError
 from tercet.core.wire.grpc import frame_message
 from tercet.core.wire.http2.connection import ServerConnection
@@ -18,6 +19,7 @@ from tercet.core.wire.http2.frames import FRAME, ErrorCode, FrameType, reset_fra
 from tercet.core.wire.http2.limits import Http2Limits
 from tercet.core.wire.http2.request_head import Route
 from tercet.core.wire.proto import lock_pb2 as lockpb
+from tercet.core.wire.proto import machines_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net import request_memory
 from tercet.net.client.rpc import Put, RpcClient, open_client
@@ -26,6 +28,7 @@ from tercet.net.request_memory import RequestAccount, RequestMemory, Upload
 from tercet.net.response_memory import STALL_SECONDS
 from tercet.net.server.grpc.large_requests import LargeRequests
 from tercet.net.server.services import write_queue
+from tercet.net.statemachine.definition import definition_of
 from tercet.net.storage.committer import Committer
 from tercet.net.world import Connection, World
 from tercet.sim.cluster import Cluster
@@ -319,6 +322,63 @@ def test_writes_wait_while_the_backend_is_behind(kind: str) -> None:
         patch("tercet.net.storage.committer.COMMIT_SECONDS", 2),
     ):
         on_member(test, backlog=BACKLOG)
+
+
+@pytest.mark.parametrize("is_txn", [False, True])
+def test_tiny_puts_that_copy_a_value_wait_while_the_backend_is_behind(is_txn: bool) -> None:
+    put = rpc.PutRequest(key=b"k", ignore_value=True)
+    inner = rpc.TxnRequest(success=[rpc.RequestOp(request_put=put)])
+    request = rpc.TxnRequest(success=[rpc.RequestOp(request_txn=inner)]) if is_txn else put
+
+    async def test(member: Member) -> None:
+        await member.client.put(b"k", bytes(VALUE))
+        connection = await member.client.connection()
+        async with member.committer._busy:
+            calls = [connection.start("/etcdserverpb.KV/Txn" if is_txn else PUT) for _ in range(20)]
+            for call in calls:
+                call.send(request.SerializeToString(), end=True)
+            await member.world.clock.sleep(0.5)
+            assert (await member.client.get(b"k")).kvs[0].version <= BACKLOG // VALUE + 1
+        for call in calls:
+            await call.receive()
+        assert (await member.client.get(b"k")).kvs[0].version == 21
+
+    on_member(test, backlog=BACKLOG)
+
+
+class Pages(tercet.StateMachine):
+    """A tiny call writes a large row."""
+
+    pages: tercet.Table[int, bytes]
+
+    @tercet.command
+    def add(self) -> None:
+        self.pages[len(self.pages)] = bytes(VALUE)
+
+
+@pytest.mark.parametrize("members", [1, 3])
+def test_commands_wait_while_the_backend_of_the_leader_is_behind(members: int) -> None:
+    request = machines_pb2.CallRequest(machine="pages", method="add").SerializeToString()
+
+    async def main(sim: SimWorld, cluster: Cluster) -> None:
+        leader = cluster.leader()
+        assert leader is not None
+        name = next((name for name in cluster.names if name != leader), leader)
+        peak = 0
+        async with open_client(sim.adopt("c1"), [cluster.client_url(name)]) as client:
+            connection = await client.connection()
+            for _ in range(10):
+                call = connection.start("/tercetpb.Machines/Call")
+                call.send(request, end=True)
+                await call.receive()
+                peak = max(peak, cluster.parts[leader].committer.unsaved_bytes())
+        assert BACKLOG // 2 < peak < BACKLOG + 2 * VALUE
+
+    with (
+        patch.object(write_queue, "BACKLOG_BYTES", BACKLOG),
+        patch("tercet.net.storage.committer.COMMIT_SECONDS", 2),
+    ):
+        in_cluster(main, members=members, machines=(definition_of(Pages),))
 
 
 def test_waiting_writes_delay_no_tiny_write_and_time_out_without_an_effect() -> None:

@@ -34,7 +34,7 @@ NOT_PENDING_WORK = {
     "Leader": "_is_suspect_queued",
     "Queries": "_is_closed",
     "Router": "_should_pause",
-    "WriteQueue": "_guaranteed_bytes credit",
+    "WriteQueue": "_entry_bytes _guaranteed_bytes _is_entry_waiting credit",
     # These describe live leases and keys, or background tasks.
     "LeaseExpirer": "_checkpointing _deadlines _extended",
     "V2Expiry": "_failed _tracked _tracking",
