@@ -22,7 +22,7 @@ _SORT_TARGETS = frozenset(rpc.RangeRequest.SortTarget.values())
 
 
 class TxnSummary(NamedTuple):
-    """What the branches of a valid transaction can do, including nested ones."""
+    """The possible writes of a valid transaction, in all of its branches."""
 
     #: If false, the transaction needs no log entry.
     can_write: bool

@@ -138,7 +138,7 @@ def describe(problem: BaseException, function: Callable[..., Any]) -> tuple[Fail
 
     This runs user code, such as ``__str__``, and may raise anything. The result holds only built-in values.
     """
-    if type(problem) is InvalidCall:
+    if type(problem) is InvalidCall and not _has_passed_user_code(problem):
         return Failure(int(problem.code), _plain(problem.message)), ""
     kind = type(problem).__name__
     try:
@@ -160,6 +160,16 @@ def describe(problem: BaseException, function: Callable[..., Any]) -> tuple[Fail
     return unexpected(f"{cause}: {text}{place}", summary=cause + place), trace.encode(
         errors="replace"
     ).decode()
+
+
+def _has_passed_user_code(problem: BaseException) -> bool:
+    """Return whether an exception has passed through a frame outside this package.
+
+    A method may call an instance of another state machine with a stored value. That ``InvalidCall`` is a bug
+    of the method and may quote the value, so it must not be taken for an error in the caller's arguments.
+    """
+    frames = walk_tb(problem.__traceback__)
+    return any(frame.f_globals.get("__package__") != __package__ for frame, _ in frames)
 
 
 def _plain(text: str) -> str:

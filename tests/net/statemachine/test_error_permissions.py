@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
 import pytest
 import trio
@@ -13,6 +13,12 @@ import tercet
 from tercet.core.wire.proto import auth_pb2, machines_pb2, rpc_pb2
 
 SECRET = "987654"
+
+
+class Grades(tercet.StateMachine):
+    @tercet.query
+    def check(self, salary: Literal[100, 200]) -> None:
+        """The error for another argument quotes it."""
 
 
 class Staff(tercet.StateMachine):
@@ -29,6 +35,11 @@ class Staff(tercet.StateMachine):
     @tercet.command
     def deny(self) -> None:
         raise tercet.Rejected("the budget is used up")
+
+    @tercet.command
+    def review(self) -> None:
+        salary: Any = self.salaries["ann"]
+        Grades().check(salary)
 
     @tercet.query
     def report(self) -> Any:
@@ -81,6 +92,7 @@ def test_failed_call_shows_its_details_only_to_a_reader_of_the_state() -> None:
                     await error_text(partial(db.call, Staff.reorganize)),
                     await error_text(partial(db.call, Staff.reorganize, idempotency_key="k")),
                     await error_text(partial(db.call, Staff.report)),
+                    await error_text(partial(db.call, Staff.review)),
                     await error_text(partial(rpc_text, db, "Call", plain)),
                     await rpc_text(db, "CallMany", batch),
                 ]
