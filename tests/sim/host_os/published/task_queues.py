@@ -22,7 +22,8 @@ SERVERS = {"redis": "redis"}
 SEEDS = 3
 WORKLOAD_SECONDS = 4
 #: Longer than the redelivery times below, and than the backoff of a worker that reconnects or restarts.
-RECOVERY_SECONDS = 45
+#: kombu needs up to 51 s to abandon a connection to a broker that has lost power.
+RECOVERY_SECONDS = 60
 
 RECORD = """
 import redis
