@@ -48,8 +48,8 @@ CASES = {
 def test_planted_bug_is_found_by_its_rule(mutation: str, scan: Scan) -> None:
     plan, rule = CASES[mutation]
     outcomes = (run_plan(replace(plan, seed=seed, mutation=mutation))[0] for seed in scan(range(1, 9)))
-    found = next(outcome for outcome in outcomes if outcome.verdict != "valid")
-    assert found.violations[0].property == rule
+    # With some seeds, a response that is too large breaks the limit of its connection first.
+    assert any(outcome.violations and outcome.violations[0].property == rule for outcome in outcomes)
 
 
 @pytest.mark.parametrize(
