@@ -25,8 +25,7 @@ _CLIENT_TIMEOUTS: Final = {
     Protocol.HTTP: "Give the request a timeout: requests and urllib have none by default.",
     Protocol.POSTGRESQL: (
         "Give the client a timeout, such as asyncpg's `command_timeout` or pg8000's `timeout`; the server's"
-        " `statement_timeout` cannot end this wait. With psycopg, use TCP keepalive (`keepalives_idle`),"
-        " which the simulator does not model."
+        " `statement_timeout` cannot end this wait. With psycopg, use TCP keepalive (`keepalives_idle`)."
     ),
     Protocol.REDIS: "Give the client a `socket_timeout` that is longer than its blocking commands.",
 }
@@ -104,7 +103,7 @@ def _explain_lock_wait(
     return (
         f"{cause}: {reason}, and the server has not noticed. Set `idle_in_transaction_session_timeout` to"
         " roll such a transaction back, and `lock_timeout` to limit the wait. In production, TCP keepalive"
-        " (`tcp_keepalives_idle`, 2 hours by default) also ends the session; the simulator does not model it."
+        " (`tcp_keepalives_idle`, 2 hours by default) also ends the session, but not in the simulator."
     )
 
 

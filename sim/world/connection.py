@@ -92,6 +92,7 @@ class Pipe:
         "buffered",
         "carries_tls",
         "dead",
+        "delivered_at",
         "engine",
         "eof",
         "handshake_bytes",
@@ -117,6 +118,7 @@ class Pipe:
         self.receiver = receiver
         self.in_flight: deque[_Segment] = deque()
         self.last = 0  # arrival time of the newest segment, to preserve order
+        self.delivered_at = 0  # when a segment last reached the receiver's kernel
         self.outstanding = 0
         self.starved = False
         self.blocked = False
@@ -281,6 +283,7 @@ class Pipe:
                 in_flight.clear()
                 receiver.reset_peer()
                 return False
+            self.delivered_at = now
             data = segment.data
             can_split = self.link.split_rate and self.handshake_bytes <= self.buffered
             cut = self.link.split_point(len(data)) if can_split else 0
@@ -492,6 +495,25 @@ class Endpoint:
     def peer_has_finished(self) -> bool:
         """Whether the peer's FIN has arrived."""
         return self._in.eof
+
+    @property
+    def last_delivery(self) -> int:
+        """When a segment last arrived at either end, in virtual ns; 0 if none has."""
+        return max(self._in.delivered_at, self._out.delivered_at)
+
+    @property
+    def is_retransmitting(self) -> bool:
+        """Whether this end has sent data that cannot reach the peer now."""
+        return self._out.blocked
+
+    def probe_peer(self) -> bool:
+        """Send a keepalive probe, and return whether it is acknowledged. A closed peer sends a reset."""
+        if any(link.dead or link.clogged for link in (self._out.link, self._in.link)):
+            return False
+        peer = self._out.receiver
+        if peer.gone:
+            peer.reset_peer()
+        return not peer.gone
 
     def arriving_from(self, within_ns: int) -> Endpoint | None:
         """Return the peer, if its latest data is in flight or has arrived in the last ``within_ns``."""

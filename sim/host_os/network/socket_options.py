@@ -12,14 +12,15 @@ from tercet.net.common.portable import unix_family
 
 from ...engine.escape_guard import refuse
 from ..kernel import os_error
+from .keepalive import KeepaliveSettings
 from .transports import Transport
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = ["get_option", "set_option"]
 
-#: The defaults of Linux, by level. SO_BROADCAST, SO_LINGER and SO_SNDBUF have an effect. The others tune
-#: speed or detect a dead peer sooner, so they are only stored.
+#: The defaults of Linux, by level. SO_BROADCAST, SO_LINGER, SO_SNDBUF and the options of keepalive have
+#: an effect. The others are only stored.
 _NAMED_DEFAULTS: Final[dict[int, dict[str, int | bytes]]] = {
     socket.SOL_SOCKET: {
         "SO_BROADCAST": 0, "SO_LINGER": bytes(8), "SO_SNDBUF": 16_384, "SO_RCVBUF": 131_072,
@@ -44,6 +45,13 @@ _SWITCHES: Final = frozenset({
 })  # fmt: skip
 _BUFFER_BYTES_MIN: Final = {"SO_SNDBUF": 4608, "SO_RCVBUF": 2304}
 _BUFFER_BYTES_MAX: Final = 212_992  # net.core.wmem_max and rmem_max
+#: The largest value of each option of keepalive. TCP_KEEPALIVE is the name of TCP_KEEPIDLE on macOS.
+_KEEPALIVE_MAX: Final = {
+    "TCP_KEEPIDLE": 32_767,
+    "TCP_KEEPALIVE": 32_767,
+    "TCP_KEEPINTVL": 32_767,
+    "TCP_KEEPCNT": 127,
+}
 
 
 def _name(call: str, transport: Transport, level: int, option: int) -> str:
@@ -78,7 +86,22 @@ def set_option(transport: Transport, level: int, option: int, value: Any) -> Non
         value = int(bool(value))
     elif name in _BUFFER_BYTES_MIN:
         value = max(2 * min(value, _BUFFER_BYTES_MAX), _BUFFER_BYTES_MIN[name])
+    elif name in _KEEPALIVE_MAX and not 1 <= value <= _KEEPALIVE_MAX[name]:
+        raise os_error(errno.EINVAL)
     transport.options[level, option] = value
+    if name == "SO_KEEPALIVE" or name in _KEEPALIVE_MAX:
+        transport.set_keepalive(_keepalive_settings(transport))
+
+
+def _keepalive_settings(transport: Transport) -> KeepaliveSettings | None:
+    """Return the settings that a socket's options give, or None if it sends no probes."""
+    values: dict[str, Any] = dict(_NAMED_DEFAULTS[socket.IPPROTO_TCP])
+    for key, value in transport.options.items():
+        name = _NAMES[key]
+        values["TCP_KEEPIDLE" if name == "TCP_KEEPALIVE" else name] = value
+    if transport.path is not None or not values.get("SO_KEEPALIVE"):
+        return None
+    return KeepaliveSettings(values["TCP_KEEPIDLE"], values["TCP_KEEPINTVL"], values["TCP_KEEPCNT"])
 
 
 def get_option(transport: Transport, level: int, option: int) -> int | bytes:

@@ -18,6 +18,7 @@ from ...world.datagram import BROADCAST, SimDatagramSocket
 from ...world.host import Process
 from ...world.network import ANY, LOOPBACK, ConnectionAttempt, NetworkPort, SimListener
 from ..kernel import POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP, Description, current_kernel, os_error
+from .keepalive import Keepalive, KeepaliveSettings
 
 __all__ = ["Address", "Channel", "TcpTransport", "Transport", "UdpTransport", "channel_pair"]
 
@@ -44,6 +45,9 @@ class Transport(Description):
         self.network = current_kernel().sim.network
         self.options: dict[tuple[int, int], Any] = {}
         self.path: Any = None  # the local address of a Unix socket; None for IPv4
+
+    def set_keepalive(self, settings: KeepaliveSettings | None) -> None:
+        """Turn TCP keepalive on, or off with None. Other kinds of socket ignore it."""
 
     def local_address(self) -> Address:
         return ANY, 0
@@ -103,6 +107,16 @@ class TcpTransport(Transport):
         self._sent = self._received = 0  # in bytes
         self._seen = 0  # the position in the stream up to which the program knows that data has arrived
         self._choices = current_kernel().io_choices
+        self._keepalive_settings: KeepaliveSettings | None = None  # None while SO_KEEPALIVE is off
+        self._keepalive: Keepalive | None = None  # exists once the socket is connected too
+
+    def set_keepalive(self, settings: KeepaliveSettings | None) -> None:
+        self._keepalive_settings = settings
+        if self._keepalive is not None:
+            self._keepalive.stop()
+            self._keepalive = None
+        if settings is not None and self._endpoint is not None:
+            self._keepalive = Keepalive(self._endpoint, settings)
 
     def is_listening(self) -> bool:
         return self._bound is not None and self._bound.backlog > 0
@@ -146,6 +160,7 @@ class TcpTransport(Transport):
             raise os_error(errno.EINVAL)
         accepted = TcpTransport()
         accepted.options, accepted.path = dict(self.options), self.path
+        accepted.set_keepalive(self._keepalive_settings)
         endpoint = self._bound.accept_now()
         endpoint.move_to(accepted.process)  # several processes can share the listener
         accepted._attach(endpoint)
@@ -189,6 +204,7 @@ class TcpTransport(Transport):
     def _attach(self, endpoint: Endpoint) -> None:
         self._endpoint = endpoint
         endpoint.notify(self.changed)
+        self.set_keepalive(self._keepalive_settings)
 
     def readable(self) -> bool:
         if self._endpoint is not None:

@@ -1,0 +1,63 @@
+"""TCP keepalive, as in tcp(7) and section 4.2.3.6 of RFC 1122."""
+
+from __future__ import annotations
+
+import errno
+from typing import NamedTuple
+
+from ...engine.engine import SECOND
+from ...world.connection import Endpoint
+
+__all__ = ["Keepalive", "KeepaliveSettings"]
+
+
+class KeepaliveSettings(NamedTuple):
+    """The values of TCP_KEEPIDLE, TCP_KEEPINTVL and TCP_KEEPCNT. Each is at least 1."""
+
+    idle_seconds: int
+    interval_seconds: int
+    probes: int
+
+
+class Keepalive:
+    """Probes the peer of an idle connection, until the connection ends or ``stop`` is called."""
+
+    def __init__(self, endpoint: Endpoint, settings: KeepaliveSettings) -> None:
+        #: The end that sends the probes.
+        self._endpoint = endpoint
+        self._settings = settings
+        self._engine = endpoint.process.host.engine
+        #: When the probing began, or the peer last acknowledged a probe, in virtual ns.
+        self._acknowledged_at = self._engine.now
+        #: The number of probes in a row that have had no response.
+        self._unanswered = 0
+        self._is_stopped = False
+        self._engine.after(settings.idle_seconds * SECOND, self._on_timer)
+
+    def stop(self) -> None:
+        self._is_stopped = True
+
+    def _on_timer(self, _: object) -> bool:
+        """Send a probe if one is due. Return whether a task was woken."""
+        endpoint = self._endpoint
+        if self._is_stopped or endpoint.gone:
+            return False
+        now = self._engine.now
+        idle_since = max(self._acknowledged_at, endpoint.last_delivery)
+        if endpoint.is_retransmitting:  # the retransmissions have a timeout of their own
+            idle_since = now
+        due = idle_since + self._settings.idle_seconds * SECOND
+        if now < due:
+            self._unanswered = 0
+            self._engine.at(due, self._on_timer)
+            return False
+        if self._unanswered >= self._settings.probes:
+            return endpoint.fail(errno.ETIMEDOUT)
+        if endpoint.probe_peer():
+            self._acknowledged_at = now
+            self._unanswered = 0
+            self._engine.after(self._settings.idle_seconds * SECOND, self._on_timer)
+        else:
+            self._unanswered += 1
+            self._engine.after(self._settings.interval_seconds * SECOND, self._on_timer)
+        return False
