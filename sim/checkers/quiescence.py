@@ -113,6 +113,10 @@ _OTHER_TASKS: Final = OPTIONAL_TASKS | {
     "Peers._dial_until_removed", "Peers._ping", "until_error",
 }  # fmt: skip
 _DIRTY_CHUNKS: Final = "Committer._chunks._dirty"
+#: The work that lasts until a physical compaction has ended.
+_AWAITS_COMPACTION: Final = frozenset(
+    {_DIRTY_CHUNKS, "Committer._compaction_waiters", "Node.machine.purging"}
+)
 _LISTED_MAX: Final = 8  # items in the detail of a violation
 _TICKS_LATE_MAX: Final = 5
 
@@ -129,20 +133,36 @@ class QuiescenceChecker:
         self._components: dict[str, Components] = {}
         # By property, host and item: since when it has been unfinished in virtual seconds, and its value.
         self._unfinished: dict[tuple[str, str, str], tuple[float, object]] = {}
+        # By host: the revision that its compaction had reached at the last poll, and the records dropped.
+        self._compaction_positions: dict[str, tuple[int, int]] = {}
 
     def poll(self) -> bool:
         """Inspect all members, and return whether no work is left."""
         earlier = self._unfinished
         self._unfinished = {}
         for name in self._cluster.names:
+            is_compacting = self._has_compaction_advanced(name)
             for rule, item, value in self._inspect(name):
                 key = (rule, name, item)
                 since, earlier_value = earlier.get(key, (self._cluster.sim.now, value))
                 # With small knobs, a commit cleans one of thousands of chunks. Each step is progress.
                 if item == _DIRTY_CHUNKS and cast("int", value) < cast("int", earlier_value):
                     since = self._cluster.sim.now
+                # So is each step of a compaction, which removes 100 records a second with a batch limit of 1.
+                if item in _AWAITS_COMPACTION and is_compacting:
+                    since = self._cluster.sim.now
                 self._unfinished[key] = (since, value)
         return not self._unfinished
+
+    def _has_compaction_advanced(self, name: str) -> bool:
+        """Return whether a member's physical compaction has made progress since the last call."""
+        member = self._member(name)
+        if member is None:
+            return False
+        position = (member[Node].machine.store._changes.first, member[Committer]._compaction._dropped)
+        earlier = self._compaction_positions.get(name, position)
+        self._compaction_positions[name] = position
+        return position != earlier
 
     def violation(self, seconds: float) -> Violation | None:
         """Describe the work that every poll of the last ``seconds`` has found, or return None.

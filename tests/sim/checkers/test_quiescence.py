@@ -94,6 +94,24 @@ async def put_keys(simulation: Simulation, member: str, count: int) -> None:
     await simulation.sim.start("client", program).done.wait()
 
 
+def test_slow_compaction_is_reported_only_if_it_makes_no_progress() -> None:
+    async def test(simulation: Simulation) -> None:
+        async def overwrite_and_compact(_: World) -> None:
+            async with simulation.cluster.client("client", simulation.cluster.endpoints) as client:
+                for number in range(100):
+                    await client.put(b"%d" % (number // 2), b"value")
+                await client.compact(100)
+
+        simulation.cluster.nodes["n3"].machine.store.pin(1)
+        await simulation.sim.start("client", overwrite_and_compact).done.wait()
+        report = await leftovers(simulation)  # of the first member that has any
+        assert report.startswith("no work remains on n3")
+        assert "Node.machine.purging is True" in report
+        assert simulation.cluster.nodes["n1"].machine.purging
+
+    after_boot(test, compaction_batch_limit=1, compaction_sleep_interval=0.2)
+
+
 def test_violation_names_the_member_the_counter_and_its_value() -> None:
     async def test(simulation: Simulation) -> None:
         member = components_of(simulation, "n2")
