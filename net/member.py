@@ -50,6 +50,7 @@ from .server.mux import ClientServer
 from .server.node_metrics import node_samples
 from .server.services import Services
 from .server.v2.router import V2Router
+from .startup.auto_promote import become_voter
 from .startup.bootstrap import BootstrapResult, plan_start
 from .startup.discovery import join_discovery
 from .startup.discovery_srv import discover
@@ -77,7 +78,8 @@ class RunningMember:
     """A started member, as ``run_member`` reports it; addresses are ``host:port``.
 
     ``ready`` is set once the member has applied its own announcement, which takes a leader and a quorum
-    (etcd's ``ReadyNotify``). ``methods`` bypasses the ``StartupGate``: wait for ``ready`` before calling it.
+    (etcd's ``ReadyNotify``). With ``auto_promote`` it must also be a voter. ``methods`` bypasses the
+    ``StartupGate``: wait for ``ready`` before calling it.
     """
 
     node: Node
@@ -392,6 +394,8 @@ class _Member:
         """
         await publish(self._world, self._config, self.node)
         await publish_cluster_version(self._world, self._config, self.node)
+        if self._config.auto_promote:
+            await become_voter(self._world, self.node, self._parts.peer_calls)
         for listener in listeners.client:
             self._world.probe.log("info", "ready to serve client requests", address=listener.address)
         self._ready.set()

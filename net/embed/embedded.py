@@ -69,8 +69,9 @@ def member(
 ) -> AbstractAsyncContextManager[Client]:
     """Run a cluster member inside this program during an ``async with`` block, on Trio or asyncio.
 
-    The body starts once the member has caught up with a leader. The wait has no timeout; use
-    ``trio.fail_after`` or ``asyncio.timeout`` to set one. The member stops when the body exits.
+    The body starts once the member has caught up with a leader and, with ``auto_promote=True``, is a voter.
+    The wait has no timeout; use ``trio.fail_after`` or ``asyncio.timeout`` to set one. The member stops when
+    the body exits.
 
     The member serves peers and other clients on its ports as usual. On Trio it shares the program's event
     loop: blocking the loop for an election timeout makes the other members elect a new leader. On asyncio it

@@ -356,6 +356,14 @@ _OTHER = (
     ),
     Flag("max-learners", _I, "1", "Features", _USED, "Maximum number of learners."),
     Flag(
+        "auto-promote",
+        _B,
+        "false",
+        "Features",
+        _USED,
+        "If this member is a learner, make it a voter once it has caught up.",
+    ),
+    Flag(
         "read-only-lease",
         _B,
         "false",

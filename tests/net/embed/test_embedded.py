@@ -43,10 +43,10 @@ NAMES = ("c1", "c2", "c3")
 CLUSTER = ",".join(f"{name}=http://{name}:2380" for name in NAMES)
 
 
-def member(name: str, **flags: Any) -> Any:
-    """Return one member of a cluster of 3, each on its own host."""
+def member(name: str, cluster: str = CLUSTER, **flags: Any) -> Any:
+    """Return one member of a cluster, each on its own host."""
     return tercet.member(
-        name, machines=[Counter], initial_cluster=CLUSTER, listen_peer_urls="http://0.0.0.0:2380",
+        name, machines=[Counter], initial_cluster=cluster, listen_peer_urls="http://0.0.0.0:2380",
         listen_client_urls="http://0.0.0.0:2379", advertise_client_urls=f"http://{name}:2379", **flags,
     )  # fmt: skip
 
@@ -302,6 +302,26 @@ def test_removed_member_raises_member_stopped(puts: bool) -> None:
         assert message.startswith("c3: c3 was removed from the cluster")
 
     run(test, clients=3)
+
+
+def joining_member(**flags: Any) -> Any:
+    """Return the member c2, which joins c1."""
+    return member("c2", "c1=http://c1:2380,c2=http://c2:2380", initial_cluster_state="existing", **flags)
+
+
+def test_body_of_a_member_with_auto_promote_starts_on_a_voter() -> None:
+    async def join() -> None:
+        async with joining_member(auto_promote=True) as db:
+            assert await db.call(Counter.add, "ann") == 1
+            assert [member.is_learner for member in await db.members()] == [False, False]
+
+    async def first(world: tercet.SimulatedWorld) -> None:
+        async with member("c1", "c1=http://c1:2380") as db:
+            request = rpc.MemberAddRequest(peerURLs=["http://c2:2380"], isLearner=True)
+            await db._client.call("/etcdserverpb.Cluster/MemberAdd", request, bytes)
+            await world.clients[1].run(join)
+
+    run(lambda world: world.clients[0].run(first, world), clients=2)
 
 
 def test_body_exception_propagates_and_stops_the_member() -> None:
