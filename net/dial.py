@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import errno
+import math
+
 from .common.address import Address, read_url
 from .http_client import open_tunnel
 from .tls.connection import TlsConnection
-from .tls.context import ClientCredentials
+from .tls.context import ClientCredentials, read_file
 from .tls.settings import ClientTls, TlsError
-from .tls.verify import CertificateRejected, check_allowed
+from .tls.verify import CertificateRejected, check_allowed, check_revoked
 from .world import Connection, Listener, World
 
 __all__ = ["Address", "Dialer", "listen", "read_url"]
@@ -28,43 +31,56 @@ class Dialer:
         tls: If None, TLS URLs are verified against the system CAs.
         protocols: ALPN protocols to offer, e.g. ``("h2",)``.
         proxy: URL of an HTTP proxy for TLS connections, or "" for none.
+        crl_file: A list of revoked server certificates, which is read at each handshake, or "" for none.
     """
 
     def __init__(
-        self, world: World, tls: ClientTls | None = None, *, protocols: tuple[str, ...] = (), proxy: str = ""
+        self,
+        world: World,
+        tls: ClientTls | None = None,
+        *,
+        protocols: tuple[str, ...] = (),
+        proxy: str = "",
+        crl_file: str = "",
     ) -> None:
         self._world = world
         self._proxy = proxy
+        self._crl_file = crl_file
         self._secure_by_default = tls is not None
         self._credentials = ClientCredentials(world, tls or ClientTls(), protocols=protocols)
 
-    async def dial(self, url: str, *, first_address: int = 0) -> Connection:
-        """Connect, with a TLS handshake if the URL requires one. There is no timeout.
+    async def dial(self, url: str, *, first_address: int = 0, timeout: float = math.inf) -> Connection:
+        """Connect, with a TLS handshake if the URL requires one.
 
         Raises ``OSError`` on any failure, including a malformed URL, because URLs may come from other
-        members. See ``Network.connect`` for ``first_address``.
+        members. See ``Network.connect`` for ``first_address`` and ``timeout``. The TLS handshake may take
+        another ``timeout`` seconds.
         """
         try:
-            return await self._dial(read_url(url), first_address)
+            return await self._dial(read_url(url), first_address, timeout)
         except OSError:  # some TLS errors are also ValueErrors
             raise
         except (ValueError, OverflowError) as problem:  # invalid host name or port
             raise OSError(f"cannot dial {url!r}: {problem}") from None
 
-    async def _dial(self, address: Address, first_address: int) -> Connection:
+    async def _dial(self, address: Address, first_address: int, timeout: float) -> Connection:
         world = self._world
         if address.path:
             transport = await world.net.connect_unix(address.path)
         else:
             target = read_url(self._proxy) if self._proxy and address.secure else address
-            transport = await world.net.connect(target.host, target.port, first_address=first_address)
+            transport = await world.net.connect(
+                target.host, target.port, first_address=first_address, timeout=timeout
+            )
         secure = self._secure_by_default if address.secure is None else address.secure
         if not secure:
             return transport
         try:
-            if self._proxy:
-                await open_tunnel(transport, address.authority)
-            return await self._handshake(transport, address)
+            with world.clock.timeout(timeout):
+                if self._proxy:
+                    await open_tunnel(transport, address.authority)
+                return await self._handshake(transport, address)
+            raise TimeoutError(errno.ETIMEDOUT, "timed out")
         except BaseException:
             transport.close()
             raise
@@ -77,11 +93,13 @@ class Dialer:
             raise ConnectionAbortedError(str(problem)) from None
         name = settings.server_name or address.server_name
         tls = TlsConnection(transport, context, server_name=name)
-        await tls.handshake(self._check_name)
+        await tls.handshake(self._check_certificate)
         return tls
 
-    def _check_name(self, tls: TlsConnection) -> None:
-        """Verify the server's certificate against the allowed common name or host name, if configured."""
+    def _check_certificate(self, tls: TlsConnection) -> None:
+        """Verify the server's certificate against the revocation list and the allowed names, if any."""
+        if self._crl_file:
+            check_revoked(read_file(self._world, self._crl_file), tls.raw_certificates())
         settings = self._credentials.settings
         if settings.allowed_cn or settings.allowed_hostname:
             certificate = tls.certificate()

@@ -38,7 +38,7 @@ from .node.node import Limits, Node
 from .node.peer_calls import PeerCalls
 from .node.startup_gate import StartupGate
 from .parts import MemberParts
-from .peers.server import PeerServer
+from .peers.server import HELLO_SECONDS, PeerServer
 from .peers.snapshots import SnapshotDriver
 from .peers.transport import Peers, peer_samples
 from .server.console.handler import Console
@@ -63,6 +63,7 @@ from .storage.data_format import check_directory
 from .telemetry.flight_recorder import FlightRecorder
 from .telemetry.trace_writer import TraceWriter
 from .tls.context import peer_client_tls
+from .tls.listener import HANDSHAKE_SECONDS
 from .world import World
 
 __all__ = ["RunningMember", "run_member"]
@@ -157,10 +158,17 @@ class _Member:
         self._ready = trio.Event()
         self._failed = False
         identity, flusher = Identity(start.identity.cluster_id, start.identity.member_id), Flusher()
-        dialer = Dialer(world, peer_client_tls(config.peer_tls))
+        # A dialed peer can ask for a reverse connection and send on it, so it must not be revoked either.
+        dialer = Dialer(world, peer_client_tls(config.peer_tls), crl_file=config.peer_tls.crl_file)
+        # The check of a client certificate's names waits for the name server.
+        self._hello_seconds = (
+            HANDSHAKE_SECONDS if config.peer_tls.wants_client_certificates else HELLO_SECONDS
+        )
         own_urls = config.initial_advertise_peer_urls
         calls_max = config.shared_limits.peer_calls
-        self._peers = Peers(world, identity, start.peer_urls, own_urls, dialer, calls_max)
+        self._peers = Peers(
+            world, identity, start.peer_urls, own_urls, dialer, calls_max, self._hello_seconds
+        )
         self._snapshots = SnapshotDriver(
             world, identity.member_id, lambda event: self.node.post_event(event), self._peers, self._committer
         )
@@ -220,7 +228,10 @@ class _Member:
             call_handler=self._parts.peer_calls.serve,
             http_handler=partial(make_http1_handler(node, config, None), world),
             snapshot_handler=self._snapshots.serve,
+            outgoing=self._peers,
+            hello_seconds=self._hello_seconds,
         )
+        self._peers.serve = self._peer_server.serve
 
     def _build_client_servers(self, world: World, config: MemberConfig, node: Node, flusher: Flusher) -> None:
         services, gate = self._services, self._parts.gate

@@ -8,6 +8,7 @@ and must not use ``trio.sleep``, ``trio.current_time``, ``time``, ``open`` or so
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
@@ -167,10 +168,13 @@ class Network(Protocol):
     async def listen(self, host: str, port: int, *, backlog: int = 4096) -> Listener:
         """Bind and listen; ``OSError`` with EADDRINUSE when the port is taken."""
 
-    async def connect(self, host: str, port: int, *, first_address: int = 0) -> Connection:
-        """Connect with TCP_NODELAY and no timeout. Raises ``OSError`` if refused or unreachable.
+    async def connect(
+        self, host: str, port: int, *, first_address: int = 0, timeout: float = math.inf
+    ) -> Connection:
+        """Connect with TCP_NODELAY. Raises ``OSError`` if refused or unreachable, or after ``timeout``.
 
         All addresses of ``host`` are tried, starting with number ``first_address`` modulo their count.
+        ``timeout`` is in seconds from the end of the lookup, which only the resolver limits.
         """
 
     async def listen_udp(self, host: str, port: int) -> DatagramSocket:
@@ -186,7 +190,7 @@ class Network(Protocol):
         """Return a host's addresses, IPv4 first. Raises ``OSError`` if there are none."""
 
     async def lookup_address(self, address: str) -> tuple[str, ...]:
-        """Return the host names of an address. Raises ``OSError`` if there are none."""
+        """Return all host names of an address. Raises ``OSError`` if there are none."""
 
     async def lookup_services(self, name: str) -> tuple[tuple[str, int], ...]:
         """Return the SRV records of ``_service._proto.domain`` as (host, port), in order of preference.

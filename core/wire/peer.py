@@ -9,6 +9,10 @@ then the payload in msgpack. The dialer's first frame is ``Hello``; the acceptor
 One connection carries the dialer's Raft messages and calls, and the responses to those calls. This layer
 never retransmits a lost batch. A snapshot uses a dedicated connection (``Hello.snapshot``): offer, resume
 position, chunks and their acknowledgments, end, result.
+
+A member that cannot reach a peer sends ``ReverseRequest`` on a connection from that peer. The peer opens a
+new connection and sends the magic bytes and a ``Hello`` with ``reverse``. Then the two swap roles: the member
+that accepted the connection is the dialer, and begins with the magic bytes and its own ``Hello``.
 """
 
 from __future__ import annotations
@@ -40,6 +44,7 @@ __all__ = [
     "PeerProtocolError",
     "Ping",
     "Pong",
+    "ReverseRequest",
     "Row",
     "SnapshotAck",
     "SnapshotChunk",
@@ -53,7 +58,7 @@ __all__ = [
 
 MAGIC: Final = b"TERCET\r\n"
 #: Members of different versions do not connect.
-FORMAT_VERSION: Final = 3
+FORMAT_VERSION: Final = 4
 #: Maximum payload after the handshake: a 1 MiB append, the largest request (64 MiB), and headroom.
 FRAME_BYTES_MAX: Final = 72 << 20
 #: Maximum payload from a peer that has not identified itself yet.
@@ -91,6 +96,7 @@ class Hello(_Frame, frozen=True, array_like=True, tag="Hello"):
     to: int
     peer_urls: tuple[str, ...] = ()  # the sender's URLs; the receiver may not know a new member yet
     snapshot: bool = False  # the connection carries only one snapshot
+    reverse: bool = False  # the response to a ``ReverseRequest``
 
 
 class HelloAck(_Frame, frozen=True, array_like=True, tag="Welcome"):
@@ -104,6 +110,7 @@ class HelloReject(_Frame, frozen=True, array_like=True, tag="Refusal"):
 
     reason: str
     removed: bool = False  # the dialer was permanently removed from the cluster and must stop
+    wrong_member: bool = False  # the dialer has reached another member of its cluster
 
 
 class Batch(_Frame, frozen=True, array_like=True, tag="Batch"):
@@ -142,6 +149,12 @@ class Pong(_Frame, frozen=True, array_like=True, tag="Pong"):
     """
 
     read_bytes: Natural = 0  # if unsolicited, bytes received since the handshake; otherwise 0
+
+
+class ReverseRequest(_Frame, frozen=True, array_like=True, tag="ReverseRequest"):
+    """Asks the dialer for a connection on which the acceptor can send. ``snapshot`` is as in ``Hello``."""
+
+    snapshot: bool
 
 
 #: A backend row: bucket, key, value.
@@ -194,6 +207,7 @@ Frame: TypeAlias = (
     | CallResponse
     | Ping
     | Pong
+    | ReverseRequest
     | SnapshotOffer
     | SnapshotAck
     | SnapshotChunk

@@ -21,8 +21,9 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from tercet.sim.faults.catalog import KINDS, Fault, Schedule, Trait, generate_fault
-from tercet.sim.faults.kind import CALL_FAULTS
+from tercet.sim.engine.seeds import stream
+from tercet.sim.faults.catalog import KINDS, Fault, Schedule, Trait, generate_fault, split_dns
+from tercet.sim.faults.kind import CALL_FAULTS, DNS
 from tercet.sim.testbed.nemesis import HostIo
 
 from .plan import in_order
@@ -72,6 +73,7 @@ _BROADCAST_MS: Final = 10  # the largest gap between two sends of a broadcast
 _COUNT_MAX: Final = 8  # a trigger with a start time waits for at most this many operations
 #: The weights of fault families other than 1. Most consistency bugs need a crash, a pause or a partition.
 _WEIGHTS: Final = {"crash": 6, "partition": 2, "pause": 3, "step": 8}
+_WITH_DNS: Final = 0.15  # the probability that a schedule of other faults also gets a DNS fault
 _DIGIT_RANGE: Final = 32
 
 
@@ -184,6 +186,8 @@ class FaultPlacer:
             self._sites.setdefault(place, {}).setdefault(site.io.host, []).append(site)
         self._writers = tuple(host for host in self._hosts if host in self._sites.get("write", ()))
         self._shared = baseline.shared_hosts
+        kinds, dns = split_dns(kinds)
+        self._dns = dns if self._hosts and (members or "send" in self._sites) else []
         useless = [
             *["kill-process"] * (not self._shared),
             *(() if self._writers else _DISK_KINDS),
@@ -248,8 +252,31 @@ class FaultPlacer:
             faults.append(last.fault)
         return in_order(faults)
 
+    def with_dns_fault(self, schedule: Schedule, seed: int) -> Schedule:
+        """Return the schedule, sometimes with a DNS fault added. Only the arguments determine the result."""
+        rng = stream(seed, "dns", repr(schedule))  # Hypothesis repeats both seeds and schedules
+        if not self._dns or rng.random() >= _WITH_DNS:
+            return schedule
+        fault = self._dns_fault(rng, rng.choice(self._dns))
+        if schedule and rng.random() < 0.5:  # the lookups that follow another fault
+            fault = replace(
+                rng.choice(schedule), kind=fault.kind, duration=fault.duration, targets=fault.targets,
+                amount=fault.amount, is_before=False,
+            )  # fmt: skip
+        return in_order([*schedule, fault])
+
+    def _dns_fault(self, rng: random.Random, name: str) -> Fault:
+        fault = generate_fault(
+            rng, name, self._hosts, self._window, leader=self._members > 0, open_ended=True
+        )
+        if not fault.targets and rng.random() < 0.3:
+            return replace(fault, at=0)  # many programs look up names only when they start
+        return fault
+
     def _anywhere_fault(self, rng: random.Random) -> Fault:
         name = rng.choice(self._anywhere)
+        if KINDS[name].family == DNS:
+            return self._dns_fault(rng, name)
         hosts = self._writers if name in _DISK_KINDS and self._writers else self._hosts
         if name == "kill-process":
             hosts = self._shared or hosts

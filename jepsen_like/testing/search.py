@@ -383,7 +383,8 @@ class Search:
         self, stage: Stage, placer: FaultPlacer, seed: int, rng: random.Random, *, pct: bool
     ) -> TestPlan:
         preempt = choose_preemption(stream(seed, "preemption"), stage.kinds, may_delay=bool(self._kinds))
-        return TestPlan(seed, placer.schedule(rng), pct, preempt, stage.file_system)
+        schedule = placer.with_dns_fault(placer.schedule(rng), seed)
+        return TestPlan(seed, schedule, pct, preempt, stage.file_system)
 
     def _generate(
         self, stage: Stage, budget: _Budget, end: float, user_settings: settings, key: str, seed: str | None

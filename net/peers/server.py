@@ -1,6 +1,6 @@
 """The peer listener: handshake, admission and per-connection limits.
 
-A connection must send ``Hello`` within 5 seconds; HTTP requests go to the HTTP handler instead. Unknown
+A connection must send ``Hello`` in time; HTTP requests go to the HTTP handler instead. Unknown
 peers, other clusters and corrupt frames are rejected, with a reason where possible, and the connection is
 closed.
 
@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 import trio
@@ -39,6 +39,7 @@ from tercet.core.wire.peer import (
     HelloReject,
     PeerProtocolError,
     Ping,
+    ReverseRequest,
     encode,
 )
 
@@ -47,7 +48,7 @@ from ..world import Connection, World
 from .pings import Pongs
 from .v2_stats import Traffic
 
-__all__ = ["PeerServer"]
+__all__ = ["HELLO_SECONDS", "PeerServer"]
 
 MEMBER_CONNECTIONS_MAX: Final = 4  # active connections per member
 HELLO_SECONDS: Final = 5.0
@@ -72,8 +73,19 @@ Admission = Callable[[int, "tuple[str, ...]"], "HelloReject | None"]
 SnapshotHandler = Callable[[int, Connection, FrameDecoder], Awaitable[None]]
 
 
+class Outgoing(Protocol):
+    """The part of ``net.peers.transport.Peers`` that asks for reverse connections and uses them."""
+
+    def on_ping(self, member_id: int) -> list[ReverseRequest]: ...
+
+    async def use_reverse(self, hello: Hello, connection: Connection) -> None: ...
+
+
 class PeerServer:
-    """Serves incoming peer connections: ``deliver`` receives messages and ``call_handler`` handles calls."""
+    """Serves incoming peer connections: ``deliver`` receives messages and ``call_handler`` handles calls.
+
+    ``hello_seconds`` limits the time until the hello has arrived, including the TLS handshake.
+    """
 
     def __init__(
         self,
@@ -85,7 +97,11 @@ class PeerServer:
         call_handler: CallHandler,
         http_handler: HttpHandler | None = None,
         snapshot_handler: SnapshotHandler | None = None,
+        outgoing: Outgoing | None = None,
+        hello_seconds: float = HELLO_SECONDS,
     ) -> None:
+        self._outgoing = outgoing
+        self._hello_seconds = hello_seconds
         self._world = world
         self._identity = identity
         self._admission = admit
@@ -128,7 +144,7 @@ class PeerServer:
         first = b""
         decoder = FrameDecoder()
         frames: list[Frame] = []
-        with clock.timeout(HELLO_SECONDS) as scope:
+        with clock.timeout(self._hello_seconds) as scope:
             while len(first) < len(MAGIC) and MAGIC.startswith(first):
                 data = await connection.receive(HELLO_BYTES_MAX)
                 if not data:
@@ -152,7 +168,10 @@ class PeerServer:
         hello = await self._admit(connection, frames)
         if hello is None:
             return
-        if not hello.snapshot:
+        if hello.reverse:
+            if self._outgoing is not None:
+                await self._outgoing.use_reverse(hello, connection)
+        elif not hello.snapshot:
             await self._serve_peer(hello.sender, connection, decoder)
         elif self._snapshot_handler is not None:
             decoder.bytes_max = FRAME_BYTES_MAX
@@ -178,7 +197,8 @@ class PeerServer:
         elif hello.cluster_id != mine.cluster_id:
             reason = f"cluster ID mismatch: got {hello.cluster_id:x}, this is {mine.cluster_id:x}"
         elif hello.to != mine.member_id:
-            reason = f"member ID mismatch: dialed {hello.to:x}, this is {mine.member_id:x}"
+            mismatch = f"member ID mismatch: dialed {hello.to:x}, this is {mine.member_id:x}"
+            rejection = HelloReject(mismatch, wrong_member=True)
         else:
             rejection = self._admission(hello.sender, hello.peer_urls)
         if reason:
@@ -188,7 +208,8 @@ class PeerServer:
             await connection.send_all(encode(rejection))
             return None
         self._unadmitted.pop(connection, None)
-        await connection.send_all(encode(HelloAck(mine.member_id)))
+        if not hello.reverse:
+            await connection.send_all(encode(HelloAck(mine.member_id)))
         return hello
 
     async def _serve_peer(self, sender: int, connection: Connection, decoder: FrameDecoder) -> None:
@@ -211,7 +232,7 @@ class PeerServer:
                         self._count_received(sender, frames, decoder.fed_bytes - counted)
                         counted = decoder.fed_bytes
                         for frame in frames:
-                            self._dispatch(frame, sender, pongs, calls)
+                            self._dispatch(frame, sender, channel, pongs, calls)
                         self._mark_active(sender, connection)
                     if pongs.record_read(len(data)):
                         activity.something = True
@@ -250,7 +271,7 @@ class PeerServer:
             if not active:
                 del self._accepted[sender]
 
-    def _dispatch(self, frame: Frame, sender: int, pongs: Pongs, calls: _Calls) -> None:
+    def _dispatch(self, frame: Frame, sender: int, channel: Channel, pongs: Pongs, calls: _Calls) -> None:
         if isinstance(frame, Batch):
             me = self._identity.member_id
             for message in frame.messages:
@@ -261,6 +282,9 @@ class PeerServer:
             self._deliver(frame.messages)
         elif isinstance(frame, Ping):
             pongs.on_ping()
+            if self._outgoing is not None:
+                for request in self._outgoing.on_ping(sender):
+                    channel.send(encode(request))
         elif isinstance(frame, Call):
             calls.start(frame)
         else:

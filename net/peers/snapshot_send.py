@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Generator
+from contextlib import AbstractAsyncContextManager
 from typing import Final, Protocol
 
 import trio
@@ -66,7 +67,9 @@ OpenView = Callable[[int], "tuple[SnapshotMeta, BackendView]"]
 class PeerDialer(Protocol):
     """The part of ``net.peers.transport.Peers`` that the sender uses."""
 
-    async def open_for_snapshot(self, member_id: int) -> tuple[Connection, FrameDecoder]: ...
+    def open_for_snapshot(
+        self, member_id: int
+    ) -> AbstractAsyncContextManager[tuple[Connection, FrameDecoder]]: ...
 
 
 class SnapshotSender:
@@ -180,11 +183,8 @@ class _Transfer:
     async def attempt(self) -> bool | None:
         """Try one connection. Return whether the snapshot was accepted, or None to retry."""
         try:
-            connection, decoder = await self._peers.open_for_snapshot(self._to)
-            try:
+            async with self._peers.open_for_snapshot(self._to) as (connection, decoder):
                 return await self._transfer_over(connection, decoder)
-            finally:
-                connection.close()
         except _INTERRUPTED as error:
             self._probe.log(
                 "warn", "sending a snapshot was interrupted", to=f"{self._to:x}", error=str(error)

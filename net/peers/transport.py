@@ -5,6 +5,9 @@ responds to calls and pings (``net.peers.server``). Sending never blocks: if the
 buffer is full, messages are dropped and Raft retransmits. Both sides close idle connections, so half-open
 ones do not linger.
 
+A member that cannot reach a peer, but receives its pings, asks it for a reverse connection: the peer dials,
+and the two then swap roles. So one working direction is enough, as in etcd, also for snapshots.
+
 Each method has its own window of calls per peer, and further calls queue here. So a peer never rejects a call
 for its load, and calls that wait for the log do not delay those of another method, such as lease renewals.
 
@@ -15,7 +18,8 @@ a lagging member could never catch up from a newly added leader.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from typing import Final
 
 import trio
@@ -36,6 +40,7 @@ from tercet.core.wire.peer import (
     HelloReject,
     PeerProtocolError,
     Pong,
+    ReverseRequest,
     encode,
     encode_batches,
 )
@@ -45,14 +50,18 @@ from ..common.fairness import Slots
 from ..dial import Dialer
 from ..telemetry.metrics import Sample
 from ..world import Clock, Connection, World
+from .opening import Opening
 from .pings import PING_SECONDS, Pings
-from .server import PeerServer
+from .server import HELLO_SECONDS, PeerServer
 from .v2_stats import Latency, Traffic
 
 __all__ = ["Peer", "Peers", "peer_samples"]
 
-CONNECT_SECONDS: Final = 5.0
-HELLO_SECONDS: Final = 5.0
+CONNECT_SECONDS: Final = 5.0  # without the lookup, which a slow name server may need longer for
+#: How long a snapshot waits for a reverse connection after its own attempt to dial has failed.
+REVERSE_SECONDS: Final = 5.0
+#: Maximum number of reverse connections to one peer. Those that it has abandoned stay until they time out.
+REVERSE_CONNECTIONS_MAX: Final = 8
 IDLE_SECONDS: Final = 3.0  # redial if nothing is received for this long
 #: Maximum number of unknown peers that are dialed back at a time.
 UNKNOWN_PEERS_MAX: Final = 16
@@ -75,6 +84,11 @@ class Peer:
         self.scope = trio.CancelScope()  # cancels the dial task
         self.unknown = False  # not in the local membership
         self.advertised_urls: tuple[str, ...] = ()  # URLs from its hello, possibly newer than the membership
+        self.other_urls: tuple[str, ...] = ()  # of all members, once one of them has responded in its place
+        self.reached_at = ("", 0)  # the URL and the ``lap`` of the last attempt to dial that succeeded
+        self.openings: dict[bool, Opening] = {}  # by whether the connection is for a snapshot
+        self.reverse_dials: set[bool] = set()  # likewise: the reverse connections that are being dialed
+        self.reverse_connections = 0  # dialed at its request, including ``reverse_dials``
         self.sent_bytes = 0  # message bytes since startup
         self.sent_appends = 0  # batches that end with an append
         self.lost_appends = 0  # append batches that could not be sent
@@ -83,12 +97,20 @@ class Peer:
         self.windows = Slots(calls_max)  # by method; each of ``calls`` holds a slot
         self._attempt = 0
 
+    @property
+    def lap(self) -> int:
+        """How often ``next_url`` has gone through all URLs. Each lap prefers the next address of a name."""
+        return self._attempt // max(len(self._all_urls()), 1)
+
+    def _all_urls(self) -> tuple[str, ...]:
+        return tuple(dict.fromkeys((*self.urls, *self.advertised_urls, *self.other_urls)))
+
     def next_url(self) -> str:
         """Return the URL that last worked, else the next in round-robin order; "" if there is none.
 
-        Self-advertised URLs come last, because they are wrong if the peer was started without the flag.
+        Self-advertised URLs come later, because they are wrong if the peer was started without the flag.
         """
-        urls = tuple(dict.fromkeys((*self.urls, *self.advertised_urls)))
+        urls = self._all_urls()
         if not urls:
             return ""
         url = urls[self._attempt % len(urls)]
@@ -98,6 +120,10 @@ class Peer:
     def mark_reached(self) -> None:
         """Record that the last URL worked, so that it is tried first next time."""
         self._attempt -= 1
+        urls = self._all_urls()
+        if self.other_urls and urls[self._attempt % len(urls)] in self.urls:
+            self._attempt %= len(urls)
+            self.other_urls = ()
 
     def fail_calls(self) -> None:
         """Fail the in-flight calls after a disconnect. Their outcome is unknown."""
@@ -132,6 +158,10 @@ def _ignore_removed() -> None:
     """Do nothing; the default ``on_removed``."""
 
 
+async def _ignore_connection(connection: Connection) -> None:
+    """Do nothing; the default ``serve``."""
+
+
 class Peers:
     """The outgoing connections of one member.
 
@@ -140,6 +170,7 @@ class Peers:
         own_urls: The URLs to advertise in the handshake.
         dialer: Connects to a URL. The default presents no client certificate.
         calls_max: The calls of one method that may be in flight to one peer; capped at ``CALLS_MAX``.
+        hello_seconds: The time that a peer has for its part of the handshake.
     """
 
     def __init__(
@@ -150,7 +181,9 @@ class Peers:
         own_urls: tuple[str, ...] = (),
         dialer: Dialer | None = None,
         calls_max: int = CALLS_MAX,
+        hello_seconds: float = HELLO_SECONDS,
     ) -> None:
+        self._hello_seconds = hello_seconds
         self._calls_max = min(calls_max, CALLS_MAX)
         self._world = world
         self._dialer = dialer or Dialer(world)
@@ -162,6 +195,9 @@ class Peers:
         self.on_lost: Callable[[int], None] = _ignore_lost
         #: Called when a peer reports that this member was removed.
         self.on_removed: Callable[[], None] = _ignore_removed
+        #: Serves a reverse connection that this member has dialed, like one that it has accepted.
+        self.serve: Callable[[Connection], Awaitable[None]] = _ignore_connection
+        self._member_urls: tuple[str, ...] = ()  # of all members, including this one
         self._nursery: trio.Nursery | None = None
         self._call_number = 0
         self.set_members(peer_urls)
@@ -179,6 +215,7 @@ class Peers:
         Args:
             removed: IDs of permanently removed members. These are dropped even if they are unknown peers.
         """
+        self._member_urls = tuple(url for _, urls in sorted(peer_urls.items()) for url in urls)
         for member_id, peer in list(self.peers.items()):
             if member_id not in peer_urls and (not peer.unknown or member_id in removed):
                 del self.peers[member_id]
@@ -290,35 +327,55 @@ class Peers:
             await self._reconnect_loop(peer)
 
     async def _reconnect_loop(self, peer: Peer) -> None:
-        clock = self._world.clock
-        rng = self._world.rng.stream("peers")
-        backoff = Backoff(clock)
+        backoff = Backoff(self._world.clock)
         while True:
-            url, reason, refused = peer.next_url(), "timed out", False
+            with _opening(peer, snapshot=False) as opening:
+                with opening.dialing:
+                    await self._dial_until_connected(peer, opening, backoff)
+                assert opening.result is not None
+                since = peer.connected_since = self._world.clock.monotonic()
+                try:
+                    await self._run_connection(peer, *opening.result)
+                finally:
+                    peer.connected_since = None
+                    peer.channel = None
+                    peer.fail_calls()
+                    self._count_lost(peer)
+                    self.on_lost(peer.member_id)
+            backoff.reset_if_stable(since)
+            await self._back_off(peer, backoff, refused=False, error="connection closed by peer")
+
+    async def _dial_until_connected(self, peer: Peer, opening: Opening, backoff: Backoff) -> None:
+        while True:
+            lap = peer.lap
+            url = peer.next_url()
             try:
-                connection: Connection | None = None
-                with clock.timeout(CONNECT_SECONDS):
-                    connection = await self._dialer.dial(url)
-                if connection is not None:
-                    reason = NO_HANDSHAKE
-                    try:
-                        await self._run_connection(peer, connection)
-                    finally:
-                        since, peer.connected_since, peer.channel = peer.connected_since, None, None
-                        connection.close()
-                        peer.fail_calls()
-                        if since is not None:
-                            reason = "connection closed by peer"
-                            backoff.reset_if_stable(since)
-                            self._count_lost(peer)
-                            self.on_lost(peer.member_id)
+                return await self._dial(peer, url, lap, opening, snapshot=False)
             except (OSError, trio.ClosedResourceError) as error:
                 reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
+                refused = False
             except PeerProtocolError as error:
-                refused, reason = True, str(error)
-            level = "warn" if backoff.should_warn() else "debug"
-            self._log(level, "cannot reach peer", peer, url=url, error=reason)
-            await clock.sleep(backoff.next_delay(refused=refused) * (0.5 + rng.random() / 2))
+                reason = str(error)
+                refused = True
+            await self._back_off(peer, backoff, refused=refused, url=url, error=reason)
+
+    async def _back_off(self, peer: Peer, backoff: Backoff, *, refused: bool, **fields: str) -> None:
+        level = "warn" if backoff.should_warn() else "debug"
+        self._log(level, "cannot reach peer", peer, **fields)
+        jitter = 0.5 + self._world.rng.stream("peers").random() / 2
+        await self._world.clock.sleep(backoff.next_delay(refused=refused) * jitter)
+
+    async def _dial(self, peer: Peer, url: str, lap: int, opening: Opening, *, snapshot: bool) -> None:
+        """Make one attempt, and offer the connection. Raises as ``open_for_snapshot`` does."""
+        connection = await self._dialer.dial(url, first_address=lap, timeout=CONNECT_SECONDS)
+        try:
+            decoder = await self._handshake(peer, connection, snapshot=snapshot)
+        except BaseException:
+            connection.close()
+            raise
+        peer.mark_reached()
+        peer.reached_at = url, lap
+        opening.offer(connection, decoder)
 
     def _count_lost(self, peer: Peer) -> None:
         ends = {"Local": f"{self.own_id:x}", "Remote": f"{peer.member_id:x}"}
@@ -327,33 +384,37 @@ class Peers:
     def _log(self, level: str, what: str, peer: Peer, **fields: str) -> None:
         self._world.probe.log(level, what, peer=f"{peer.member_id:x}", **fields)
 
-    async def _handshake(
-        self, peer: Peer, connection: Connection, *, snapshot: bool = False
-    ) -> FrameDecoder | None:
-        """Perform the handshake and return the decoder, or None on timeout or EOF."""
+    def _hello(self, peer: Peer, *, snapshot: bool, reverse: bool = False) -> bytes:
         mine = self._identity
         hello = Hello(
-            FORMAT_VERSION, mine.cluster_id, mine.member_id, peer.member_id, self._own_urls, snapshot
+            FORMAT_VERSION, mine.cluster_id, mine.member_id, peer.member_id, self._own_urls, snapshot, reverse
         )
+        return MAGIC + encode(hello)
+
+    async def _handshake(self, peer: Peer, connection: Connection, *, snapshot: bool) -> FrameDecoder:
+        """Perform the handshake and return the decoder. Raises as ``open_for_snapshot`` does."""
         decoder = FrameDecoder()
-        with self._world.clock.timeout(HELLO_SECONDS) as scope:
-            await connection.send_all(MAGIC + encode(hello))
+        with self._world.clock.timeout(self._hello_seconds) as scope:
+            await connection.send_all(self._hello(peer, snapshot=snapshot))
             frames = await read_frames(connection, decoder)
         if scope.cancelled_caught or not frames:
-            return None
+            raise ConnectionAbortedError(NO_HANDSHAKE)
         first = frames[0]
         if isinstance(first, HelloReject):
             if first.removed:
                 self.on_removed()
+            if first.wrong_member:
+                # Two members have swapped addresses. Each reaches only itself at the other's URL.
+                peer.other_urls = self._member_urls
             raise PeerProtocolError(f"rejected by peer: {first.reason}")
         if not isinstance(first, HelloAck) or first.sender != peer.member_id:
             raise PeerProtocolError("expected a HelloAck from the dialed member")
         decoder.bytes_max = FRAME_BYTES_MAX
-        peer.mark_reached()
         return decoder
 
-    async def open_for_snapshot(self, member_id: int) -> tuple[Connection, FrameDecoder]:
-        """Open a dedicated snapshot connection to a member. The caller must close it.
+    @asynccontextmanager
+    async def open_for_snapshot(self, member_id: int) -> AsyncIterator[tuple[Connection, FrameDecoder]]:
+        """Open a dedicated snapshot connection to a member, at most one at a time, and close it on exit.
 
         Raises:
             OSError: The member is unknown or unreachable, or the handshake timed out.
@@ -362,29 +423,79 @@ class Peers:
         peer = self.peers.get(member_id)
         if peer is None:
             raise ConnectionAbortedError(f"member {member_id:x} is not known")
-        connection: Connection | None = None
-        with self._world.clock.timeout(CONNECT_SECONDS):
-            connection = await self._dialer.dial(peer.next_url())
-        if connection is None:
-            raise ConnectionAbortedError("timed out")
-        try:
-            decoder = await self._handshake(peer, connection, snapshot=True)
-            if decoder is None:
-                raise ConnectionAbortedError("no handshake response")
-        except BaseException:
-            connection.close()
-            raise
-        return connection, decoder
+        with _opening(peer, snapshot=True) as opening:
+            with opening.dialing:
+                lap = peer.lap
+                try:
+                    await self._dial(peer, peer.next_url(), lap, opening, snapshot=True)
+                except (OSError, PeerProtocolError):
+                    if peer.channel is not None:  # the peer is running, so it may still dial
+                        await self._world.clock.sleep(REVERSE_SECONDS)
+                    if opening.result is None:
+                        raise
+            assert opening.result is not None
+            yield opening.result
 
-    async def _run_connection(self, peer: Peer, connection: Connection) -> None:
+    # Reverse connections.
+
+    def on_ping(self, member_id: int) -> list[ReverseRequest]:
+        """Record a ping from a member, and return the requests to send back to it."""
+        peer = self.peers.get(member_id)
+        if peer is None:
+            return []
+        requests = []
+        for snapshot, opening in peer.openings.items():
+            if opening.is_waiting:
+                opening.pings += 1
+                # A restarted peer pings at once. Until its second ping, this member has redialed too.
+                if opening.pings > 1:
+                    requests.append(ReverseRequest(snapshot))
+        return requests
+
+    async def use_reverse(self, hello: Hello, connection: Connection) -> None:
+        """Use a reverse connection if it is still needed, and return when it may be closed.
+
+        Raises as ``open_for_snapshot`` does.
+        """
+        peer = self.peers.get(hello.sender)
+        opening = None if peer is None else peer.openings.get(hello.snapshot)
+        if peer is None or opening is None or not opening.is_waiting:
+            return
+        decoder = await self._handshake(peer, connection, snapshot=hello.snapshot)
+        if opening.offer(connection, decoder):
+            self._log("warn", "cannot reach peer; using a connection that it has dialed", peer)
+            await opening.closed.wait()
+
+    def _on_reverse_request(self, peer: Peer, snapshot: bool) -> None:
+        # The peer repeats its request at each ping, also while this member waits for a slow lookup.
+        if snapshot in peer.reverse_dials or peer.reverse_connections >= REVERSE_CONNECTIONS_MAX:
+            return
+        assert self._nursery is not None
+        peer.reverse_dials.add(snapshot)
+        peer.reverse_connections += 1
+        self._nursery.start_soon(self._serve_reverse, peer, snapshot)
+
+    async def _serve_reverse(self, peer: Peer, snapshot: bool) -> None:
+        """Dial a reverse connection and serve it. After a failure, the peer asks again."""
+        with suppress(OSError, trio.ClosedResourceError):
+            try:
+                url, lap = peer.reached_at
+                connection = await self._dialer.dial(url, first_address=lap, timeout=CONNECT_SECONDS)
+            finally:
+                peer.reverse_dials.remove(snapshot)
+            with closing(connection):
+                await connection.send_all(self._hello(peer, snapshot=snapshot, reverse=True))
+                await self.serve(connection)
+        peer.reverse_connections -= 1
+
+    # Established connections.
+
+    async def _run_connection(self, peer: Peer, connection: Connection, decoder: FrameDecoder) -> None:
         """Run an outgoing connection until it fails or times out."""
         clock = self._world.clock
-        decoder = await self._handshake(peer, connection)
-        if decoder is None:
-            return
         channel = Channel(connection, PENDING_BYTES_MAX)
         pings = Pings(clock, channel)
-        peer.channel, peer.connected_since = channel, clock.monotonic()
+        peer.channel = channel
         self._log("info", "established connection to peer", peer)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(until_error, channel.write_pending, nursery.cancel_scope)
@@ -409,6 +520,8 @@ class Peers:
                 elif isinstance(frame, Pong):
                     if (seconds := pings.on_pong(frame)) is not None:
                         self._record_round_trip(peer, seconds)
+                elif isinstance(frame, ReverseRequest):
+                    self._on_reverse_request(peer, frame.snapshot)
                 else:
                     raise PeerProtocolError(f"unexpected {type(frame).__name__} from the dialed member")
 
@@ -425,6 +538,17 @@ class Peers:
             if clock.monotonic() - pings.alive_at > IDLE_SECONDS:
                 scope.cancel()
                 return
+
+
+@contextmanager
+def _opening(peer: Peer, *, snapshot: bool) -> Iterator[Opening]:
+    """Let the peer's reverse connections compete with the member's own. Closes the winner on exit."""
+    opening = peer.openings[snapshot] = Opening()
+    try:
+        yield opening
+    finally:
+        del peer.openings[snapshot]
+        opening.close()
 
 
 #: Initial and maximum retry delay in seconds. The delay doubles after each failure.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import math
 import os
 import random
 import socket
@@ -308,10 +309,14 @@ class RealNetwork:
     async def lookup_services(self, name: str) -> tuple[tuple[str, int], ...]:
         return await trio.to_thread.run_sync(lookup_services, name, abandon_on_cancel=True)
 
-    async def connect(self, host: str, port: int, *, first_address: int = 0) -> RealConnection:
+    async def connect(
+        self, host: str, port: int, *, first_address: int = 0, timeout: float = math.inf
+    ) -> RealConnection:
         found = await _resolve(host, port, listening=False)
         first = first_address % len(found)
-        return RealConnection(await _connect_any(found[first:] + found[:first], self._local_address))
+        with trio.move_on_after(timeout):
+            return RealConnection(await _connect_any(found[first:] + found[:first], self._local_address))
+        raise TimeoutError(errno.ETIMEDOUT, "timed out")
 
 
 async def _connect_any(addresses: list[_Address], local_address: str) -> socket.socket:

@@ -30,7 +30,7 @@ from tercet.net.background.lease_expiry import LeaseExpirer
 from tercet.net.connection_limits import ConnectionLimiter
 from tercet.net.node.node import Node
 from tercet.net.peers import snapshot_send, transport
-from tercet.net.peers.server import PeerServer, _Calls
+from tercet.net.peers.server import HELLO_SECONDS, PeerServer, _Calls
 from tercet.net.peers.snapshot_receive import SnapshotReceiver
 from tercet.net.request_memory import RequestMemory
 from tercet.net.response_memory import ResponseMemory
@@ -50,6 +50,7 @@ from tercet.net.storage.committer import Committer
 
 from ..violation import Checker, Violation
 from ..world.host import Process
+from ..world.names import LOOKUP_SECONDS_MAX
 from ..world.world import SimWorld
 from .components import Components, local_variables, name_of, owner_of
 
@@ -465,7 +466,7 @@ def _transfer_positions(sender: snapshot_send.SnapshotSender) -> set[tuple[objec
 
 def _attempt_seconds() -> float:
     """Return the longest time for which an attempt to send a snapshot can continue without progress."""
-    connecting = transport.CONNECT_SECONDS + transport.HELLO_SECONDS
+    connecting = LOOKUP_SECONDS_MAX + transport.CONNECT_SECONDS + HELLO_SECONDS + transport.REVERSE_SECONDS
     # One idle timeout may pass before the first acknowledgment, and one after the last.
     waiting = snapshot_send.PROGRESS_SECONDS + 2 * snapshot_send.IDLE_SECONDS
     return connecting + waiting + snapshot_send.RETRY_SECONDS * snapshot_send.ATTEMPTS_MAX + _DEADLINE_SECONDS

@@ -110,7 +110,7 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
 #: The tasks that may remain besides ``BACKGROUND_TASKS``: those of optional features and of peer connections.
 _OTHER_TASKS: Final = OPTIONAL_TASKS | {
     "ApplyVersionMonitor.run", "ConnectionLimiter._serve_connection", "PeerServer._close_when_idle",
-    "Peers._dial_until_removed", "Peers._ping", "until_error",
+    "Peers._dial_until_removed", "Peers._ping", "Peers._serve_reverse", "until_error",
 }  # fmt: skip
 _DIRTY_CHUNKS: Final = "Committer._chunks._dirty"
 #: The work that lasts until a physical compaction has ended.

@@ -11,7 +11,7 @@ was acknowledged as durable. The exceptions are marked ``DESTRUCTIVE`` and are n
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from enum import Flag, auto
 from types import MappingProxyType
 from typing import TypeAlias
@@ -21,7 +21,7 @@ from tercet.net.common.failpoint_names import POINTS
 
 from ..engine.seeds import stream
 from . import injectors as injectors  # registers the kinds
-from .kind import IO_ERROR, NO_SPACE, REGISTERED, SHORT_WRITE, Fault, Kind, Trait, failpoint_of
+from .kind import DNS, IO_ERROR, NO_SPACE, REGISTERED, SHORT_WRITE, Fault, Kind, Trait, failpoint_of
 
 __all__ = [
     "AT_POINTS",
@@ -41,6 +41,7 @@ __all__ = [
     "needs_of",
     "parse_kinds",
     "require_campaign_kinds",
+    "split_dns",
 ]
 
 #: Client hosts that exist in every campaign.
@@ -54,6 +55,7 @@ KINDS: Mapping[str, Kind] = MappingProxyType(REGISTERED)
 #: The kinds that accept a failpoint name as a suffix.
 AT_POINTS = tuple(name for name, kind in KINDS.items() if kind.at_points)
 _NAMED = 0.6  # probability that a generated fault of these kinds names a failpoint
+_WITH_DNS = 0.25  # probability that a schedule of other faults also gets DNS faults
 #: In a test with programs, each key also selects these kinds, which aim the same errors at single calls.
 _FOR_PROGRAMS = {"disk-errors": (NO_SPACE, IO_ERROR), "disk-full": (NO_SPACE, SHORT_WRITE)}
 
@@ -133,6 +135,17 @@ def require_campaign_kinds(kinds: Iterable[str]) -> None:
             )
 
 
+def split_dns(kinds: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return the kinds of which a schedule consists, and the DNS faults that may be added to it.
+
+    A program looks up a name when it connects, so DNS faults matter most together with faults that break
+    connections. If ``kinds`` has only DNS faults, the schedule consists of them.
+    """
+    dns = [name for name in kinds if KINDS[name].family == DNS]
+    others = [name for name in kinds if name not in dns]
+    return (others, dns) if others else (dns, [])
+
+
 def generate_schedule(
     seed: int, nodes: tuple[str, ...], seconds: float, kinds: tuple[str, ...] | None = None
 ) -> Schedule:
@@ -144,7 +157,7 @@ def generate_schedule(
         kinds: The allowed kinds. None allows all non-destructive kinds.
     """
     rng = stream(seed, "schedule")
-    allowed = parse_kinds("all") if kinds is None else kinds
+    allowed, dns = split_dns(parse_kinds("all") if kinds is None else kinds)
     families = list(dict.fromkeys(KINDS[name].family for name in allowed))
     active = [family for family in families if rng.random() < 0.5] or families[:1]
     candidates = [name for name in allowed if KINDS[name].family in active]
@@ -153,6 +166,8 @@ def generate_schedule(
     count = 1 + rng.randrange(max(1, int(seconds)))
     total = int(seconds * 1000)
     faults = [generate_fault(rng, rng.choice(candidates), nodes, total) for _ in range(count)]
+    if dns and rng.random() < _WITH_DNS:
+        faults += [generate_fault(rng, rng.choice(dns), nodes, total) for _ in range(1 + count // 3)]
     return tuple(sorted(faults))
 
 

@@ -12,10 +12,12 @@ from __future__ import annotations
 
 from ..engine.engine import SECOND
 from ..world.link import Link, MessageFault
+from ..world.names import LOOKUP_SECONDS_MAX
 from ..world.world import SimWorld
 from .context import FaultContext, Heal, cut, others
 from .hosts import Hosts
 from .kind import (
+    DNS,
     INSTANT,
     IO_ERROR,
     NO_SPACE,
@@ -754,6 +756,62 @@ def _short_write(context: FaultContext[SimWorld], fault: Fault, targets: tuple[s
 def _io_error(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
     """Fail a program's next change or fsync of a file or directory with EIO."""
     return _on_next_call(context, targets[0], fault)
+
+
+@fault_kind(
+    "slow-dns", DNS, "all", Trait.LOCAL, unit="ms", amounts=(100, LOOKUP_SECONDS_MAX * 1000),
+    durations=(1000, 8000),
+)  # fmt: skip
+def _slow_dns(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
+    """Delay every forward and reverse lookup, including those of clients."""
+    return context.overrides.put(context.sim.network.names, "delay", fault.amount / 1000, 0.0)
+
+
+@fault_kind("dns-outage", DNS, "all", Trait.LOCAL)
+def _dns_outage(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
+    """Fail every lookup with EAI_AGAIN, including those of clients."""
+    return context.overrides.put(context.sim.network.names, "is_down", True, False)
+
+
+@fault_kind("no-record", DNS, "one", Trait.LOCAL, durations=(1000, 8000))
+def _no_record(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal:
+    """Remove the host's name from DNS and reset its connections, as for a pod that is not ready yet."""
+    _reset(context, fault, targets)
+    return context.overrides.put(context.sim.host(targets[0]), "record", "", None)
+
+
+@fault_kind("new-address", DNS, "one", Trait.LOCAL)
+def _new_address(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    """Kill the process, and restart it at a new address. The old address never responds again."""
+    restart = _kill(context, fault, targets)
+    if restart is not None:
+        context.sim.network.names.move(context.sim.host(targets[0]))
+    return restart
+
+
+@fault_kind("stale-dns", DNS, "one", Trait.LOCAL, durations=(1000, 8000))
+def _stale_dns(context: FaultContext[SimWorld], fault: Fault, targets: tuple[str, ...]) -> Heal | None:
+    """Restart the process at a new address at once, while its name still resolves to the old one."""
+    host = context.sim.host(targets[0])
+    old_address = host.address
+    restart = _new_address(context, fault, targets)
+    if restart is None:
+        return None
+    pending = [restart]
+
+    def restart_once(_: object = None) -> bool:
+        if pending:
+            pending.pop()()
+        return True
+
+    context.sim.engine.after(_MS, restart_once)  # a trigger may start this fault within a program's call
+    update_record = context.overrides.put(host, "record", old_address, None)
+
+    def heal() -> None:
+        update_record()
+        restart_once()
+
+    return heal
 
 
 # -- helpers ----------------------------------------------------------------------------------------

@@ -20,6 +20,7 @@ from ..engine.escape_guard import refuse
 from .io.descriptors import find, number_of
 from .kernel import current_kernel, os_error, until
 from .network import sockets
+from .network.resolver import lookup_seconds, reverse_lookup_seconds
 from .network.sockets import Socket
 from .process import signals
 from .process.threads import run_in_thread
@@ -141,7 +142,7 @@ class TrioSocket(trio.socket.SocketType):
 
     async def connect(self, address: Any) -> None:
         try:
-            await trio.lowlevel.checkpoint()
+            await trio.sleep(lookup_seconds(address[0]) if isinstance(address, tuple) else 0)
             if (code := self._sock.connect_ex(address)) == errno.EINPROGRESS:
                 await self.wait_writable()
                 code = self._sock.transport().take_error()
@@ -155,12 +156,12 @@ class TrioSocket(trio.socket.SocketType):
 class Resolver(trio.abc.HostnameResolver):
     """Resolves the names of simulated hosts without the thread that Trio would start."""
 
-    async def getaddrinfo(self, *args: Any, **options: Any) -> Any:
-        await trio.lowlevel.checkpoint()
-        return sockets.getaddrinfo(*args, **options)
+    async def getaddrinfo(self, host: Any, *args: Any, **options: Any) -> Any:
+        await trio.sleep(lookup_seconds(host))
+        return sockets.getaddrinfo(host, *args, **options)
 
     async def getnameinfo(self, sockaddr: Any, flags: int) -> tuple[str, str]:
-        await trio.lowlevel.checkpoint()
+        await trio.sleep(0 if flags & socket.NI_NUMERICHOST else reverse_lookup_seconds(sockaddr[0]))
         return sockets.getnameinfo(sockaddr, flags)
 
 

@@ -405,7 +405,7 @@ class SimulatedWorld:
 
         self._sim.network.on_connect = on_connect
         self._sim.network.on_unbound_address = on_unbound_address
-        self._sim.network.on_unknown_name = log.add_unknown_name
+        self._sim.network.names.on_unknown_name = log.add_unknown_name
         self._on_test_end = log.stop_traffic
         return log
 

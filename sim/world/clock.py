@@ -137,7 +137,7 @@ class _TimeoutContext:
         self._process.check()
         if self._seconds <= 0:
             self._scope.cancel()
-        else:
+        elif self._seconds != float("inf"):
             self._timer = self._clock.start_timer(seconds_to_ns(self._seconds), self)
         return self._scope.__enter__()
 

@@ -15,6 +15,7 @@ import trio
 from ..engine.engine import Engine
 from .host import DeferredWakeup, Host, Process, Waiter
 from .link import Link
+from .names import is_local
 
 __all__ = ["BROADCAST", "SimDatagramSocket"]
 
@@ -33,7 +34,7 @@ class _Network(Protocol):
     hosts: dict[str, Host]
     udp_sockets: dict[tuple[str, int], SimDatagramSocket]
 
-    def resolve(self, name: str, caller: Host) -> Host: ...
+    def resolve(self, address: str, caller: Host) -> Host: ...
 
     def link(self, source: Host, target: Host) -> Link: ...
 
@@ -68,8 +69,8 @@ class SimDatagramSocket:
 
     def source(self, target: tuple[Any, ...] | None) -> str:
         """Return the IP address from which this socket sends to ``target``."""
-        is_local = target is not None and target[0].startswith("127.")
-        return self.ip or ("127.0.0.1" if is_local else self._process.host.address)
+        is_loopback = target is not None and target[0].startswith("127.")
+        return self.ip or ("127.0.0.1" if is_loopback else self._process.host.address)
 
     def send(self, data: bytes, address: tuple[Any, ...]) -> None:
         self._process.check()
@@ -90,6 +91,8 @@ class SimDatagramSocket:
         def arrive(_: object) -> bool:
             if link.dead or link.clogged or (process.ended is not None and process.ended < sent):
                 return False
+            if address[0] not in (target.address, BROADCAST) and not is_local(address[0]):
+                return False  # the host has left this address
             receiver = self._network.udp_sockets.get((link.target.name, address[1]))
             if (
                 receiver is None

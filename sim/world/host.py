@@ -109,13 +109,14 @@ class ServiceManager(Protocol):
 
 
 class Host:
-    """A simulated host. ``index`` starts at 0 and gives the address 10.0.0.(index + 1)."""
+    """A simulated host. ``index`` starts at 0 and gives the first address, 10.0.0.(index + 1)."""
 
     def __init__(self, engine: Engine, name: str, index: int) -> None:
         self.engine = engine
         self.name = name
         self.index = index
         self.address = f"10.0.{(index + 1) >> 8}.{(index + 1) & 255}"
+        self.record: str | None = None  # what its name resolves to; None: its address; "": nothing
         self.up = True  # False: powered off and unreachable
         self.paused = False
         self.stalled_until = 0  # the program's event loop is blocked until then, in virtual ns

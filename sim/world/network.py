@@ -1,4 +1,4 @@
-"""The simulated network: listeners, name resolution, connection setup and links.
+"""The simulated network: listeners, connection setup and links.
 
 ``SimNetwork`` is shared by the world; ``NetworkPort`` implements ``Network`` for one process.
 Each host has one IPv4 address and the loopback network. A listener accepts only connections to the address
@@ -8,11 +8,11 @@ that it is bound to, so other hosts cannot reach one on a loopback address. ``::
 from __future__ import annotations
 
 import errno
+import math
 import os
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
-from socket import EAI_NONAME, gaierror
 from typing import TypeVar
 from zlib import crc32
 
@@ -23,6 +23,7 @@ from .connection import TCP_TIMEOUT, Endpoint, connected_pair
 from .datagram import SimDatagramSocket
 from .host import DeferredWakeup, Host, Process, Waiter
 from .link import Link, LinkEnd
+from .names import ANY, LOOPBACK, NameServer, is_local
 
 __all__ = [
     "ANY",
@@ -38,14 +39,7 @@ __all__ = [
 T = TypeVar("T")
 
 _NOTE_CONNECT = 0x22
-ANY = "0.0.0.0"
-LOOPBACK = "127.0.0.1"
 PORT_MAX = 65_535  # of TCP; see ``unix_port``
-_ALIASES = {"": ANY, "::": ANY, "localhost": LOOPBACK, "::1": LOOPBACK}
-
-
-def _is_local(address: str) -> bool:
-    return address == ANY or address.startswith("127.")
 
 
 def unix_port(path: str) -> int:
@@ -63,6 +57,7 @@ class SimNetwork:
     def __init__(self, engine: Engine) -> None:
         self.engine = engine
         self.hosts: dict[str, Host] = {}
+        self.names = NameServer(self.hosts)
         #: SRV records: name -> (host, port) in the order to be tried.
         self.services: dict[str, tuple[tuple[str, int], ...]] = {}
         #: Called for each connection that a process opens to a port. Returns a tap for the sent data, or
@@ -70,8 +65,6 @@ class SimNetwork:
         self.tap: Callable[[Process, int], Callable[[bytes], None] | None] = _no_tap
         #: Called with the client's and the server's end of each new connection.
         self.on_connect: Callable[[Endpoint, Endpoint], None] | None = None
-        #: Called with a name that no host has, in the context of the program that looks it up.
-        self.on_unknown_name: Callable[[str], None] | None = None
         #: Called when a connection is refused because no socket is bound to its address.
         self.on_unbound_address: Callable[[ConnectionAttempt], None] | None = None
         #: The TCP ports to which a program has connected with the ``socket`` module. Tercet's own code
@@ -104,28 +97,12 @@ class SimNetwork:
         """Return the source and the target of each link that is cut or clogged, and so delivers nothing."""
         return [names for names, link in self._links.items() if link.cut or link.clogged]
 
-    def address_of(self, name: str) -> str:
-        """Return the IPv4 address of a name or address. Raises ``socket.gaierror`` for an unknown name."""
-        address = self.hosts[name].address if name in self.hosts else _ALIASES.get(name.strip("[]"), name)
-        if not address.replace(".", "").isdigit():
-            if self.on_unknown_name is not None:
-                self.on_unknown_name(name)
-            raise gaierror(EAI_NONAME, f"lookup {name}: no such host")
-        return address
-
-    def resolve(self, name: str, caller: Host) -> Host:
-        """Return the host that ``caller`` reaches under a name or address. Raises ``OSError``."""
-        address = self.address_of(name)
-        if _is_local(address):
-            return caller
-        for host in self.hosts.values():
-            if address == host.address:
-                return host
-        raise OSError(errno.EHOSTUNREACH, f"No route to host {name}")
-
-    def name_of(self, address: str, caller: Host) -> str:
-        """Return the result of a reverse lookup."""
-        return "localhost" if _is_local(self.address_of(address)) else self.resolve(address, caller).name
+    def resolve(self, address: str, caller: Host) -> Host:
+        """Return the host toward which ``caller`` sends to a numeric address. Raises ``OSError``."""
+        host = caller if is_local(address) else self.names.owner_of(address)
+        if host is None:
+            raise OSError(errno.EHOSTUNREACH, f"No route to host {address}")
+        return host
 
     def bind(self, listener: SimListener) -> None:
         self._listeners.setdefault(listener.key, []).append(listener)
@@ -297,6 +274,8 @@ class ConnectionAttempt:
             return False
         if self.forward.dead or self.forward.clogged:
             return self.lost()
+        if self.ip != self.target.address and not is_local(self.ip):  # the host has left this address
+            return self.lost()
         listener = self.network.bound(self.target, self.ip, self.port)
         engine = self.network.engine
         if listener is None and self.network.on_unbound_address is not None:
@@ -307,7 +286,7 @@ class ConnectionAttempt:
         if listener.full:
             return self.lost()
         host = self.process.host
-        near = LOOPBACK if _is_local(self.ip) else host.address
+        near = LOOPBACK if is_local(self.ip) else host.address
         addresses = (f"{near}:{self.source or self.network.free_port(host)}", f"{self.ip}:{self.port}")
         self.endpoint, far = connected_pair(
             engine, self.forward, self.back, self.process, listener.process, addresses
@@ -386,8 +365,9 @@ class NetworkPort:
     def _bind_address(self, host: str, port: int) -> tuple[str, int]:
         """Resolve an address of this host, and choose a free port for 0. Raises ``OSError``."""
         self._process.network_operation()
-        mine, ip = self._process.host, self._network.address_of(host)
-        if ip != mine.address and not _is_local(ip):
+        mine = self._process.host
+        ip = self._network.names.destination_of(host, mine)
+        if ip != mine.address and not is_local(ip):
             raise OSError(errno.EADDRNOTAVAIL, f"Cannot assign requested address {host}")
         return ip, port or self._network.free_port(mine)
 
@@ -399,33 +379,48 @@ class NetworkPort:
         return await self.connect("localhost", unix_port(path))
 
     async def lookup_host(self, host: str) -> tuple[str, ...]:
-        return (await self._in_thread(partial(self._network.address_of, host)),)
+        names, caller = self._network.names, self._process.host
+        await self._wait(names.delay_of(host, caller))
+        return (await self._in_thread(partial(names.address_of, host, caller)),)
 
     async def lookup_address(self, address: str) -> tuple[str, ...]:
-        return (await self._in_thread(partial(self._network.name_of, address, self._process.host)),)
+        names, caller = self._network.names, self._process.host
+        await self._wait(names.reverse_delay_of(address, caller))
+        return (await self._in_thread(partial(names.name_of, address, caller)),)
+
+    async def _wait(self, seconds: float) -> None:
+        """Wait for a slow name server."""
+        if seconds:
+            await self._process.world.clock.sleep(seconds)
 
     async def _in_thread(self, lookup: Callable[[], T]) -> T:
         """Run a lookup with the timing of a thread, like the real resolver."""
         return await self._process.world.compute.run(lookup)
 
     async def lookup_services(self, name: str) -> tuple[tuple[str, int], ...]:
+        await self._wait(self._network.names.delay)
         records = await self._in_thread(partial(self._network.services.get, name))
-        if not records:
+        if not records or self._network.names.is_down:
             raise OSError(errno.EHOSTUNREACH, f"lookup {name}: no such host")
         return records
 
     async def connect(
-        self, host: str, port: int, source_port: int = 0, *, first_address: int = 0
+        self, host: str, port: int, source_port: int = 0, *, first_address: int = 0, timeout: float = math.inf
     ) -> Endpoint:
         await trio.lowlevel.checkpoint()
+        names, caller = self._network.names, self._process.host
+        await self._wait(names.delay_of(host, caller))
         self._process.network_operation()
         attempt = ConnectionAttempt(
-            self._network, self._process, self._network.address_of(host), port, source_port
+            self._network, self._process, names.destination_of(host, caller), port, source_port
         )
         attempt.waiter = waiter = Waiter(self._process)
         attempt.syn_sent()
         try:
-            await waiter.wait()
+            with self._process.world.clock.timeout(timeout) as scope:
+                await waiter.wait()
+            if scope.cancelled_caught:
+                raise TimeoutError(errno.ETIMEDOUT, "timed out")
         except BaseException:
             attempt.abort()
             raise

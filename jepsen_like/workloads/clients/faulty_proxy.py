@@ -11,6 +11,7 @@ forwarded it. It cannot read TLS connections, where only the faults of endpoints
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -217,7 +218,9 @@ class FaultyProxy:
         for link in self._links:
             link.end_streams()
 
-    async def connect(self, host: str, port: int, *, first_address: int = 0) -> Connection:
+    async def connect(
+        self, host: str, port: int, *, first_address: int = 0, timeout: float = math.inf
+    ) -> Connection:
         """See ``Network.connect``."""
         endpoint = f"{host}:{port}"
         self.dialed.append(endpoint)
@@ -228,7 +231,8 @@ class FaultyProxy:
         if self._fault_of(endpoint) is EndpointFault.DOWN:
             await trio.lowlevel.checkpoint()
             raise ConnectionRefusedError(f"{endpoint} is down")
-        link = _Link(self, endpoint, await self._net.connect(host, port, first_address=first_address))
+        connection = await self._net.connect(host, port, first_address=first_address, timeout=timeout)
+        link = _Link(self, endpoint, connection)
         self._links.append(link)
         self._nursery.start_soon(link.run)
         link.apply(self._fault_of(endpoint))

@@ -32,6 +32,7 @@ from ..kernel import (
     os_error,
     system_call,
 )
+from .resolver import lookup_seconds, wait_for_lookup, wait_for_reverse_lookup
 from .socket_options import get_option, set_option
 from .transports import Address, TcpTransport, Transport, UdpTransport, channel_pair
 
@@ -39,6 +40,7 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
     "Socket",
+    "address_of",
     "getaddrinfo",
     "getaddrinfo_on_loop",
     "gethostbyaddr",
@@ -418,8 +420,10 @@ def socketpair(family: int | None = None, type: int = SOCK_STREAM, proto: int = 
 
 def getaddrinfo(host: Any, port: Any, family: int = 0, type: int = 0, proto: int = 0, flags: int = 0) -> Any:
     """Stand in for ``socket.getaddrinfo``. The names of the simulated hosts resolve to IPv4 addresses."""
+    if not flags & socket.AI_NUMERICHOST:
+        wait_for_lookup(host)
     name = os.fsdecode(host or (ANY if flags & socket.AI_PASSIVE else LOOPBACK))
-    address = gethostbyname(name)
+    address = address_of(name)
     if family not in (0, AF_INET) or (flags & socket.AI_NUMERICHOST and address != name):
         raise socket.gaierror(socket.EAI_NONAME, f"lookup {name}: no such host")
     with suppress(ValueError):
@@ -432,14 +436,22 @@ def getaddrinfo(host: Any, port: Any, family: int = 0, type: int = 0, proto: int
     return [(AF_INET, kind, number, "", (address, port)) for kind, number in kinds if proto in (0, number)]
 
 
+def address_of(name: str) -> str:
+    """Like ``gethostbyname``, but without waiting for a slow name server."""
+    return current_kernel().sim.network.names.address_of(name, current_process().host)
+
+
 def gethostbyname(name: str) -> str:
     """Stand in for ``socket.gethostbyname``."""
-    return current_kernel().sim.network.address_of(name)
+    wait_for_lookup(name)
+    return address_of(name)
 
 
 def gethostbyaddr(address: str) -> tuple[str, list[str], list[str]]:
     """Stand in for ``socket.gethostbyaddr`` and ``socket.gethostbyname_ex``."""
-    return current_kernel().sim.network.name_of(address, current_process().host), [], [gethostbyname(address)]
+    wait_for_reverse_lookup(address)
+    name = current_kernel().sim.network.names.name_of(address, current_process().host)
+    return name, [], [address_of(address)]
 
 
 async def getaddrinfo_on_loop(loop: Any, host: Any, port: Any, **options: int) -> Any:
@@ -450,6 +462,8 @@ async def getaddrinfo_on_loop(loop: Any, host: Any, port: Any, **options: int) -
     if loop._default_executor is not None:  # the lookup must queue behind the program's own jobs
         return await _getaddrinfo_in_executor(loop, host, port, **options)
     await asyncio.sleep(current_kernel().entropy.choice((0, 0, _LOOKUP_SECONDS)))
+    if lookup_seconds(host):  # a slow lookup occupies a thread, and must not block the loop
+        return await _getaddrinfo_in_executor(loop, host, port, **options)
     return socket.getaddrinfo(host, port, **options)
 
 

@@ -19,6 +19,7 @@ from ...world.host import Process
 from ...world.network import ANY, LOOPBACK, ConnectionAttempt, NetworkPort, SimListener
 from ..kernel import POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP, Description, current_kernel, os_error
 from .keepalive import Keepalive, KeepaliveSettings
+from .resolver import wait_for_lookup
 
 __all__ = ["Address", "Channel", "TcpTransport", "Transport", "UdpTransport", "channel_pair"]
 
@@ -48,6 +49,11 @@ class Transport(Description):
 
     def set_keepalive(self, settings: KeepaliveSettings | None) -> None:
         """Turn TCP keepalive on, or off with None. Other kinds of socket ignore it."""
+
+    def _destination_of(self, name: str) -> str:
+        """Return the address for a name or address that the program has passed. Raises ``gaierror``."""
+        wait_for_lookup(name)
+        return self.network.names.destination_of(name, self.process.host)
 
     def local_address(self) -> Address:
         return ANY, 0
@@ -183,7 +189,8 @@ class TcpTransport(Transport):
         if self._endpoint is not None or (self._bound is not None and self._bound.backlog):
             raise os_error(errno.EISCONN)
         self.process.network_operation()
-        ip, source = self.network.address_of(address[0]), self.local_address()[1]
+        ip = self._destination_of(address[0])
+        source = self.local_address()[1]
         self.network.socket_api_ports.add(address[1])
         self._attempt = ConnectionAttempt(self.network, self.process, ip, address[1], source)
         self._attempt.waiter = self
@@ -384,7 +391,7 @@ class UdpTransport(Transport):
             self._bound.move_to(process)
 
     def _resolve(self, address: Address) -> Address:
-        ip = BROADCAST if address[0] == "<broadcast>" else self.network.address_of(address[0])
+        ip = BROADCAST if address[0] == "<broadcast>" else self._destination_of(address[0])
         if ip == BROADCAST and not self.options.get((SOL_SOCKET, SO_BROADCAST)):
             raise os_error(errno.EACCES)
         if 224 <= int(ip.partition(".")[0]) < 240:

@@ -29,7 +29,7 @@ from ...engine.escape_guard import Escape, is_guarded_thread
 from ...world.host import ProcessDied
 from ..io.polling import new_poll
 from ..kernel import FIRST_DESCRIPTOR, Kernel, WaitQueue, block, current_kernel, current_process, os_error
-from ..network.sockets import Socket, gethostbyname
+from ..network.sockets import Socket, address_of
 from ..ownership import Owner
 from ..process.environment import wall_ns
 from .import_table import Library, exports, imports_of, loaded_libraries, replace_pointer
@@ -224,7 +224,7 @@ def _getsockname(descriptor: int, address: int, size: int) -> int:
 def _getaddrinfo(name: bytes | None, service: bytes | None, hints: int, result: int) -> int:
     """The C library gets a numeric address, and allocates the result that libpq will free."""
     try:
-        address = gethostbyname(os.fsdecode(name or b"localhost"))
+        address = address_of(os.fsdecode(name or b"localhost"))
         socket.inet_aton(address)
     except OSError:
         return socket.EAI_NONAME

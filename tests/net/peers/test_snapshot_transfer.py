@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import errno
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, closing
 from functools import partial
 from itertools import count
 from typing import Any
@@ -119,13 +120,15 @@ class TransferHarness:
         finally:
             connection.close()
 
-    async def open_for_snapshot(self, member_id: int) -> tuple[Connection, FrameDecoder]:
+    @asynccontextmanager
+    async def open_for_snapshot(self, member_id: int) -> AsyncIterator[tuple[Connection, FrameDecoder]]:
         self.dialed += 1
         if self.before_dial is not None:
             await self.before_dial(member_id)
         connection = await self.here.net.connect("b", self.port)
         self.connections.append(connection)
-        return connection, FrameDecoder(FRAME_BYTES_MAX)
+        with closing(connection):
+            yield connection, FrameDecoder(FRAME_BYTES_MAX)
 
     async def until(self, condition: Callable[[], bool]) -> None:
         for _ in range(20_000):

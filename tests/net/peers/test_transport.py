@@ -296,12 +296,25 @@ async def test_advertised_url_is_tried_only_after_the_known_url_fails() -> None:
         assert peer.next_url() == "http://127.0.0.1:1"  # the known URL failed
 
 
+async def test_peer_that_has_swapped_addresses_with_this_member_is_found() -> None:
+    async with harness() as one, harness() as itself:
+        itself.server._identity = Identity(CLUSTER, 1)
+        urls = {1: (f"http://{one.address}",), 2: (f"http://{itself.address}",)}
+        peers = Peers(one.world, Identity(CLUSTER, 1), urls)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(peers.run)
+            await until(lambda: peers.connected_since(2) is not None)
+            peers.send([heartbeat(1, 2)])
+            await one.arrived.wait()
+            nursery.cancel_scope.cancel()
+
+
 @pytest.mark.parametrize(
     ("hello", "reason"),
     [
         (
             Hello(1, CLUSTER, 1, 2),
-            "peer protocol version mismatch: got 1, this is 3; "
+            "peer protocol version mismatch: got 1, this is 4; "
             "these builds of Tercet cannot be members of one cluster",
         ),
         (Hello(FORMAT_VERSION, 0xBAD, 1, 2), "cluster ID mismatch: got bad, this is c1"),
@@ -313,7 +326,8 @@ async def test_invalid_hello_is_rejected_with_a_reason(hello: Hello, reason: str
     async with harness() as one:
         connection = await one.dial()
         await connection.send_all(MAGIC + encode(hello))
-        assert FrameDecoder().feed(await connection.receive(4096)) == [HelloReject(reason)]
+        rejection = HelloReject(reason, wrong_member=hello.to != 2)
+        assert FrameDecoder().feed(await connection.receive(4096)) == [rejection]
         assert await connection.receive(4096) == b""
         connection.close()
 

@@ -44,7 +44,7 @@ NOT_PENDING_WORK = {
     "ConnectionLimiter": "_by_host _warned active",
     "LogRetention": "_tracked",
     "Node": "_proposal_limit",
-    "Peer": "_attempt calls unknown",
+    "Peer": "_attempt calls openings reverse_connections reverse_dials unknown",
     "_Total": "size",
 }  # fmt: skip
 

@@ -68,6 +68,7 @@ class Snapshot:
     @classmethod
     def of(cls, sim: SimWorld) -> Snapshot:
         values: dict[str, object] = {"clients": sim.clients_retry, "calls": sim.harmful_calls.is_active}
+        values["dns"] = sim.network.names.delay, sim.network.names.is_down
         for link in sim.network.links(NODES, NODES):
             values[f"{link.source.name}>{link.target.name}"] = (
                 link.cut, link.clogged, link.loss, link.extra_latency, link.bytes_per_second, link.split_rate,
@@ -80,7 +81,7 @@ class Snapshot:
                 host.up, host.paused, host.step_ns, host.refuses,
                 host.incarnations, sim.running(name), host.clock.rate_ppm,
                 offset, host.disk.slow_factor, host.disk.capacity, host.disk.error_rate, host.disk.lying,
-                tuple(host.stalls.items()),
+                tuple(host.stalls.items()), host.record,
             )  # fmt: skip
         return cls(values)
 
