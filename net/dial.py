@@ -63,6 +63,10 @@ class Dialer:
         except (ValueError, OverflowError) as problem:  # invalid host name or port
             raise OSError(f"cannot dial {url!r}: {problem}") from None
 
+    def uses_tls(self, address: Address) -> bool:
+        """Return whether ``dial`` uses TLS for an address."""
+        return self._secure_by_default if address.secure is None else address.secure
+
     async def _dial(self, address: Address, first_address: int, timeout: float) -> Connection:
         world = self._world
         if address.path:
@@ -72,8 +76,7 @@ class Dialer:
             transport = await world.net.connect(
                 target.host, target.port, first_address=first_address, timeout=timeout
             )
-        secure = self._secure_by_default if address.secure is None else address.secure
-        if not secure:
+        if not self.uses_tls(address):
             return transport
         try:
             with world.clock.timeout(timeout):

@@ -62,8 +62,9 @@ class Client:
         assert await db.delete(prefix="greet") == 1
     """
 
-    def __init__(self, client: RpcClient) -> None:
+    def __init__(self, client: RpcClient, auto_sync_interval: float | None = None) -> None:
         self._rpc = client
+        self._auto_sync_interval = auto_sync_interval  # see ``connect``
         self._entered: ForkGuard | None = None
         self._leadership: LeadershipSource | None = None  # set by ``tercet.member``
         self._asyncio_scope: AsyncioScope | None = None
@@ -92,6 +93,8 @@ class Client:
             self._entered = None
             await self._rpc.__aexit__(None, None, None)
             raise
+        if self._auto_sync_interval is not None:
+            self._rpc.follow_members(self._auto_sync_interval)
         return self
 
     async def __aexit__(
@@ -420,6 +423,50 @@ class Client:
     async def members(self) -> list[Member]:
         """Return the members, sorted by ID, as the connected member knows them. This needs no quorum."""
         return sorted(await self._client.members(), key=lambda member: member.id)
+
+    async def add_member(self, peer_urls: str | Sequence[str], *, learner: bool = False) -> Member:
+        """Add a member. Start it afterward, with ``--initial-cluster-state=existing``.
+
+        Args:
+            peer_urls: The URL or URLs at which other members will dial it, such as ``http://n4:2380``.
+            learner: Add it without a vote. A voter counts toward the quorum even before it has started.
+
+        Returns:
+            The new member, which has no name and no client URLs until it has started.
+
+        Raises:
+            Rejected: A URL is invalid or in use, the limit on learners is reached, no quorum would remain, or
+                the user is not an administrator. The membership is unchanged.
+            OutcomeUnknown: The member may or may not have been added; look for its URL in ``members``.
+        """
+        urls = [peer_urls] if isinstance(peer_urls, str) else peer_urls
+        return await self._client.add_member(urls, learner=learner)
+
+    async def promote_member(self, member_id: int) -> None:
+        """Make a learner a voter. A learner that was started with ``--auto-promote`` needs no such call.
+
+        Args:
+            member_id: The learner's ``Member.id``.
+
+        Raises:
+            Rejected: The member is not a learner, it has not caught up yet, or the user is not an
+                administrator. The membership is unchanged.
+            OutcomeUnknown: The learner may or may not have been promoted.
+        """
+        await self._client.promote_member(member_id)
+
+    async def remove_member(self, member_id: int) -> None:
+        """Remove a member permanently. It stops when it learns of its removal.
+
+        Args:
+            member_id: The member's ``Member.id``.
+
+        Raises:
+            Rejected: There is no such member, the remaining ones would have no quorum, or the user is not an
+                administrator. The membership is unchanged.
+            OutcomeUnknown: The member may or may not have been removed. Keep it running until it stops.
+        """
+        await self._client.remove_member(member_id)
 
     async def status(self) -> Status:
         """Return the status of the connected member, including its leader. This needs no quorum."""

@@ -27,6 +27,7 @@ def connect(
     cert: str = "",
     key: str = "",
     insecure_skip_tls_verify: bool | None = None,
+    auto_sync_interval: float | None = None,
     world: World | None = None,
 ) -> Client:
     """Create a client for a cluster, to be used in ``async with`` on Trio or asyncio.
@@ -50,6 +51,8 @@ def connect(
         cert: Path of the client certificate, if the cluster requires one.
         key: Path of the client certificate's private key.
         insecure_skip_tls_verify: Accept any server certificate. This allows impersonation of the cluster.
+        auto_sync_interval: Seconds, > 0, between updates of the endpoints from the client URLs that the
+            voters advertise, so that all members can be replaced. None: use only ``endpoints``.
         world: The host environment (clock, network). None: the simulated host that the caller runs on, or
             else the real host.
 
@@ -57,11 +60,13 @@ def connect(
         The client, which must be entered before it is used.
 
     Raises:
-        ValueError: ``timeout`` is not positive, or an endpoint or a TLS setting is invalid.
+        ValueError: A duration is not positive, or an endpoint or a TLS setting is invalid.
         OSError: A TLS file cannot be read.
     """
     if timeout <= 0:
         raise ValueError(f"timeout must be > 0 seconds, got {timeout}")
+    if auto_sync_interval is not None and not auto_sync_interval > 0:
+        raise ValueError(f"auto_sync_interval must be > 0 seconds or None, got {auto_sync_interval}")
     if world is None:
         world = CURRENT_WORLD.get(None) or client_world("client")
     environment = world.environment
@@ -73,7 +78,8 @@ def connect(
     if tls is not None and any(read_url(url).secure is not False for url in urls):
         ClientCredentials(world, tls).context()  # report unusable files now instead of after the timeout
     login, keepalive = _login(environment, user, password), KeepaliveParams(wait_for_settings=True)
-    return Client(RpcClient(world, urls, request_timeout=timeout, tls=tls, login=login, keepalive=keepalive))
+    client = RpcClient(world, urls, request_timeout=timeout, tls=tls, login=login, keepalive=keepalive)
+    return Client(client, auto_sync_interval)
 
 
 def _tls(

@@ -369,6 +369,24 @@ async def test_members_and_status_describe_the_cluster(cluster: Cluster) -> None
         assert member.client_urls and not member.is_learner and status.db_size > 0
 
 
+def test_asyncio_and_sync_clients_change_the_membership(cluster: Cluster) -> None:
+    url = "http://127.0.0.1:1"
+
+    async def add() -> tercet.Member:
+        async with tercet.connect(cluster.endpoints, timeout=TIMEOUT, auto_sync_interval=0.1) as db:
+            return await db.add_member(url, learner=True)
+
+    learner = asyncio.run(add())
+    with tercet.connect_sync(cluster.endpoints, timeout=TIMEOUT, auto_sync_interval=0.1) as db:
+        try:
+            assert learner.peer_urls == (url,) and learner in db.members()
+            with pytest.raises(tercet.Rejected, match="in sync with leader"):
+                db.promote_member(learner.id)
+        finally:
+            db.remove_member(learner.id)
+        assert learner not in db.members()
+
+
 def test_sync_client_runs_transactions_locks_and_watches_from_threads(cluster: Cluster) -> None:
     def add(txn: tercet.SyncTransaction) -> None:
         txn.put("sync/optimistic", str(int(txn.get("sync/optimistic") or "0") + 1))

@@ -617,11 +617,11 @@ def test_members_workload_removes_the_learner_of_an_iteration_that_timed_out(
     call = membership._MemberList._call
     lost: list[str] = []
 
-    async def lose_first_removal(self: Any, method: str, **fields: Any) -> Any:
-        if method == "MemberRemove" and not lost:
-            lost.append(method)
+    async def lose_first_removal(self: Any, method: Any, *args: Any, **named: Any) -> Any:
+        if method.__name__ == "remove_member" and not lost:
+            lost.append(method.__name__)
             raise Indeterminate("timed out")
-        return await call(self, method, **fields)
+        return await call(self, method, *args, **named)
 
     monkeypatch.setattr(membership._MemberList, "_call", lose_first_removal)
     result, _ = run_workload("members", seconds=0.5)

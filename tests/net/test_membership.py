@@ -57,18 +57,22 @@ async def ids(client: RpcClient) -> dict[str, int]:
 
 
 async def add(client: RpcClient, name: str, *, learner: bool = False) -> None:
-    request = rpc.MemberAddRequest(peerURLs=[f"http://{name}:2380"], isLearner=learner)
-    await client.call("/etcdserverpb.Cluster/MemberAdd", request, rpc.MemberAddResponse.FromString)
+    await client.add_member([f"http://{name}:2380"], learner=learner)
 
 
 async def remove(client: RpcClient, name: str) -> None:
-    request = rpc.MemberRemoveRequest(ID=(await ids(client))[name])
-    await client.call("/etcdserverpb.Cluster/MemberRemove", request, rpc.MemberRemoveResponse.FromString)
+    await client.remove_member((await ids(client))[name])
 
 
 async def promote(client: RpcClient, name: str) -> None:
-    request = rpc.MemberPromoteRequest(ID=(await ids(client))[name])
-    await client.call("/etcdserverpb.Cluster/MemberPromote", request, rpc.MemberPromoteResponse.FromString)
+    await client.promote_member((await ids(client))[name])
+
+
+async def enable_auth(client: RpcClient) -> None:
+    """Enable authentication, with the administrator ``LOGIN``."""
+    await call_unary(client, "Auth/UserAdd", rpc.AuthUserAddRequest(name=LOGIN[0], password=LOGIN[1]))
+    await call_unary(client, "Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user=LOGIN[0], role="root"))
+    await call_unary(client, "Auth/AuthEnable", rpc.AuthEnableRequest())
 
 
 async def move_leader(sim: SimWorld, cluster: Cluster, name: str) -> None:
@@ -359,11 +363,7 @@ def join_with_auto_promote(cluster: Cluster, name: str) -> None:
 def test_auto_promote_needs_no_credentials(members: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with open_client(sim.world_for("c1"), cluster.endpoints, login=LOGIN) as client:
-            await call_unary(client, "Auth/UserAdd", rpc.AuthUserAddRequest(name="root", password=LOGIN[1]))
-            await call_unary(
-                client, "Auth/UserGrantRole", rpc.AuthUserGrantRoleRequest(user="root", role="root")
-            )
-            await call_unary(client, "Auth/AuthEnable", rpc.AuthEnableRequest())
+            await enable_auth(client)
             await sim.sleep(6)  # for the strict reconfiguration check
             await add(client, "n9", learner=True)
             join_with_auto_promote(cluster, "n9")
@@ -399,7 +399,7 @@ def test_auto_promote_waits_for_the_whole_log_and_outlasts_the_leader(
             assert sum(member.is_learner for member in await client.members()) == 1
             sim.kill(await leader_of(sim, cluster))
             sim.host("n4").disk.slow_factor = 1
-            await sim.sleep(60)
+            await sim.sleep(25)
             assert not any(member.is_learner for member in await client.members())
 
     in_cluster(test, **LOOSE)

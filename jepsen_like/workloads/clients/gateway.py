@@ -88,8 +88,14 @@ class GatewayConnection:
         self._in_flight: deque[_Exchange] = deque()  # in-flight requests, in response order
         self._sending = trio.Lock()
 
-    async def unary(self, path: str, message: bytes, metadata: tuple[tuple[str, str], ...] = ()) -> bytes:
-        """See ``GrpcConnection.unary``."""
+    async def unary(
+        self,
+        path: str,
+        message: bytes,
+        metadata: tuple[tuple[str, str], ...] = (),
+        is_retryable: bool = False,
+    ) -> bytes:
+        """See ``GrpcConnection.unary``. HTTP/1.1 has no PING, so a retryable call waits like any other."""
         if not self.usable:
             raise NotProcessed("the connection has been closed")
         if path in _BLOCKING:

@@ -50,6 +50,7 @@ class GatewayStream:
     ) -> None:
         self.ended = False
         self.abandoned = False
+        self.is_retryable = False  # without effect: HTTP/1.1 has no PING
         self._world = world
         self._authority = authority
         self._method = method

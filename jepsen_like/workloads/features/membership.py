@@ -6,27 +6,31 @@ removes it, each time through a random member, and verifies the member list afte
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, Final
+from types import MethodType
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
 from tercet.core import rpc_errors
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.core.wire.services import METHODS
+from tercet.net.client.client import Client
 from tercet.net.client.rpc import RpcClient
-from tercet.net.client.rpc.values import Member
+from tercet.net.client.rpc.values import Member, member_of
 from tercet.sim.faults.operator import LOGIN
 
 from ..clients.gateway import via_gateway
 from ..workload import feature_workload
-from .base import FeatureClient
+from .base import FeatureClient, OpenClient
 
 __all__ = ["run_members"]
 
 _STATUS_CALLS: Final = (2, 6)
+
+#: Takes a ``Client`` and further arguments.
+_Method: TypeAlias = Callable[..., Awaitable[Any]]
 
 
 @feature_workload(
@@ -97,51 +101,64 @@ class _MemberList:
             )
         # An earlier iteration leaves its learner behind if one of its calls has timed out.
         for leftover in [member for member in self.members if member.is_learner and not member.name]:
-            await self._call("MemberRemove", ID=leftover.id)
+            await self._call(Client.remove_member, leftover.id)
             self.members.remove(leftover)
         known = sorted(url for member in self.members for url in member.client_urls)
         self.feature.check_equal("the members' client URLs", known, sorted(self.feature.context.endpoints))
         url = self._url()
-        added = (await self._expect_ok("MemberAdd", peerURLs=[url], isLearner=True)).member
-        learner = Member(added.ID, "", (url,), (), True)
+        learner = await self._expect_ok(Client.add_member, url, learner=True)
+        self.feature.check_equal("the added member", learner, Member(learner.id, "", (url,), (), True))
         self.members.append(learner)
         await self.verify()
-        await self._expect_error("MemberAdd", rpc_errors.PEER_URL_EXISTS, peerURLs=[self._url(), url])
-        await self._expect_error("MemberPromote", rpc_errors.LEARNER_NOT_READY, ID=learner.id)
+        await self._expect_error(rpc_errors.PEER_URL_EXISTS, Client.add_member, [self._url(), url])
+        await self._expect_error(rpc_errors.LEARNER_NOT_READY, Client.promote_member, learner.id)
         url = self._url()
-        response = await self._expect_ok("MemberUpdate", ID=learner.id, peerURLs=[url])
+        updated = await self._expect_ok(update_member, learner.id, url)
         self.members[-1] = msgspec.structs.replace(learner, peer_urls=(url,))
-        self._compare("an update", response.members)
+        self._compare("an update", updated)
         await self.verify()
-        response = await self._expect_ok("MemberRemove", ID=learner.id)
+        await self._expect_ok(Client.remove_member, learner.id)
         self.members.pop()
-        self._compare("a removal", response.members)
         await self.verify()
-        await self._expect_error("MemberUpdate", rpc_errors.MEMBER_NOT_FOUND, ID=learner.id, peerURLs=[url])
+        await self._expect_error(rpc_errors.MEMBER_NOT_FOUND, update_member, learner.id, url)
 
     async def verify(self) -> None:
         """Verify the member list on a random member."""
-        response = await self._expect_ok("MemberList", linearizable=True)
-        self._compare("a list request", response.members)
+        self._compare("a list request", await self._expect_ok(list_members))
 
-    def _compare(self, what: str, found: Sequence[rpc.Member]) -> None:
-        shown = [Member(m.ID, m.name, tuple(m.peerURLs), tuple(m.clientURLs), m.isLearner) for m in found]
+    def _compare(self, what: str, shown: Sequence[Member]) -> None:
         by_id = partial(sorted, key=lambda member: member.id)
         self.feature.check_equal(f"the members after {what}", by_id(shown), by_id(self.members))
 
-    async def _call(self, method: str, **fields: Any) -> Any:
-        path = f"/etcdserverpb.Cluster/{method}"
-        request, read = METHODS[path].request(**fields), METHODS[path].response.FromString
+    async def _call(self, method: _Method, *args: Any, **named: Any) -> Any:
+        """Call ``method`` with the client of a random member. Return its result or its ``RpcError``."""
         async with _one_member(self.feature) as client:
-            return await self.feature.request(
-                method, partial(client.call, path, request, read), client=client
-            )
+            call = partial(MethodType(method, OpenClient(client)), *args, **named)
+            return await self.feature.request(method.__name__, call, client=client)
 
-    async def _expect_ok(self, method: str, **fields: Any) -> Any:
-        response = await self._call(method, **fields)
-        self.feature.check(not isinstance(response, RpcError), f"{method} {fields} was rejected: {response}")
+    async def _expect_ok(self, method: _Method, *args: Any, **named: Any) -> Any:
+        response = await self._call(method, *args, **named)
+        self.feature.check(
+            not isinstance(response, RpcError), f"{method.__name__}{args} was rejected: {response}"
+        )
         return response
 
-    async def _expect_error(self, method: str, expected: RpcError, **fields: Any) -> None:
-        response = await self._call(method, **fields)
-        self.feature.check_equal(f"the response to {method} {fields}", str(response), expected.message)
+    async def _expect_error(self, expected: RpcError, method: _Method, *args: Any) -> None:
+        response = await self._call(method, *args)
+        self.feature.check_equal(f"the response to {method.__name__}{args}", str(response), expected.message)
+
+
+# The calls that the public client lacks.
+
+
+async def list_members(db: Client) -> Sequence[Member]:
+    """Return the members, with every acknowledged change."""
+    return await db._client.members(linearizable=True)
+
+
+async def update_member(db: Client, member_id: int, peer_url: str) -> Sequence[Member]:
+    """Change a member's peer URL, and return the members."""
+    request = rpc.MemberUpdateRequest(ID=member_id, peerURLs=[peer_url])
+    read = rpc.MemberUpdateResponse.FromString
+    response = await db._client.call("/etcdserverpb.Cluster/MemberUpdate", request, read)
+    return [member_of(member) for member in response.members]

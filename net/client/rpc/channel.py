@@ -23,7 +23,8 @@ class Call(Reply):
     """One in-flight RPC. Messages arrive in order; ``error`` is set if the call ended with a failure."""
 
     __slots__ = (
-        "_channel", "_drained", "_wake", "abandoned", "ended", "error", "on_end", "outgoing", "stream_id",
+        "_channel", "_drained", "_wake", "abandoned", "ended", "error", "is_retryable", "on_end", "outgoing",
+        "stream_id",
     )  # fmt: skip
 
     def __init__(self, calls: GrpcChannel, stream_id: int) -> None:
@@ -38,6 +39,8 @@ class Call(Reply):
         self.on_end: Callable[[], None] | None = None  # called once, when the call ends
         #: The call has no reader, so the next message cancels it. Safe to set from a finalizer.
         self.abandoned = False
+        #: The caller repeats the call after ``ConnectionLost``, so a silent connection need not wait for it.
+        self.is_retryable = False
 
     def send(self, message: bytes, *, end: bool = False) -> None:
         """Queue a message for sending. ``end`` half-closes the stream after it."""
@@ -132,9 +135,16 @@ class GrpcChannel(ABC):
     def cancel(self, call: Call) -> None:
         """Cancel a call."""
 
-    async def unary(self, path: str, message: bytes, metadata: tuple[tuple[str, str], ...] = ()) -> bytes:
+    async def unary(
+        self,
+        path: str,
+        message: bytes,
+        metadata: tuple[tuple[str, str], ...] = (),
+        is_retryable: bool = False,
+    ) -> bytes:
         """Make a unary call. Raises ``RpcError``, ``ConnectionLost`` or ``NotProcessed``."""
         call = self.start(path, metadata)
+        call.is_retryable = is_retryable
         try:
             call.send(message, end=True)
             if call.ended:  # only an embedded member responds synchronously
@@ -148,12 +158,17 @@ class GrpcChannel(ABC):
                 call.cancel()
 
     async def concatenated_stream(
-        self, path: str, message: bytes, metadata: tuple[tuple[str, str], ...] = ()
+        self,
+        path: str,
+        message: bytes,
+        metadata: tuple[tuple[str, str], ...] = (),
+        is_retryable: bool = False,
     ) -> bytes:
         """Make a server-streaming call and concatenate its messages, which protobuf parses as one merged
         message.
         """
         call = self.start(path, metadata)
+        call.is_retryable = is_retryable
         parts: list[bytes] = []
         try:
             call.send(message, end=True)

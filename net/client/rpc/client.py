@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from contextlib import AbstractAsyncContextManager, contextmanager
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
@@ -18,11 +18,11 @@ import trio
 from trio.lowlevel import current_trio_token
 
 from tercet.core import rpc_errors
-from tercet.core.errors import OutcomeUnknown, Rejected
+from tercet.core.errors import OutcomeUnknown, Rejected, TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.rpc_errors import Status as Code
 from tercet.core.wire.proto import rpc_pb2 as rpc
-from tercet.net.dial import Dialer, read_url
+from tercet.net.dial import Address, Dialer, read_url
 from tercet.net.tls.settings import ClientTls
 from tercet.net.world import Connection, World
 
@@ -47,6 +47,7 @@ from .values import (
     Txn,
     TxnResult,
     header_of,
+    member_of,
     read_delete,
     read_get,
     read_put,
@@ -113,6 +114,8 @@ class RpcClient(LeaseCalls):
         self.world = world
         self.request_timeout = request_timeout
         self._endpoints = [(url, read_url(url).authority) for url in endpoints]
+        self._configured_endpoints = tuple(endpoints)
+        self._follows_members = False  # ``follow_members`` was called
         self._dialer = Dialer(world, tls, protocols=("h2",))
         self._login = login
         self._keepalive = keepalive
@@ -160,15 +163,8 @@ class RpcClient(LeaseCalls):
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """The configured client URLs, in order."""
+        """The client URLs that the client dials, in order. Only ``follow_members`` changes them."""
         return tuple(url for url, _ in self._endpoints)
-
-    @endpoints.setter
-    def endpoints(self, urls: Sequence[str]) -> None:
-        """Dial these URLs from now on. Raises ``ValueError`` if there is none or one is malformed."""
-        if not urls:
-            raise ValueError("expected at least one endpoint")
-        self._endpoints = [(url, read_url(url).authority) for url in urls]
 
     # Key-value.
 
@@ -333,10 +329,87 @@ class RpcClient(LeaseCalls):
             timeout,
             idempotent=True,
         )
-        return tuple(
-            Member(m.ID, m.name, tuple(m.peerURLs), tuple(m.clientURLs), m.isLearner)
-            for m in response.members
+        return tuple(map(member_of, response.members))
+
+    # Membership changes. Like other writes, they are not retried if their outcome is unknown.
+
+    async def add_member(self, peer_urls: Sequence[str], *, learner: bool = False) -> Member:
+        """Add a voter or a learner, and return it."""
+        request = rpc.MemberAddRequest(peerURLs=peer_urls, isLearner=learner)
+        response = await self.call(
+            "/etcdserverpb.Cluster/MemberAdd", request, rpc.MemberAddResponse.FromString
         )
+        return member_of(response.member)
+
+    async def promote_member(self, member_id: int) -> None:
+        """Make a learner a voter."""
+        request = rpc.MemberPromoteRequest(ID=member_id)
+        await self.call("/etcdserverpb.Cluster/MemberPromote", request, rpc.MemberPromoteResponse.FromString)
+
+    async def remove_member(self, member_id: int) -> tuple[Member, ...]:
+        """Remove a member, and return the remaining ones."""
+        request = rpc.MemberRemoveRequest(ID=member_id)
+        read = rpc.MemberRemoveResponse.FromString
+        response = await self.call("/etcdserverpb.Cluster/MemberRemove", request, read)
+        remaining = tuple(map(member_of, response.members))
+        if self._follows_members:  # the removed member may have been the only known one
+            self._use_endpoints_of(remaining)
+        return remaining
+
+    # Endpoints from the member list.
+
+    def follow_members(self, interval: float) -> None:
+        """Update the endpoints now and every ``interval`` seconds, until the entered client is closed.
+
+        Source: ``AutoSyncInterval`` of etcd's Go client.
+        """
+        assert self._nursery is not None, "the client must be entered first"
+        self._follows_members = True
+        self._nursery.start_soon(self._poll_members, interval)
+
+    async def _poll_members(self, interval: float) -> None:
+        while True:
+            try:
+                self._use_endpoints_of(await self.members(linearizable=True))
+            except TercetError as error:
+                self.world.probe.log("warn", "cannot update the endpoints", error=str(error))
+                # A configured name or load balancer may lead to members that this client has never seen.
+                self._set_endpoints([*self.endpoints, *self._configured_endpoints])
+            await self.world.clock.sleep(interval)
+
+    def _use_endpoints_of(self, members: Sequence[Member]) -> None:
+        """Dial the client URLs of the voters from now on, unless none of them is suitable.
+
+        A URL must use TLS if and only if a configured one does, so that a password is not sent in plaintext.
+        """
+        tls_choices = {self._dialer.uses_tls(read_url(url)) for url in self._configured_endpoints}
+        advertised = [url for member in members if not member.is_learner for url in member.client_urls]
+        urls = []
+        for url in advertised:
+            with suppress(ValueError):  # another member's flags must not stop this client
+                if self._dialer.uses_tls(read_url(url)) in tls_choices:
+                    urls.append(url)
+        if not urls:
+            return
+        if self.current_connection is not None:  # it may be the only address that this host can reach
+            urls.append(self.endpoints[self._next % len(self._endpoints)])
+        self._set_endpoints(urls)
+
+    def _set_endpoints(self, urls: Sequence[str]) -> None:
+        """Replace the endpoints, without duplicates. The rotation continues at the same address."""
+        by_address: dict[Address, tuple[str, str]] = {}
+        for url in urls:
+            by_address.setdefault(_address_of(url), (url, read_url(url).authority))
+        endpoints = list(by_address.values())
+        if endpoints == self._endpoints:
+            return
+        lap, index = divmod(self._next, len(self._endpoints))
+        current = _address_of(self.endpoints[index])
+        self._next = lap * len(endpoints)
+        if current in by_address:
+            self._next += list(by_address).index(current)
+        self._endpoints = endpoints
+        self.world.probe.log("info", "updated the endpoints", endpoints=self.endpoints)
 
     # Calls and connections.
 
@@ -412,14 +485,21 @@ class RpcClient(LeaseCalls):
             raise
 
     async def _call(self, retry: RetryState, timeout: float | None) -> bytes:
+        """Retry until there is a response, a final error or a timeout."""
+        connection: GrpcChannel | None = None
+        response: bytes | None = None
         with self.world.clock.timeout(self.request_timeout if timeout is None else timeout) as scope:
-            response = await self._call_with_retries(retry)
-        if scope.cancelled_caught:
-            self.rotate()
-            if retry.last is not None:
-                raise retry.last
-            raise self._unreachable()
-        return response
+            while response is None:
+                connection = await self.connection()
+                response = await self._attempt(connection, retry)
+        if not scope.cancelled_caught:
+            return response
+        # Another call may have left this connection already, and found a working one.
+        if connection is not None:
+            self.rotate_from(connection)
+        if retry.last is not None:
+            raise retry.last
+        raise self._unreachable()
 
     @contextmanager
     def opening(self, stream: str) -> Iterator[None]:
@@ -446,26 +526,25 @@ class RpcClient(LeaseCalls):
         failed = self._dial_errors
         return ", ".join(f"{url} ({failed[url]})" if url in failed else url for url in self.endpoints)
 
-    async def _call_with_retries(self, retry: RetryState) -> bytes:
-        """Retry until there is a response or a final error. The caller enforces the timeout."""
-        while True:
-            connection = await self.connection()
-            retry.begin()
-            # Other calls keep the old token during a renewal; without a token they would be rejected.
-            metadata = () if retry.path == AUTHENTICATE else self.metadata
-            try:
-                invoke = connection.concatenated_stream if retry.path == RANGE_STREAM else connection.unary
-                return await invoke(retry.path, retry.message, metadata)
-            except (RpcError, NotProcessed, OutcomeUnknown) as error:
-                decision = retry.decide(error, bool(metadata), self._login is not None)
-                if decision.switch_endpoint:
-                    self.rotate_from(connection)
-                if decision.give_up:
-                    raise
-            if decision.log_in:
-                await self.renew_token()
-                continue
+    async def _attempt(self, connection: GrpcChannel, retry: RetryState) -> bytes | None:
+        """Send the request once. Return the response, raise a final error, or return None for a retry."""
+        retry.begin()
+        # Other calls keep the old token during a renewal; without a token they would be rejected.
+        metadata = () if retry.path == AUTHENTICATE else self.metadata
+        try:
+            invoke = connection.concatenated_stream if retry.path == RANGE_STREAM else connection.unary
+            return await invoke(retry.path, retry.message, metadata, retry.idempotent)
+        except (RpcError, NotProcessed, OutcomeUnknown) as error:
+            decision = retry.decide(error, bool(metadata), self._login is not None)
+            if decision.switch_endpoint:
+                self.rotate_from(connection)
+            if decision.give_up:
+                raise
+        if decision.log_in:
+            await self.renew_token()
+        else:
             await self.world.clock.sleep(RETRY_SECONDS)
+        return None
 
     async def connection(self) -> GrpcChannel:
         """Return the current connection, or dial the endpoints round-robin until one accepts."""
@@ -513,7 +592,7 @@ class RpcClient(LeaseCalls):
         return channel
 
     def rotate(self) -> None:
-        """Switch to the next endpoint for new calls. Open calls continue on their connection."""
+        """Switch to the next endpoint for new calls. Open calls stay while their member responds."""
         if self._current is not None:
             self.rotate_from(self._current)
 
@@ -523,3 +602,8 @@ class RpcClient(LeaseCalls):
             self._current = None
             self._next += 1
             connection.retire()
+
+
+def _address_of(url: str) -> Address:
+    """Return a value that is equal for URLs that differ only in their scheme."""
+    return read_url(url)._replace(secure=None)

@@ -3,6 +3,9 @@
 A reader task parses frames and dispatches them to the calls. Callers write directly through a bounded buffer.
 When the connection ends, each call learns whether the server may have seen it: a refused stream, or one above
 GOAWAY's last stream ID, was never processed; any other request that was sent may have been.
+
+The client retires a connection when a call fails or times out on it. Its open calls continue as long as the
+server responds to a PING. Otherwise the retryable ones, such as watches, end and move to the next endpoint.
 """
 
 from __future__ import annotations
@@ -25,6 +28,10 @@ from .framing import ClientFraming, Event, FramingError
 __all__ = ["DEFAULT_KEEPALIVE", "GrpcConnection", "KeepaliveParams"]
 
 PENDING_BYTES_MAX: Final = 64 << 20
+#: Seconds of silence after a PING, after which the retryable calls leave a retired connection.
+RETIRED_PING_TIMEOUT: Final = 1.0
+#: Seconds between that check and the next PING. Go servers allow one per 5 s.
+RETIRED_PING_PAUSE: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +74,7 @@ class GrpcConnection(GrpcChannel):
         self._keepalive = keepalive
         self._received_at = world.clock.monotonic()
         self._greeted = trio.Event()  # the server's SETTINGS arrived, or the connection closed
+        self._nursery: trio.Nursery | None = None  # of ``run``
         self._close_reason = ""
         self._flush()
 
@@ -120,10 +128,13 @@ class GrpcConnection(GrpcChannel):
 
     def cancel(self, call: Call) -> None:
         """Reset a call's stream."""
+        self._reset(call, "the call was cancelled")
+
+    def _reset(self, call: Call, reason: str) -> None:
         if call.ended:
             return
         self._framing.reset(call.stream_id, ErrorCode.CANCEL)
-        self._drop(call, ConnectionLost("the call was cancelled"))
+        self._drop(call, ConnectionLost(reason))
         self._flush()
 
     async def run(self) -> None:
@@ -131,6 +142,7 @@ class GrpcConnection(GrpcChannel):
         reason = "connection closed by the server"
         try:
             async with trio.open_nursery() as nursery:
+                self._nursery = nursery
                 nursery.start_soon(self._write_rest, nursery.cancel_scope)
                 nursery.start_soon(self._keep_alive, nursery.cancel_scope)
                 try:
@@ -153,9 +165,17 @@ class GrpcConnection(GrpcChannel):
 
     def retire(self) -> None:
         """Stop accepting calls, and close once the open ones have ended."""
-        self.usable = False
+        self._stop_accepting_calls()
         if self.idle:
             self.close("retired")
+
+    def _stop_accepting_calls(self) -> None:
+        if self.usable and self._nursery is not None and self._retryable_calls():
+            self._nursery.start_soon(self._monitor_retired)
+        self.usable = False
+
+    def _retryable_calls(self) -> list[Call]:
+        return [call for call in self._calls.values() if call.is_retryable]
 
     def close(self, reason: str = "closed") -> None:
         """Close immediately. The outcome of open calls is unknown."""
@@ -203,7 +223,7 @@ class GrpcConnection(GrpcChannel):
             self._drop(call, ConnectionLost(f"the server reset the stream with code {code}"))
 
     def _handle_goaway(self, last: int) -> None:
-        self.usable = False
+        self._stop_accepting_calls()
         for call in list(self._calls.values()):
             if call.stream_id > last:
                 self._drop(call, NotProcessed("the server is going away"))
@@ -240,3 +260,21 @@ class GrpcConnection(GrpcChannel):
                 return
             self._framing.ping()
             self._flush()
+
+    async def _monitor_retired(self) -> None:
+        """End the retryable calls of a retired connection once its server is silent.
+
+        No new call can detect that silence. The other calls keep waiting until their own timeouts: the server
+        may only be paused, and ending a write would make its outcome unknown.
+        """
+        clock = self._world.clock
+        while self._retryable_calls():
+            pinged_at = clock.monotonic()
+            self._framing.ping()
+            self._flush()
+            await clock.sleep(RETIRED_PING_TIMEOUT)
+            if self._received_at < pinged_at:
+                for call in self._retryable_calls():
+                    self._reset(call, "the member does not respond")
+                return
+            await clock.sleep(RETIRED_PING_PAUSE)

@@ -11,6 +11,7 @@ from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 
+from .channel import GrpcChannel
 from .errors import RequestTimedOut
 from .protocols import Caller
 from .retry import LEARNERS_MAX, RETRY_SECONDS
@@ -92,34 +93,45 @@ class LeaseCalls(Caller):
 
     async def lease_keep_alive_once(self, lease_id: int, *, timeout: float | None = None) -> int:
         """Renew a lease. Return its new TTL in seconds, or 0 if the lease does not exist."""
-        response: bytes | None = None
-        with self.world.clock.timeout(self.request_timeout if timeout is None else timeout):
-            try:
-                response = await self.send_keepalive(lease_id)
-            except RpcError as error:
-                if not self.lacks_token(error.message):
-                    raise
-                await self.renew_token()
-                response = await self.send_keepalive(lease_id)
+        response = await self.send_keepalive(lease_id, timeout)
         if response is None:
-            self.rotate()
             raise RequestTimedOut(f"lease {lease_id:x} was not renewed in time")
         return rpc.LeaseKeepAliveResponse.FromString(response).TTL
 
-    async def send_keepalive(self, lease_id: int) -> bytes | None:
-        """Return the encoded response to one keep-alive, or None if the stream ended. Skips learners."""
-        for _ in range(LEARNERS_MAX):
-            try:
-                return await self._keepalive_on_new_stream(lease_id)
-            except RpcError as error:
-                if not self.reached_learner(error):
-                    raise
-                self.rotate()
-        return await self._keepalive_on_new_stream(lease_id)
+    async def send_keepalive(self, lease_id: int, timeout: float | None = None) -> bytes | None:
+        """Return the encoded response to one keep-alive, or None after a timeout or if the stream ended.
 
-    async def _keepalive_on_new_stream(self, lease_id: int) -> bytes | None:
-        connection = await self.connection()
+        It skips learners and renews the token. After a failure, the next call uses the next endpoint.
+        """
+        connection: GrpcChannel | None = None
+        response: bytes | None = None
+        has_new_token = False
+        learners = 0
+        with self.world.clock.timeout(self.request_timeout if timeout is None else timeout):
+            while True:
+                connection = await self.connection()
+                try:
+                    response = await self._keepalive_on_new_stream(connection, lease_id)
+                    break
+                except RpcError as error:
+                    if self.lacks_token(error.message) and not has_new_token:
+                        await self.renew_token()
+                        has_new_token = True
+                        continue
+                    self.rotate_from(connection)
+                    if not self.reached_learner(error) or learners == LEARNERS_MAX:
+                        raise
+                    learners += 1
+                except TercetError:
+                    self.rotate_from(connection)
+                    raise
+        if response is None and connection is not None:
+            self.rotate_from(connection)
+        return response
+
+    async def _keepalive_on_new_stream(self, connection: GrpcChannel, lease_id: int) -> bytes | None:
         call = connection.start(KEEP_ALIVE_PATH, self.metadata)
+        call.is_retryable = True
         try:
             call.send(rpc.LeaseKeepAliveRequest(ID=lease_id).SerializeToString(), end=True)
             return await call.receive()
@@ -209,7 +221,6 @@ class KeepAlive:
                     ttl = await self._client.lease_keep_alive_once(self.lease_id, timeout=attempt_timeout)
                     self.alive_until = trusted_until(requested_at, ttl)
                 except TercetError:
-                    self._client.rotate()
                     await clock.sleep(RETRY_SECONDS)
         self._ttl = float(ttl or 0)
         return self._ttl > 0

@@ -46,5 +46,5 @@ class Caller:
     async def renew_token(self) -> None:
         raise NotImplementedError
 
-    def rotate(self) -> None:
+    def rotate_from(self, connection: GrpcChannel) -> None:
         raise NotImplementedError

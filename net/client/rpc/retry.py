@@ -60,11 +60,11 @@ class RetryState:
 
     __slots__ = (
         "_before",
-        "_idempotent",
         "_learners",
         "_renewed",
         "_stale_auth_retries",
         "_unknown_write",
+        "idempotent",
         "last",
         "message",
         "path",
@@ -74,7 +74,7 @@ class RetryState:
         self.path = path
         self.message = message
         self.last: TercetError | None = None
-        self._idempotent = idempotent
+        self.idempotent = idempotent
         self._before: TercetError | None = None
         self._unknown_write: OutcomeUnknown | None = None  # the error of an attempt that may have applied
         self._renewed = False  # the token is renewed at most once
@@ -115,4 +115,4 @@ class RetryState:
             return RetryDecision(switch_endpoint=True, give_up=self._learners > LEARNERS_MAX)
         # etcd fails a read with LEADER_CHANGED if an election happens while it waits.
         transient = isinstance(error, OutcomeUnknown) or error == LEADER_CHANGED
-        return RetryDecision(switch_endpoint=lost, give_up=not (lost and self._idempotent and transient))
+        return RetryDecision(switch_endpoint=lost, give_up=not (lost and self.idempotent and transient))

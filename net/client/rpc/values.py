@@ -37,6 +37,7 @@ __all__ = [
     "event_of",
     "header_of",
     "key_value_of",
+    "member_of",
     "read_delete",
     "read_get",
     "read_put",
@@ -165,6 +166,13 @@ class Member(msgspec.Struct, frozen=True):
     peer_urls: tuple[str, ...]
     client_urls: tuple[str, ...]
     is_learner: bool
+
+
+def member_of(message: rpc.Member) -> Member:
+    """Convert a protobuf member."""
+    return Member(
+        message.ID, message.name, tuple(message.peerURLs), tuple(message.clientURLs), message.isLearner
+    )
 
 
 class Status(msgspec.Struct, frozen=True):

@@ -183,7 +183,7 @@ class Watch:
         """Close the stream and pause before reconnecting."""
         if self._call is not None:
             self._close_stream()
-            self._client.rotate()
+            self._client.rotate_from(self._connection)
         if not self._resume:
             raise ConnectionLost("the stream of a watch ended")
         self.reconnects += 1
@@ -225,8 +225,9 @@ class Watch:
         try:
             call = self._connection.start(PATH, (("hasleader", "true"), *self._client.metadata))
         except NotProcessed:
-            self._client.rotate()  # the connection is at its stream limit until other watches end
+            self._client.rotate_from(self._connection)  # it is at its stream limit until other watches end
             raise
+        call.is_retryable = True
         self._call = call
         self._fragments.clear()
         # Only puts: some releases of etcd drop a deletion at the compaction revision (etcd issue 19179).
@@ -250,6 +251,7 @@ class Watch:
     def _start_unary(self, path: str, request: bytes) -> Call:
         """Send a request to the stream's member. The call outlives a cancelled ``receive``."""
         call = self._connection.start(path, self._client.metadata)
+        call.is_retryable = True
         call.send(request, end=True)
         return call
 
@@ -298,7 +300,7 @@ class Watch:
             self._revision_call = self._start_unary("/etcdserverpb.KV/Range", request.SerializeToString())
         except NotProcessed:
             self._close_stream()
-            self._client.rotate()
+            self._client.rotate_from(self._connection)
 
     def _check_cluster(self, cluster_id: int) -> None:
         """Check 1. etcd's gRPC proxy sends some responses with the ID 0."""

@@ -7,7 +7,6 @@ from dataclasses import dataclass, field, replace
 
 import trio
 
-from tercet.core.errors import TercetError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.client import RpcClient, open_client
 from tercet.net.client.rpc.connection import DEFAULT_KEEPALIVE, KeepaliveParams
@@ -23,7 +22,7 @@ from ...world import World
 from .http import ProxyHandler
 from .namespace import Namespace
 from .register import ProxyRegistry
-from .relay import MEMBER_LIST, Relay, RelayLimits
+from .relay import Relay, RelayLimits
 
 __all__ = ["ProxyConfig", "RunningProxy", "run_proxy"]
 
@@ -90,7 +89,7 @@ async def run_proxy(
                 log_messages=config.log_messages,
             )
             if config.auto_sync_seconds > 0:
-                nursery.start_soon(_sync_endpoints, client, config.auto_sync_seconds)
+                client.follow_members(config.auto_sync_seconds)
             http_handler = make_router_handler(ProxyHandler(client, front_config))
             front = ClientServer(world, relay, http_handler, limits=server_limits(front_config))
             nursery.start_soon(front.run)
@@ -106,21 +105,6 @@ async def run_proxy(
             await trio.sleep_forever()
     finally:
         listeners.close()
-
-
-async def _sync_endpoints(client: RpcClient, seconds: float) -> None:
-    """Periodically replace the client's endpoints with the client URLs of the voting members."""
-    while True:
-        await client.world.clock.sleep(seconds)
-        try:
-            read = rpc.MemberListResponse.FromString
-            response = await client.call(MEMBER_LIST, rpc.MemberListRequest(), read, None, idempotent=True)
-            urls = tuple(url for one in response.members if not one.isLearner for url in one.clientURLs)
-            if urls != client.endpoints:
-                client.endpoints = urls
-                client.world.probe.log("info", "updated the endpoints from the member list", endpoints=urls)
-        except (TercetError, ValueError) as problem:
-            client.world.probe.log("warn", "cannot update the endpoints", error=str(problem))
 
 
 def _members(

@@ -129,7 +129,7 @@ class AuthService:
             raise _PASSWORD_TOO_LONG.with_traceback(None)
         return await self._passwords.hash(password, caller.call.client)
 
-    @unary(_SERVICE + "Authenticate", access=Access.ANYONE, calls_max=_PASSWORD_CALLS_MAX)
+    @unary(_SERVICE + "Authenticate", access=Access.ANYONE, on_learner=True, calls_max=_PASSWORD_CALLS_MAX)
     async def authenticate(self, request: rpc.AuthenticateRequest, caller: Caller) -> Reply:
         """Verify a user's password against the latest state and issue a token."""
         await caller.read_index()
@@ -139,10 +139,12 @@ class AuthService:
                 await self._authenticator.authenticate(caller.call)
             self._tokens.require_signing()
             secret, digest = self._tokens.generate_secret()
+            payload = encode_authenticate(request.name, revision, digest)
             try:
-                applied = await caller.propose(
-                    AUTHENTICATE, encode_authenticate(request.name, revision, digest)
-                )
+                if self._node.is_learner:  # it accepts no other proposal, but its readers need tokens
+                    applied = Reply.of(await self._node.propose_and_wait(AUTHENTICATE, payload))
+                else:
+                    applied = await caller.propose(AUTHENTICATE, payload)
             except RpcError as error:
                 if error == rpc_errors.AUTH_OLD_REVISION:
                     continue

@@ -55,12 +55,14 @@ class RangeStreamService:
         self._waiting = 0
         self._attempting: set[Account] = set()
 
-    @server_stream("/etcdserverpb.KV/RangeStream", access=Access.BY_REQUEST)
+    @server_stream("/etcdserverpb.KV/RangeStream", access=Access.BY_REQUEST, on_learner=True)
     async def range_stream(self, request: rpc.RangeRequest, caller: StreamCaller) -> None:
         """Stream the range at one revision."""
         if error := check_range(request) or _unsupported(request):
             raise error.with_traceback(None)
         if not request.serializable:
+            if self._node.is_learner:
+                raise self._node.limits.learner_error.with_traceback(None)
             await wait_for(self._node.read_index)
         end = end_to_check(request.key, request.range_end)
         await caller.require(partial(check_keys, key=request.key, range_end=end, kind=READ))

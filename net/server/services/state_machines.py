@@ -86,10 +86,12 @@ class MachineService:
             for part in (self._leader, self._leader.rollout, self._router, self._queries):
                 nursery.start_soon(part.run)
 
-    @callback("/tercetpb.Machines/Call", access=Access.USER)
+    @callback("/tercetpb.Machines/Call", access=Access.USER, on_learner=True)
     def call(self, call: UnaryCall) -> None:
         """Run a command, or a query (linearizable unless the request is serializable)."""
         message = rpc.CallRequest.FromString(call.message)
+        if self._node.is_learner and not message.serializable:  # the leader rejects a serializable command
+            raise self._node.limits.learner_error.with_traceback(None)
         request = self._request(
             call, self._authenticator.identify(call), [_calls(message, [message.arguments])], message.is_retry
         )

@@ -8,6 +8,7 @@ import gc
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,10 @@ import trio.testing
 import tercet
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.jepsen_like.real.port_reservation import held_ports
+from tercet.sim.faults.operator import LOGIN
 from tercet.sim.world.host import CURRENT_PROCESS
+
+from ..test_membership import enable_auth
 
 
 class Counter(tercet.StateMachine):
@@ -284,12 +288,8 @@ def test_removed_member_raises_member_stopped(puts: bool) -> None:
                 async with member(name) as db:
                     if name == "c1":
                         await trio.sleep(6)  # removal requires peers to have been connected for a while
-                        members = await db._client.members()
-                        gone = next(one.id for one in members if one.name == "c3")
-                        await db._client.call(
-                            "/etcdserverpb.Cluster/MemberRemove", rpc.MemberRemoveRequest(ID=gone),
-                            rpc.MemberRemoveResponse.FromString,
-                        )  # fmt: skip
+                        ids = {member.name: member.id for member in await db.members()}
+                        await db.remove_member(ids["c3"])
                     while puts and name == "c3":
                         await db.put("a", "1")
                     await is_over.wait()
@@ -317,9 +317,39 @@ def test_body_of_a_member_with_auto_promote_starts_on_a_voter() -> None:
 
     async def first(world: tercet.SimulatedWorld) -> None:
         async with member("c1", "c1=http://c1:2380") as db:
-            request = rpc.MemberAddRequest(peerURLs=["http://c2:2380"], isLearner=True)
-            await db._client.call("/etcdserverpb.Cluster/MemberAdd", request, bytes)
+            await db.add_member("http://c2:2380", learner=True)
             await world.clients[1].run(join)
+
+    run(lambda world: world.clients[0].run(first, world), clients=2)
+
+
+@pytest.mark.parametrize("login", [{}, {"user": LOGIN[0], "password": LOGIN[1]}], ids=["open", "auth"])
+def test_learner_serves_serializable_reads_and_queries(login: dict[str, str]) -> None:
+    async def join(world: tercet.SimulatedWorld) -> None:
+        async with joining_member(**login) as db:
+            for request in (
+                partial(db.range, prefix="a/"),
+                partial(db.put, "a/2", ""),
+                partial(db.call, Counter.of, "ann"),
+                partial(db.call, Counter.add, "ann"),
+            ):
+                with pytest.raises(tercet.Rejected, match="not supported for learner"):
+                    await request()
+            with pytest.raises(tercet.Rejected, match="only a query can be serializable"):
+                await db.call("counter.add", "ann", serializable=True)
+            with world.cut("c1", "c2"):
+                assert await db.get("a/1", serializable=True) == "1"
+                assert (await db.range(prefix="a/", serializable=True)).as_dict() == {"a/1": "1"}
+                assert await db.call(Counter.of, "ann", serializable=True) == 1
+
+    async def first(world: tercet.SimulatedWorld) -> None:
+        async with member("c1", "c1=http://c1:2380", bcrypt_cost=4, **login) as db:
+            await db.put("a/1", "1")
+            await db.call(Counter.add, "ann")
+            if login:
+                await enable_auth(db._client)
+            await db.add_member("http://c2:2380", learner=True)
+            await world.clients[1].run(join, world)
 
     run(lambda world: world.clients[0].run(first, world), clients=2)
 

@@ -50,9 +50,7 @@ async def _keep_alive_once(settings: Settings, lease: int) -> rpc.LeaseKeepAlive
 
 async def _renew(client: RpcClient, lease: int) -> rpc.LeaseKeepAliveResponse | None:
     """Renew the lease once. Return None on timeout."""
-    response = None
-    with world().clock.timeout(client.request_timeout):
-        response = await client.send_keepalive(lease)
+    response = await client.send_keepalive(lease)
     return None if response is None else rpc.LeaseKeepAliveResponse.FromString(response)
 
 
@@ -72,7 +70,6 @@ async def _keep_alive(context: Context, settings: Settings, lease: int) -> None:
             if response is None:
                 if clock.monotonic() > expires_at:
                     return
-                client.rotate()
                 await clock.sleep(0.5)
                 continue
             if response.TTL <= 0:

@@ -322,7 +322,7 @@ class _StaleAuthConnection:
         self.times = times
         self.requested = 0
 
-    async def unary(self, path: str, message: bytes, metadata: object) -> bytes:
+    async def unary(self, path: str, message: bytes, metadata: object, is_retryable: bool) -> bytes:
         await trio.lowlevel.checkpoint()
         self.requested += 1
         if self.requested <= self.times:
@@ -359,7 +359,7 @@ class _AuthDisabledConnection:
     def __init__(self) -> None:
         self.requested: list[str] = []
 
-    async def unary(self, path: str, message: bytes, metadata: object) -> bytes:
+    async def unary(self, path: str, message: bytes, metadata: object, is_retryable: bool) -> bytes:
         await trio.lowlevel.checkpoint()
         self.requested.append(path.rpartition("/")[2])
         if metadata:

@@ -209,7 +209,7 @@ def test_promotion_times_out_without_a_leader() -> None:
     with_harness(test)
 
 
-def test_learner_serves_only_status_defragment_and_serializable_reads() -> None:
+def test_learner_serves_status_defragment_and_serializable_reads() -> None:
     async def test(harness: ServiceHarness) -> None:
         harness.member.is_learner = True
         for method, request in [

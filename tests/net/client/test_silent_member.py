@@ -1,0 +1,147 @@
+"""When one call finds its member silent, the client's other calls move too, unless they are writes."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+
+import pytest
+import trio
+
+import tercet
+from tercet.net.statemachine.definition import definition_of
+
+from .world import ClusterEnv, with_cluster
+
+
+@dataclass
+class Rang:
+    pass
+
+
+class Bell(tercet.StateMachine):
+    @tercet.command
+    def ring(self) -> None:
+        self.emit(Rang())
+
+
+@dataclass
+class Clients:
+    env: ClusterEnv
+    db: tercet.Client  # connected to the follower ``first``; its other endpoint is the leader
+    other: tercet.Client  # connected to the leader
+    first: str
+
+    def silence(self) -> None:
+        for link in self.env.sim.network.links([self.first], ["app"]):
+            link.cut += 1
+
+    async def time_out(self, seconds: float = 0.5) -> None:
+        """Make one call of ``db`` time out."""
+        with pytest.raises(tercet.OutcomeUnknown):
+            await self.db._client.put(b"unrelated", b"", timeout=seconds)
+
+
+def with_clients(test: Callable[[Clients], Awaitable[None]]) -> None:
+    async def main(env: ClusterEnv) -> None:
+        leader = env.cluster.leader()
+        assert leader is not None
+        first = next(name for name in env.cluster.names if name != leader)
+        urls = [env.cluster.client_url(name) for name in (first, leader)]
+        async with tercet.connect(urls, timeout=30) as db, tercet.connect(urls[1]) as other:
+            await db.put("a", "0")
+            await test(Clients(env, db, other, first))
+
+    with_cluster(main, members=3, options={"machines": (definition_of(Bell),)})
+
+
+def test_released_lock_passes_to_a_waiter_whose_member_is_silent() -> None:
+    async def test(clients: Clients) -> None:
+        sim = clients.env.sim
+
+        async def wait() -> None:
+            async with clients.db.lock("m", ttl=5):
+                assert sim.now - silent_since < 4
+
+        async with trio.open_nursery() as nursery, clients.other.lock("m"):
+            nursery.start_soon(wait)
+            await sim.sleep(1)
+            clients.silence()
+            silent_since = sim.now
+
+    with_clients(test)
+
+
+def test_watches_views_and_subscriptions_move_after_another_call_times_out() -> None:
+    async def test(clients: Clients) -> None:
+        db, sim = clients.db, clients.env.sim
+        await clients.other.call(Bell.ring)
+        views = db.views(prefix="a")
+        await anext(views)
+        async with db.watch("a") as watch, db.subscribe(Bell, Rang) as rings, trio.open_nursery() as nursery:
+            for stream in (watch, views, rings):
+                nursery.start_soon(partial(anext, stream))
+            await sim.sleep(0.1)
+            clients.silence()
+            await clients.other.put("a", "1")
+            await clients.other.call(Bell.ring)
+            await clients.time_out()
+            timed_out_at = sim.now
+        assert sim.now - timed_out_at < 1.5
+
+    with_clients(test)
+
+
+def test_watch_stays_on_a_retired_connection_until_its_member_is_silent() -> None:
+    async def test(clients: Clients) -> None:
+        sim = clients.env.sim
+        async with clients.db._client.watch(b"a") as watch:
+            clients.db._client.rotate()
+            await sim.sleep(20)
+            await clients.other.put("a", "1")
+            await watch.receive()
+            assert watch.reconnects == 0
+            clients.silence()
+            silent_since = sim.now
+            await clients.other.put("a", "2")
+            await watch.receive()
+            assert sim.now - silent_since < 7.5
+
+    with_clients(test)
+
+
+def test_write_keeps_waiting_for_a_paused_member() -> None:
+    async def test(clients: Clients) -> None:
+        sim = clients.env.sim
+        async with clients.db.watch("a"), trio.open_nursery() as nursery:
+            sim.pause(clients.first)
+            nursery.start_soon(clients.db.put, "a", "1")
+            await clients.time_out()
+            await sim.sleep(3)
+            sim.resume(clients.first)
+
+    with_clients(test)
+
+
+def test_late_failures_on_the_old_connection_do_not_retire_the_new_one() -> None:
+    async def test(clients: Clients) -> None:
+        client = clients.db._client
+        lease = await client.lease_grant(60)
+
+        async def renew() -> None:
+            with pytest.raises(tercet.OutcomeUnknown):
+                await client.lease_keep_alive_once(lease.id, timeout=1)
+
+        async with clients.db.watch("a") as watch:
+            clients.silence()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(clients.time_out, 3)
+                nursery.start_soon(renew)
+                await clients.time_out()
+                await client.put(b"a", b"1")
+                connection = client.current_connection
+            await anext(watch)
+        assert client.current_connection is connection
+
+    with_clients(test)
