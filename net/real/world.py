@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import ipaddress
 import math
 import os
 import random
@@ -50,6 +51,7 @@ __all__ = [
     "RealProbe",
     "RealRng",
     "default_host",
+    "lookup_address",
     "lookup_services",
     "real_world",
 ]
@@ -57,6 +59,9 @@ __all__ = [
 #: Linux reports a socket as writable only once a third of its buffer is free, which can be a megabyte. It
 #: accepts bytes earlier, so retrying shows that a slow client is still reading.
 _SEND_RETRY_SECONDS = 0.5
+
+#: How long a DNS query waits for each name server, in successive rounds, in seconds.
+_QUERY_SECONDS: Final = (2.0, 10.0)
 
 T = TypeVar("T")
 
@@ -303,8 +308,7 @@ class RealNetwork:
         return tuple(dict.fromkeys(address[0] for _, address in await _resolve(host, 0, listening=False)))
 
     async def lookup_address(self, address: str) -> tuple[str, ...]:
-        name, others, _ = await trio.to_thread.run_sync(socket.gethostbyaddr, address, abandon_on_cancel=True)
-        return (name, *others)
+        return await trio.to_thread.run_sync(lookup_address, address, abandon_on_cancel=True)
 
     async def lookup_services(self, name: str) -> tuple[tuple[str, int], ...]:
         return await trio.to_thread.run_sync(lookup_services, name, abandon_on_cancel=True)
@@ -553,6 +557,43 @@ def lookup_services(
     Raises:
         OSError: There are no records, or no name server responded.
     """
+    records = _query(name, "SRV", nameservers, port)
+    rows = sorted((r.priority, -r.weight, r.target.to_text(omit_final_dot=True), r.port) for r in records)
+    return tuple((target, number) for _, _, target, number in rows)
+
+
+def lookup_address(
+    address: str, *, nameservers: Sequence[str] = (), port: int = 53, hosts_file: str = "/etc/hosts"
+) -> tuple[str, ...]:
+    """Return all names of a numeric address. Blocks. Arguments and errors are as for ``lookup_services``.
+
+    The C library returns only the first matching line of the hosts file, or the first PTR record. Like Go's
+    resolver, this returns all of either. It leaves only other sources, such as mDNS, to the C library.
+    """
+    ip = ipaddress.ip_address(address.partition("%")[0])
+    if names := _names_in_hosts_file(hosts_file, ip):
+        return names
+    try:
+        records = _query(f"{ip.reverse_pointer}.", "PTR", nameservers, port)
+    except OSError:
+        name, aliases, _ = socket.gethostbyaddr(address)
+        return (name, *aliases)
+    return tuple(record.target.to_text(omit_final_dot=True) for record in records)
+
+
+def _names_in_hosts_file(path: str, ip: ipaddress.IPv4Address | ipaddress.IPv6Address) -> tuple[str, ...]:
+    names: list[str] = []
+    with contextlib.suppress(OSError), open(path, encoding="utf-8", errors="replace") as file:
+        for line in file:
+            fields = line.partition("#")[0].split()
+            with contextlib.suppress(ValueError):
+                if fields and ipaddress.ip_address(fields[0]) == ip:
+                    names += fields[1:]
+    return tuple(names)
+
+
+def _query(name: str, record_type: str, nameservers: Sequence[str], port: int) -> list[Any]:
+    """Return the DNS records of one type. Blocks, and raises as ``lookup_services`` does."""
     import dns.exception  # imported lazily: members rarely need it
     import dns.resolver
 
@@ -561,10 +602,13 @@ def lookup_services(
         if nameservers:
             resolver.nameservers = list(nameservers)
             resolver.port = port
-        records = resolver.resolve(name, "SRV", lifetime=10.0)
+        # A retry ignores the response to an earlier query, so a slow server needs a longer timeout.
+        for seconds in _QUERY_SECONDS:
+            resolver.timeout = seconds
+            with contextlib.suppress(dns.exception.Timeout):
+                return list(resolver.resolve(name, record_type, lifetime=seconds * len(resolver.nameservers)))
     except (dns.resolver.NXDOMAIN, dns.resolver.NoAnswer):
         raise OSError(errno.ENOENT, f"lookup {name}: no such host") from None
     except dns.exception.DNSException as problem:
         raise OSError(errno.EHOSTUNREACH, f"lookup {name}: {problem}") from None
-    rows = sorted((r.priority, -r.weight, r.target.to_text(omit_final_dot=True), r.port) for r in records)
-    return tuple((target, number) for _, _, target, number in rows)
+    raise OSError(errno.EHOSTUNREACH, f"lookup {name}: no name server has responded")

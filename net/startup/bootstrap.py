@@ -222,9 +222,11 @@ async def _normalize_urls(
     local = {name: tuple(sorted(urls)) for name, urls in config.initial_cluster.items()}
     known = [tuple(sorted(row.peerURLs)) for row in rows]
     if len(known) == len(local) and sorted(known) != sorted(local.values()):
-        local = {name: await resolve_urls(world, urls) for name, urls in local.items()}
+        local_urls = [url for urls in local.values() for url in urls]
+        known_urls = [url for urls in known for url in urls]
+        local = {name: await resolve_urls(world, urls, known_urls) for name, urls in local.items()}
         rows = [
-            msgspec.structs.replace(row, peerURLs=list(await resolve_urls(world, row.peerURLs)))
+            msgspec.structs.replace(row, peerURLs=list(await resolve_urls(world, row.peerURLs, local_urls)))
             for row in rows
         ]
     return rows, local

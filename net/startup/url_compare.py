@@ -7,7 +7,7 @@ appear after the members when they are started together.
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final
 
 from tercet.core.errors import Rejected
@@ -30,30 +30,36 @@ async def same_urls(world: World, some: Iterable[str], others: Iterable[str]) ->
     some, others = tuple(sorted(some)), tuple(sorted(others))
     if some == others or len(some) != len(others):
         return some == others
-    return await resolve_urls(world, some) == await resolve_urls(world, others)
+    return await resolve_urls(world, some, others) == await resolve_urls(world, others, some)
 
 
-async def resolve_urls(world: World, urls: Iterable[str]) -> tuple[str, ...]:
+async def resolve_urls(world: World, urls: Iterable[str], others: Collection[str]) -> tuple[str, ...]:
     """Return the sorted URLs with host names resolved and IP addresses in canonical form.
 
-    Raises ``UnknownHost``.
+    ``others`` are the URLs with which the result will be compared. A URL that is among them needs no lookup,
+    and stays as it is. Of several addresses of a name, the result has one that occurs in ``others``, or else
+    the lowest, because name servers vary their order. Raises ``UnknownHost``.
     """
+    preferred = {_canonical_ip(read_url(url).host) for url in others}
     found = []
     for url in urls:
         address = read_url(url)
-        if not (address.path or address.host == "localhost"):
-            host = _canonical_ip(address.host) or await _look_up(world, address)
+        if not (url in others or address.path or address.host == "localhost"):
+            host = _canonical_ip(address.host)
+            if not host:
+                addresses = await _look_up(world, address)
+                host = min(addresses, key=lambda ip: (ip not in preferred, ":" in ip, ip))
             url = f"{url.partition('://')[0]}://{address._replace(host=host).authority}"
         found.append(url)
     return tuple(sorted(found))
 
 
-async def _look_up(world: World, address: Address) -> str:
+async def _look_up(world: World, address: Address) -> tuple[str, ...]:
     problem = ""
     with world.clock.timeout(LOOKUP_SECONDS):
         while True:
             try:
-                return (await world.net.lookup_host(address.host))[0]
+                return await world.net.lookup_host(address.host)
             except OSError as error:
                 if not problem:
                     problem = str(error)

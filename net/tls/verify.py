@@ -7,8 +7,12 @@ valid from anywhere. Allowed common names or host names are checked on both acce
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import Any, Protocol
+
+import trio
 
 __all__ = [
     "CertificateRejected",
@@ -81,9 +85,8 @@ async def check_remote(certificate: Mapping[str, Any], remote: str, resolver: Re
         return
     if not names:
         raise CertificateRejected(f"x509: certificate is valid for {', '.join(addresses)}, not {host}")
-    for name in names:
-        if await _resolves_to(name, host, resolver):
-            return
+    if await _any_resolves_to(names, host, resolver):
+        return
     listed = " ".join(f'"{name}"' for name in names)
     raise CertificateRejected(f'tls: "{host}" does not match any of DNSNames [{listed}]')
 
@@ -120,11 +123,29 @@ def _covers(pattern: str, host: str) -> bool:
     return pattern == host
 
 
-async def _resolves_to(name: str, host: str, resolver: Resolver) -> bool:
-    wanted = _address(host)
-    try:
-        if name.startswith("*."):
-            return any(_covers(name, found) for found in await resolver.lookup_address(host))
-        return any(_address(found) == wanted for found in await resolver.lookup_host(name))
-    except OSError:
-        return False
+async def _any_resolves_to(names: Sequence[str], host: str, resolver: Resolver) -> bool:
+    """Look up all names concurrently, so that the time of a slow name server does not add up."""
+    wildcards = [name for name in names if name.startswith("*.")]
+    has_match = False
+
+    async def check(lookup: Callable[[], Awaitable[bool]]) -> None:
+        nonlocal has_match
+        with suppress(OSError):
+            if await lookup():
+                has_match = True
+                nursery.cancel_scope.cancel()
+
+    async def matches_forward(name: str) -> bool:
+        return _address(host) in map(_address, await resolver.lookup_host(name))
+
+    async def matches_reverse() -> bool:
+        host_names = await resolver.lookup_address(host)
+        return any(_covers(pattern, name) for pattern in wildcards for name in host_names)
+
+    async with trio.open_nursery() as nursery:
+        if wildcards:
+            nursery.start_soon(check, matches_reverse)
+        for name in names:
+            if name not in wildcards:
+                nursery.start_soon(check, partial(matches_forward, name))
+    return has_match

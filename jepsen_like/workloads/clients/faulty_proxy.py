@@ -218,6 +218,14 @@ class FaultyProxy:
         for link in self._links:
             link.end_streams()
 
+    @property
+    def current_endpoint(self) -> str:
+        """The endpoint of the newest open connection, or else of the last attempt to connect.
+
+        They differ if a slow attempt has succeeded after the client had begun another one.
+        """
+        return self._links[-1].remote if self._links else self.dialed[-1]
+
     async def connect(
         self, host: str, port: int, *, first_address: int = 0, timeout: float = math.inf
     ) -> Connection:

@@ -62,6 +62,9 @@ __all__ = ["RpcClient", "open_client"]
 
 AUTHENTICATE = "/etcdserverpb.Auth/Authenticate"
 
+#: An attempt to connect ends after this many seconds, or after the client's timeout if that is longer.
+DIAL_SECONDS_MAX = 60.0
+
 Response = TypeVar("Response")
 
 
@@ -131,6 +134,9 @@ class RpcClient(LeaseCalls):
         self._range_streams = True  # False once a member reports that it lacks RangeStream
         self._current: GrpcChannel | None = None
         self._connecting = trio.Lock()
+        # The attempts to connect, by URL and by whether an older attempt on that URL was still running.
+        self._dials: dict[tuple[str, bool], trio.CancelScope] = {}
+        self._dial_ended = trio.Event()  # set when the newest attempt has ended, or any has succeeded
         self._nurseries: AbstractAsyncContextManager[trio.Nursery]
         self._nursery: trio.Nursery | None = None
         self._loop: trio.lowlevel.TrioToken | None = None
@@ -547,34 +553,87 @@ class RpcClient(LeaseCalls):
         return None
 
     async def connection(self) -> GrpcChannel:
-        """Return the current connection, or dial the endpoints round-robin until one accepts."""
+        """Return the current connection, or dial the endpoints round-robin until one accepts.
+
+        The client turns to the next endpoint when an attempt fails or has taken ``KeepaliveParams.dial``.
+        A slow attempt continues, even after its caller has timed out, and the first one to succeed wins.
+        """
         self.check_loop()
         current = self._current
         if current is not None and current.usable:
             return current
         async with self._connecting:
-            while self._current is None or not self._current.usable:
-                lap, index = divmod(self._next, len(self._endpoints))
-                url, authority = self._endpoints[index]
-                self._next += 1  # if the caller times out here, the next call starts elsewhere
-                channel: GrpcChannel | None = None
-                self._dial_errors.setdefault(url, TimeoutError("no response"))
-                try:
-                    with self.world.clock.timeout(self._keepalive.dial):
-                        channel = await self._dial(url, authority, lap)
-                except OSError as error:
-                    self._dial_errors[url] = error
-                if channel is None:
-                    if not self._outage_reported and self._dial_errors.keys() >= set(self.endpoints):
-                        self._outage_reported = True
-                        self.on_unreachable(f"cannot connect to {self._describe_endpoints()}")
-                    await self.world.clock.sleep(RETRY_SECONDS)
-                    continue
-                self._next -= 1
-                self._current = channel
-                self._dial_errors.clear()
-                self._outage_reported = False
-            return self._current
+            while (current := self.current_connection) is None:
+                await self._dial_next()
+            return current
+
+    async def _dial_next(self) -> None:
+        """Start an attempt on the next endpoint, and wait until it is time for another one."""
+        assert self._nursery is not None, "the client must be entered first"
+        previous = self._current
+        position = self._next
+        self._next += 1  # if the caller times out here, the next call starts elsewhere
+        lap, index = divmod(position, len(self._endpoints))
+        url, authority = self._endpoints[index]
+        self._dial_errors.setdefault(url, TimeoutError("no response"))
+        ended = self._dial_ended = trio.Event()
+        # The first attempt may be waiting for a host that is gone, so a second one runs next to it.
+        key = url, (url, False) in self._dials
+        if key in self._dials:
+            self._dials[key].cancel()
+        scope = self._dials[key] = trio.CancelScope()
+        self._nursery.start_soon(self._run_dial, key, scope, authority, lap, position, ended)
+        with self.world.clock.timeout(self._keepalive.dial):
+            await ended.wait()
+        if self.current_connection is not None:
+            return
+        if self._current is not previous:  # the endpoint has closed the new connection at once
+            self.rotate()
+        if not self._outage_reported and self._dial_errors.keys() >= set(self.endpoints):
+            self._outage_reported = True
+            self.on_unreachable(f"cannot connect to {self._describe_endpoints()}")
+        await self.world.clock.sleep(RETRY_SECONDS)
+
+    async def _run_dial(
+        self,
+        key: tuple[str, bool],
+        scope: trio.CancelScope,
+        authority: str,
+        lap: int,
+        position: int,
+        ended: trio.Event,
+    ) -> None:
+        """Make one attempt of ``_dials``. ``position`` is the value of ``_next`` that selected it."""
+        url, _ = key
+        try:
+            with scope, self.world.clock.timeout(max(DIAL_SECONDS_MAX, self.request_timeout)):
+                channel = await self._dial(url, authority, lap)
+                if scope.cancel_called:
+                    channel.close("another attempt has replaced it")
+                else:
+                    self._adopt(channel, url, position)
+        except OSError as error:
+            if not scope.cancel_called:
+                self._dial_errors[url] = error
+        finally:
+            if self._dials.get(key) is scope:
+                del self._dials[key]
+            ended.set()
+
+    def _adopt(self, channel: GrpcChannel, url: str, position: int) -> None:
+        """Make a new connection the current one, and cancel the other attempts."""
+        urls = self.endpoints
+        if urls[position % len(urls)] == url:
+            self._next = position
+        elif url in urls:  # the endpoints have changed during the attempt
+            self._next = urls.index(url)
+        self._current = channel
+        self._dial_errors.clear()
+        self._outage_reported = False
+        for scope in self._dials.values():
+            scope.cancel()
+        self._dials.clear()
+        self._dial_ended.set()
 
     async def _dial(self, url: str, authority: str, lap: int) -> GrpcConnection:
         """Connect to an endpoint. Each ``lap`` through the endpoints prefers a host's next address."""

@@ -38,7 +38,7 @@ RETIRED_PING_PAUSE: Final = 5.0
 class KeepaliveParams:
     """Timeouts for detecting an unresponsive server, in seconds, all > 0."""
 
-    dial: float = 2.0  # to establish a connection
+    dial: float = 2.0  # without a connection before the next endpoint is dialed too
     ping_after: float = 10.0  # silence with open calls before a PING (Go servers allow one per 5 s)
     ping_timeout: float = 10.0  # further silence before the connection is closed
     while_idle: bool = False  # also ping without open calls; servers may close the connection for that

@@ -1,9 +1,10 @@
-"""Tests of DNS SRV discovery."""
+"""Tests of DNS queries and of SRV discovery."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from pathlib import Path
 from socketserver import BaseRequestHandler, ThreadingUDPServer
 from threading import Thread
 
@@ -14,7 +15,7 @@ import pytest
 from pytest import MonkeyPatch
 
 from tercet.net.config import MemberConfig
-from tercet.net.real.world import lookup_services, real_world
+from tercet.net.real.world import lookup_address, lookup_services, real_world
 from tercet.net.startup.discovery_srv import DiscoveryFailed, discover
 from tercet.net.world import World
 
@@ -22,6 +23,8 @@ ZONE = """
 _etcd-server._tcp.a.example. 60 IN SRV 20 1 2480 n3.a.example.
 _etcd-server._tcp.a.example. 60 IN SRV 10 1 2380 n2.a.example.
 _etcd-server._tcp.a.example. 60 IN SRV 10 9 2380 n1.a.example.
+1.0.0.10.in-addr.arpa. 60 IN PTR n1.clients.example.
+1.0.0.10.in-addr.arpa. 60 IN PTR n1.a.example.
 """
 
 
@@ -32,10 +35,11 @@ class _DnsHandler(BaseRequestHandler):
         reply = dns.message.make_response(query)
         reply.flags |= dns.flags.AA | dns.flags.RA
         name = query.question[0].name
-        rows = [line.split(" IN SRV ")[1] for line in ZONE.strip().splitlines()
+        kind = query.question[0].rdtype.name
+        rows = [line.split(f" IN {kind} ")[1] for line in ZONE.strip().splitlines()
                 if line.startswith(f"{name} ")]  # fmt: skip
         if rows:
-            reply.answer.append(dns.rrset.from_text(name, 60, "IN", "SRV", *rows))
+            reply.answer.append(dns.rrset.from_text(name, 60, "IN", kind, *rows))
         else:
             reply.set_rcode(3)
         sock.sendto(reply.to_wire(), self.client_address)
@@ -55,6 +59,19 @@ def name_server() -> Iterator[int]:
 def test_srv_records_are_ordered_by_priority_then_weight(name_server: int) -> None:
     found = lookup_services("_etcd-server._tcp.a.example", nameservers=["127.0.0.1"], port=name_server)
     assert found == (("n1.a.example", 2380), ("n2.a.example", 2380), ("n3.a.example", 2480))
+
+
+def test_reverse_lookup_returns_every_name(name_server: int, tmp_path: Path) -> None:
+    hosts = tmp_path / "hosts"
+    hosts.write_text("10.0.0.2 a b # c\n\nnonsense\n#10.0.0.1 d\n10.0.0.2 e\n")
+
+    def names_of(address: str) -> list[str]:
+        return sorted(
+            lookup_address(address, nameservers=["127.0.0.1"], port=name_server, hosts_file=str(hosts))
+        )
+
+    assert names_of("10.0.0.1") == ["n1.a.example", "n1.clients.example"]
+    assert names_of("10.0.0.2") == ["a", "b", "e"]
 
 
 def test_lookup_without_records_raises_error_with_name(name_server: int) -> None:

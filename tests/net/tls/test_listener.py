@@ -231,6 +231,17 @@ async def test_revocation_applies_to_next_connection(authority: Authority, serve
         assert await found.request(client_tls(authority, bob)) == b"bob heard hello"
 
 
+async def test_dialer_rejects_a_revoked_server(authority: Authority) -> None:
+    """A revoked member could otherwise send Raft messages over a reverse connection."""
+    pair = authority.sign("server", hosts=["127.0.0.1"])
+    async with port(TlsSettings(cert_file=pair.cert_file, key_file=pair.key_file)) as server:
+        dialer = Dialer(server.world, client_tls(authority), crl_file=authority.revoke(1))
+        (await dialer.dial(server.url)).close()
+        authority.revoke(pair.serial)
+        with pytest.raises(CertificateRejected, match="revoked"):
+            await dialer.dial(server.url)
+
+
 async def test_unreadable_revocation_list_rejects_all_clients(
     authority: Authority, server: TlsSettings
 ) -> None:
@@ -424,6 +435,17 @@ async def test_dns_sans_are_resolved_against_remote_address(name: str, remote: s
     certificate = {"subjectAltName": (("DNS", name),)}
     with contextlib.nullcontext() if ok else pytest.raises(CertificateRejected):
         await check_remote(certificate, remote, FakeResolver())
+
+
+async def test_slow_lookups_of_several_sans_do_not_add_up(autojump_clock: trio.abc.Clock) -> None:
+    class SlowResolver(FakeResolver):
+        async def lookup_host(self, host: str) -> tuple[str, ...]:
+            await trio.sleep(3)
+            return await super().lookup_host(host)
+
+    certificate = {"subjectAltName": tuple(("DNS", f"n{number}.a.example") for number in (3, 2, 1))}
+    with trio.fail_after(4):
+        await check_remote(certificate, "10.0.0.1:77", SlowResolver())
 
 
 def test_check_revoked_passes_without_list(authority: Authority) -> None:

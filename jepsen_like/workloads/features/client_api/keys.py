@@ -370,13 +370,13 @@ class _Iteration:
         proxy = self.session.proxy
         if len(self.session.rpc.endpoints) == 1:
             return
-        endpoint = proxy.dialed[-1]
+        endpoint = proxy.current_endpoint
         dials = len(proxy.dialed)
         fault = self.rng.choice(list(EndpointFault))
         with proxy.failing_endpoint(fault, endpoint):
             for _ in range(_FAILOVER_CALLS):
                 await self.session.attempt("get", partial(self.db.get, self.keys.key()), is_idempotent=True)
-                if set(proxy.dialed[dials:]) - {endpoint}:
+                if {proxy.current_endpoint, *proxy.dialed[dials:]} - {endpoint}:
                     return
         text = f"the client tried only {endpoint} in {_FAILOVER_CALLS} calls, although that was {fault.name}"
         self.feature.check(not proxy.calls, text, violates="progress")  # no calls are counted with TLS

@@ -205,7 +205,7 @@ def _disturbed(session: Session, fault: CallFault | EndpointFault) -> AbstractCo
     if isinstance(fault, CallFault):
         return proxy.failing_calls(_RENEWALS, [fault])
     if len(session.rpc.endpoints) > 1:
-        return proxy.failing_endpoint(fault, proxy.dialed[-1])
+        return proxy.failing_endpoint(fault, proxy.current_endpoint)
     proxy.close_connections()
     return nullcontext()
 

@@ -274,7 +274,9 @@ class Streams:
         ))()  # fmt: skip
 
     async def _catch_up_elsewhere(self, stream: _Stream) -> None:
-        with self._proxy.failing_endpoint(self._rng.choice(list(EndpointFault)), self._proxy.dialed[-1]):
+        with self._proxy.failing_endpoint(
+            self._rng.choice(list(EndpointFault)), self._proxy.current_endpoint
+        ):
             await self._catch_up(stream)
 
     async def catch_up(self) -> None:

@@ -83,6 +83,39 @@ def test_call_starts_at_the_next_endpoint_after_a_dial_timeout() -> None:
     with_client(test, members=3)
 
 
+def test_call_waits_for_a_lookup_that_takes_longer_than_the_dial_timeout() -> None:
+    async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
+        sim.network.names.delay = client.request_timeout - 0.5
+        await client.put(b"a", b"1")
+
+    with_client(test, members=3)
+
+
+def test_attempt_to_connect_outlives_a_call_that_times_out() -> None:
+    async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
+        sim.network.names.delay = 3.0
+        with pytest.raises(Unreachable):
+            await client.put(b"a", b"1", timeout=2)
+        await client.put(b"a", b"1", timeout=2)
+
+    with_client(test)
+
+
+def test_attempt_on_a_stale_address_does_not_delay_the_next_lookup() -> None:
+    async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
+        host = sim.host("n1")
+        sim.kill("n1")
+        host.record = host.address
+        sim.network.names.move(host)
+        sim.restart("n1")
+        with pytest.raises(Unreachable):
+            await client.put(b"a", b"1")
+        host.record = None
+        await client.put(b"a", b"1", timeout=1)
+
+    with_client(test)
+
+
 def test_txn_runs_one_branch_and_returns_each_result() -> None:
     async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         inner = Txn(compares=(Compare.version(b"none", "=", 0),), success=(Put(b"c", b"3"),))
