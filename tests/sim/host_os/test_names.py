@@ -117,8 +117,7 @@ def test_default_search_finds_a_program_that_keeps_a_resolved_address(keeps_addr
         known: dict[str, str] = {}
         for _ in range(3):
             await trio.sleep(0.1)
-            with suppress(tercet.HostCrashed):
-                await world.host("app").run(request, known)
+            await world.host("app").run(request, known)
         await world.wait_until_healed()
         await trio.sleep(5)
         assert await world.host("app").run(request, known)
