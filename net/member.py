@@ -245,7 +245,7 @@ class _Member:
             self._peers,
             self._peer_server,
         )
-        requests = {path for path in services.unary if not services.rules[path].may_block}
+        requests = services.timed_paths
         durations = CallDurations(world, config.warning_unary_request_duration, requests)
         services.console.overview.request_durations = partial(durations.merged, requests)
         self._client_http = make_http1_handler(

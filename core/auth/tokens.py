@@ -83,6 +83,11 @@ class SimpleTokens:
         self._tokens[key] = (name, now + self._lifetime)
         return name
 
+    def owner(self, secret: str, index: int) -> str:
+        """Return the token's user, or "" if it is unknown. This neither checks nor resets its TTL."""
+        entry = self._tokens.get((digest_of(secret), index))
+        return entry[0] if entry is not None else ""
+
     def sweep(self, now: float) -> None:
         """Remove expired tokens."""
         for key in [key for key, (_, end) in self._tokens.items() if end <= now]:

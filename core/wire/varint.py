@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-__all__ = ["encode_varint"]
+__all__ = ["decode_varint", "encode_varint"]
 
 _LAST = [bytes((n,)) for n in range(128)]  # final bytes
 _MORE = [bytes((n | 128,)) for n in range(128)]  # bytes with the continuation bit
@@ -30,3 +30,21 @@ def encode_varint(number: int) -> bytes:
         raise ValueError(f"need -2**63 <= number < 2**64, got {number}")
     number &= _U64
     return _LOW[number & 16383] + encode_varint(number >> 14)
+
+
+def decode_varint(data: bytes | memoryview, position: int) -> tuple[int, int]:
+    """Return the unsigned integer at ``position``, and the position after it.
+
+    Raises:
+        ValueError: the integer is truncated or longer than 10 bytes.
+    """
+    number = 0
+    shift = 0
+    while position < len(data) and shift < 70:
+        byte = data[position]
+        position += 1
+        number |= (byte & 127) << shift
+        if byte < 128:
+            return number, position
+        shift += 7
+    raise ValueError("need a varint of at most 10 bytes")

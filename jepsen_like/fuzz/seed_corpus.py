@@ -21,6 +21,7 @@ from tercet.core.wire.proto import (
     lock_pb2,
     machines_pb2,
     reflection_pb2,
+    traffic_pb2,
 )
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.core.wire.services import METHODS
@@ -247,6 +248,7 @@ _MAKE: Final[Mapping[str, _Make]] = {
         machine="counter", names=["timer"], cancel=rng.random() < 0.5
     ),
     "/tercetpb.Machines/ResetTime": lambda aim, rng: machines_pb2.ResetTimeRequest(),
+    "/tercetpb.Traffic/Top": lambda aim, rng: traffic_pb2.TopRequest(),
     "/grpc.health.v1.Health/Check": lambda aim, rng: health_pb2.HealthCheckRequest(service=aim.user),
     "/grpc.health.v1.Health/List": lambda aim, rng: health_pb2.HealthListRequest(),
     "/grpc.health.v1.Health/Watch": lambda aim, rng: health_pb2.HealthCheckRequest(),

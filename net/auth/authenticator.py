@@ -131,6 +131,16 @@ class Authenticator:
             return self._tokens.look_up(token) is not None
         return self._client_cert_auth and common_name in auth.users
 
+    def name_of(self, metadata: Mapping[str, str], common_name: str) -> str:
+        """Return the user of a request's token, or else ``common_name``. Only for display: it checks nothing.
+
+        Unlike ``identify``, it does not extend the life of the token.
+        """
+        token = _token_of(metadata)
+        if token is None:
+            return common_name
+        return self._tokens.owner(token) or common_name
+
     def require(self, user: Identity, check: Check) -> None:
         """Raise the error of ``check``, if there is one."""
         if error := check(self._node.machine.auth, user):

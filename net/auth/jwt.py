@@ -110,6 +110,11 @@ class JwtTokens:
             return None
         return identity
 
+    def owner(self, token: str) -> str:
+        """Return the user of a token that has been verified, or ""."""
+        known = self._verified.get(token)
+        return known[0].name if known is not None else ""
+
     def _check(self, token: str) -> tuple[Identity, float] | None:
         try:
             claims = jwt.decode(token, self._verify, algorithms=[self._method], options=_CHECKS)

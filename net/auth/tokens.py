@@ -42,6 +42,9 @@ class TokenProvider(Protocol):
     def look_up(self, token: str) -> Identity | None:
         """Return the token's identity; None if it is invalid or expired."""
 
+    def owner(self, token: str) -> str:
+        """Return the user of a token that ``look_up`` has accepted, or "". It has no side effects."""
+
     def sweep(self) -> None:
         """Remove expired tokens. Call this periodically."""
 
@@ -77,6 +80,10 @@ class SimpleProvider:
         parts = split_token(token)
         name = self._tokens.use(*parts, now) if parts is not None else None
         return Identity(name, auth.revision) if name is not None else None
+
+    def owner(self, token: str) -> str:
+        parts = split_token(token)
+        return self._tokens.owner(*parts) if parts is not None else ""
 
     def sweep(self) -> None:
         auth = self._auth()

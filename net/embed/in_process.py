@@ -14,6 +14,7 @@ import trio
 
 from tercet.core.rpc_errors import RpcError, unimplemented
 from tercet.net.call import Methods, StreamHandler, UnaryHandler, UnaryTask
+from tercet.net.server.traffic.monitor import EMBEDDED, traffic_of
 from tercet.net.world import World
 
 from ..client.rpc.channel import Call, GrpcChannel
@@ -60,6 +61,8 @@ class LocalChannel(GrpcChannel):
 
     def __init__(self, world: World, methods: Methods, nursery: trio.Nursery) -> None:
         super().__init__(world.clock)
+        #: Records the unary calls.
+        self.traffic = traffic_of(methods)
         self._methods = methods
         self._nursery = nursery
 
@@ -69,12 +72,12 @@ class LocalChannel(GrpcChannel):
             raise NotProcessed("the in-process channel has been retired")
         unary = self._methods.unary.get(path)
         if unary is not None:
-            return UnaryCall(self, unary, dict(metadata), self._nursery)
+            return UnaryCall(self, path, unary, dict(metadata), self._nursery)
         stream = self._methods.stream.get(path)
         if stream is not None:
             return StreamingCall(self, stream, dict(metadata), self._nursery)
         service, _, method = path[1:].partition("/")
-        rejected = UnaryCall(self, _noop_handler, {}, self._nursery)
+        rejected = UnaryCall(self, path, _noop_handler, {}, self._nursery)
         rejected.finish(unimplemented(service, method))
         return rejected
 
@@ -108,18 +111,20 @@ def _noop_handler(_: object) -> None:
 class UnaryCall(Call):
     """A unary call, shared by the client and the handler (``net.call.UnaryCall``)."""
 
-    __slots__ = ("_handler", "_nursery", "message", "metadata", "scope")
+    __slots__ = ("_handler", "_nursery", "_path", "_started", "message", "metadata", "scope")
 
     client_common_name = ""  # there is no certificate; users authenticate with a token
     deadline = None  # the client cancels the call when it times out
 
     def __init__(
-        self, calls: LocalChannel, handler: UnaryHandler | UnaryTask, metadata: Mapping[str, str],
+        self, calls: LocalChannel, path: str, handler: UnaryHandler | UnaryTask, metadata: Mapping[str, str],
         nursery: trio.Nursery,
     ) -> None:  # fmt: skip
         super().__init__(calls, 0)
         self._handler = handler
         self._nursery = nursery
+        self._path = path
+        self._started = 0.0  # the monotonic time of ``send``
         self.scope: trio.CancelScope | None = None  # of the handler's task, if it has one
         self.metadata = metadata
         self.message = b""
@@ -130,6 +135,9 @@ class UnaryCall(Call):
         if self.ended:
             return
         self.message = message
+        traffic = self.client.traffic
+        if traffic is not None:
+            self._started = traffic.now()
         if isinstance(self._handler, UnaryTask):
             self.scope = trio.CancelScope()
             self._nursery.start_soon(self._serve, self._handler, self.scope)
@@ -155,6 +163,7 @@ class UnaryCall(Call):
     def reply(self, message: bytes) -> None:
         """Send the response. Does nothing if the call has ended."""
         if not self.ended:
+            self._record(len(message))
             self.put(message)
             self.finish(None)
 
@@ -164,7 +173,14 @@ class UnaryCall(Call):
 
     def fail(self, code: int, message: str) -> None:
         """Respond with an error."""
+        if not self.ended:
+            self._record(0)
         self.finish(rpc_error(code, message))
+
+    def _record(self, sent: int) -> None:
+        traffic = self.client.traffic
+        if traffic is not None:
+            traffic.record_call(self._path, self.metadata, EMBEDDED, self.message, sent, self._started)
 
 
 class StreamingCall(Call):

@@ -18,6 +18,7 @@ from tercet.net.common.tasks import in_background
 
 from ..call import StreamCall
 from ..node.future import Future
+from .traffic.monitor import EMBEDDED, remote_of
 
 __all__ = ["PipelinedStream", "RequestBatch", "StreamClient"]
 
@@ -30,13 +31,15 @@ class StreamClient:
 
     Args:
         connection: Identifies the streams that count as one client at a shared limit. None: only this one.
+        remote: The client's address.
     """
 
-    __slots__ = ("_connection",)
+    __slots__ = ("_connection", "remote")
 
     is_behind = False  # the stream applies backpressure itself
 
-    def __init__(self, connection: object = None) -> None:
+    def __init__(self, connection: object = None, remote: str = EMBEDDED) -> None:
+        self.remote = remote
         self._connection = connection
 
     @property
@@ -103,7 +106,8 @@ class PipelinedStream:
 
     async def __call__(self, stream: StreamCall) -> None:
         started, unanswered = trio.open_memory_channel[tuple[RequestBatch, Future[None]]](_UNANSWERED_MAX)
-        client, open_batches = StreamClient(), set[RequestBatch]()
+        client = StreamClient(remote=remote_of(stream))
+        open_batches: set[RequestBatch] = set()
 
         async def start_requests() -> None:
             with started:

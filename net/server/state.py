@@ -13,6 +13,7 @@ from ..world import World
 from .grpc.durations import CallDurations
 from .grpc.flush import Flusher
 from .limits import ServerLimits
+from .traffic.monitor import traffic_of
 
 __all__ = ["ServerState"]
 
@@ -38,6 +39,8 @@ class ServerState:
         self.limits = limits
         self.flusher = flusher
         self.durations = durations or CallDurations(world)
+        #: None in a proxy.
+        self.traffic = traffic_of(methods)
         self.routes: dict[str, Route] = {}
         for path, unary in methods.unary.items():
             self.routes[path] = Route(streaming=False, handler=unary)

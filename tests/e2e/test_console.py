@@ -95,7 +95,7 @@ def test_page_is_small_and_makes_no_external_requests(cluster: Cluster, page: Br
 @pytest.mark.parametrize("width", [390, 1440])
 def test_layout_does_not_overflow_in_either_color_scheme(page: Browser, width: int, scheme: str) -> None:
     page.emulate(width, 844, scheme)
-    for view in ("members", "keys", "leases", "services", "machines", "raft"):
+    for view in ("members", "keys", "leases", "services", "machines", "top", "raft"):
         page.evaluate(f"location.hash = '{view}'")
         page.wait(f"document.body.dataset.view === '{view}' && !{TEXT}.startsWith('Loading')")
         assert page.evaluate("document.documentElement.scrollWidth") <= width

@@ -85,6 +85,8 @@ class Sender:
         self.streams: dict[int, UnaryRequest | PartialRequest | Outgoing] = {}
         #: Receives each completed unary call if the driver sets a list, which the driver must then empty.
         self.completed: list[Completion] | None = None
+        #: The same calls, with the sizes of their responses in bytes. The driver empties this list too.
+        self.completed_sizes: list[tuple[UnaryRequest, int]] = []
         #: The IDs of the streams with a message that needs admission. The driver removes them.
         self.large_requests: dict[int, None] = {}
         #: Those that are new, have received data or have ended. The driver removes them too.
@@ -144,10 +146,11 @@ class Sender:
         request.responded = True
         self.responses += 1
         request.head.route.ok += 1
+        size = len(message)
         if self.completed is not None:
             self.completed.append((request.head.path, request.started, True))
+            self.completed_sizes.append((request, size))
         stream_id = request.stream_id
-        size = len(message)
         framed = size + 5
         if framed <= self._direct_limit and framed <= request.send_window and framed <= self._send_window:
             del self.streams[stream_id]
@@ -182,13 +185,15 @@ class Sender:
         request.responded = True
         self.responses += 1
         request.head.route.ok += 1
+        size = sum(map(len, parts))
         if self.completed is not None:
             self.completed.append((request.head.path, request.started, True))
+            self.completed_sizes.append((request, size))
         outgoing = Outgoing(request.stream_id, request.send_window)
         self.streams[request.stream_id] = outgoing
         self._headers(request.stream_id, _HEADERS_BLOCK, end_stream=False)
         outgoing.trailers = _OK_BLOCK
-        self._queue(outgoing, message_prefix(sum(map(len, parts))), *parts)
+        self._queue(outgoing, message_prefix(size), *parts)
 
     def fail_unary(self, request: UnaryRequest, code: int, message: str) -> None:
         """Fail a unary request with a status. ``UnaryRequest.fail`` calls this at most once."""
@@ -197,6 +202,7 @@ class Sender:
         request.head.route.count(code)
         if self.completed is not None:
             self.completed.append((request.head.path, request.started, False))
+            self.completed_sizes.append((request, 0))
         del self.streams[request.stream_id]
         self._headers(request.stream_id, self._status(code, message, initial=True), end_stream=True)
 
@@ -406,6 +412,7 @@ class Sender:
             stream.head.route.count(_CANCELLED)
             if self.completed is not None:
                 self.completed.append((stream.head.path, stream.started, False))
+                self.completed_sizes.append((stream, 0))
             if stream.context is not None:
                 self._events.append(StreamReset(stream))
         elif isinstance(stream, Outgoing):

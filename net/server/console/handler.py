@@ -31,7 +31,8 @@ from .live_trace import Player, Recordings
 __all__ = ["Console"]
 
 SCRIPTS: Final = (
-    "tools", "load", "members", "keys", "value", "old_keys", "leases", "services", "machines", "raft", "main",
+    "tools", "load", "members", "keys", "value", "old_keys", "leases", "services", "machines", "raft", "top",
+    "main",
 )  # fmt: skip
 #: Sent only by the console's script, as CSRF protection.
 CONSOLE_HEADER: Final = "x-tercet-console"

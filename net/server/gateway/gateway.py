@@ -24,6 +24,7 @@ from tercet.net.world import World
 from ...call import Methods, StreamHandler, UnaryHandler, UnaryTask
 from ..grpc.durations import CallDurations
 from ..loopback_call import CallbackCall, call_unary
+from ..traffic.monitor import traffic_of
 from .calls import StreamingCall
 from .errors import ErrorFormat, GatewayFailure, LegacyErrorFormat
 from .json_codec import InputError, parse_jsonpb, to_json
@@ -103,6 +104,7 @@ ROUTES: Final[Mapping[str, str]] = {
     "/machine/list": "/tercetpb.Machines/List",
     "/machine/change-timers": "/tercetpb.Machines/ChangeTimers",
     "/machine/reset-time": "/tercetpb.Machines/ResetTime",
+    "/traffic/top": "/tercetpb.Traffic/Top",
 }
 
 
@@ -130,6 +132,8 @@ class Gateway:
         self._slots = trio.Semaphore(max_calls, max_value=max_calls) if max_calls is not None else None
         self._parsing = trio.Lock()  # one large body at a time, so that logins and metrics get a thread too
         self._durations = durations
+        #: Records the unary calls too; None in a proxy.
+        self.traffic = traffic_of(methods)
         self._unary: dict[str, tuple[Method, UnaryHandler | UnaryTask | None]] = {}
         self._stream: dict[str, tuple[Method, StreamHandler | None]] = {}
         for suffix, path in ROUTES.items():
@@ -207,25 +211,33 @@ class Gateway:
         body: bytes,
         metadata: Mapping[str, str],
         account: Account | None = None,
+        remote: str = "",
     ) -> AsyncGenerator[bytes, None]:
         """Call a unary method and return its JSON response in chunks. Raises ``GatewayFailure``."""
         async with self._slots or nullcontext():
-            call = await self._call(world, path, body, metadata, account)
+            call = await self._call(world, path, body, metadata, account, remote)
         return encode_chunked(world, self._unary[path][0], call)
 
     async def _call(
-        self, world: World, path: str, body: bytes, metadata: Mapping[str, str], account: Account | None
-    ) -> CallbackCall:
+        self, world: World, path: str, body: bytes, metadata: Mapping[str, str], account: Account | None,
+        remote: str,
+    ) -> CallbackCall:  # fmt: skip
         method, handler = self._unary[path]
         request = await self._parsed(world, self.first_message, method, body)
         if handler is None:
             raise _not_implemented(method)
         record = self.start_timer(method)
+        started = world.clock.monotonic()
+        sent = 0
         try:
             call = await call_unary(handler, request, metadata, account=account)
+            sent = sum(map(len, call.parts))
         except RpcError as error:
             record(False)
             raise GatewayFailure(int(error.code), error.message) from None
+        finally:
+            if self.traffic is not None:
+                self.traffic.record_call(method.path, metadata, remote, request, sent, started)
         record(True)
         return call
 

@@ -39,6 +39,7 @@ _SERVICES: Final[Mapping[str, str]] = {
     "Lock": "Distributed locks, each held by a lease.",
     "Election": "Leader election among clients.",
     "Machines": "User-defined state machines.",
+    "Traffic": "The busiest clients and key prefixes of the cluster.",
 }
 
 _SCALARS: Final[Mapping[int, Json]] = {

@@ -116,7 +116,7 @@ class GrpcConnection:
         finally:
             while self._reset:  # the connection's task was cancelled
                 self._cancel_some()
-            self.server.durations.record_unary(self._completed, self.remote)
+            self._record_completed()
             # Break the reference cycles. Garbage collections are rare, so closed connections would pile up.
             self.protocol.owner = None
             self.account.disconnect = self._large_requests.account.disconnect = _already_closed
@@ -158,11 +158,21 @@ class GrpcConnection:
         if self.account.unread:  # the client may have reset a stream
             self.count_unread()
         if self._completed:  # canceled calls have no output to flush
-            server.durations.record_unary(self._completed, self.remote)
+            self._record_completed()
         if protocol.next_deadline is not None:
             server.request_sweep(protocol.next_deadline)
         must_pause = bool(self._deferred) or self.backlog_bytes > server.limits.pause_bytes
         return not (protocol.closed or protocol.drained or must_pause)
+
+    def _record_completed(self) -> None:
+        """Record the unary calls that have just ended."""
+        server = self.server
+        sizes = self.protocol.completed_sizes
+        now = server.world.clock.monotonic()
+        server.durations.record_unary(self._completed, self.remote, now)
+        if server.traffic is not None:
+            server.traffic.record_completed(sizes, self.remote, now)
+        sizes.clear()
 
     async def _read_preface(self) -> bytes:
         """Read more of a fragmented preface. Return b"" on timeout or disconnect."""
@@ -276,7 +286,7 @@ class GrpcConnection:
     def flush(self) -> None:
         """Write the protocol's output without blocking, and hand the remainder to the writer task."""
         if self._completed:
-            self.server.durations.record_unary(self._completed, self.remote)
+            self._record_completed()
         if self.protocol.large_requests and not self._broken:
             self._large_requests.update()
         data = self.protocol.take_output()

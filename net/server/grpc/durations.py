@@ -33,9 +33,8 @@ class CallDurations:
         self._warn_after = -inf
         self._histograms: defaultdict[tuple[str, bool], Histogram] = defaultdict(lambda: Histogram(_BOUNDS))
 
-    def record_unary(self, completed: list[Completion], remote: str) -> None:
+    def record_unary(self, completed: list[Completion], remote: str, now: float) -> None:
         """Record the calls that a connection has just completed, and clear the list."""
-        now = self._world.clock.monotonic()
         for (path, started, success), calls in groupby(completed):  # calls that arrived in the same read
             took = now - started
             self._histograms[path, success].observe(took, len(list(calls)))

@@ -33,6 +33,7 @@ class _Connection(Protocol):
     """The part of ``GrpcConnection`` that its streams use."""
 
     server: ServerState
+    remote: str
     protocol: ServerConnection
     account: Account
     backlog_bytes: int
@@ -114,6 +115,7 @@ class GrpcStreamCall(_OpenStream):
     def __init__(self, connection: _Connection, stream: Stream) -> None:
         super().__init__(connection, stream)
         self.account = connection.account
+        self.remote = connection.remote
         self._inbox: deque[bytes] = deque()
         self._arrived = trio.lowlevel.ParkingLot()
         self._room = trio.lowlevel.ParkingLot()
@@ -194,7 +196,7 @@ class GrpcPipelinedCall(_OpenStream):
     ) -> None:
         super().__init__(connection, stream)
         self._handler = handler
-        self._client = StreamClient(connection)
+        self._client = StreamClient(connection, connection.remote)
         self._arrived: list[bytes] = []  # in the current read
         self._batches: deque[RequestBatch] = deque()  # whose responses are not written yet
 

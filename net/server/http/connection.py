@@ -159,7 +159,7 @@ class _HttpConnection:
         if not self._allows_host(head.fields.headers["host"]):
             return None
         if self._gateway is not None and head.target.startswith("/v3"):
-            return _bind_call(self._world, self._gateway, head, http)
+            return _bind_call(self._world, self._gateway, head, http, self._connection.remote)
         return self._inline.bind(head, http) if self._inline is not None else None
 
     async def _respond(self, request: Request) -> None:
@@ -212,7 +212,10 @@ class _HttpConnection:
 
         async def call() -> None:
             metadata, account = metadata_of(request.headers), self._http.account
-            bodies.append(await gateway.call(self._world, request.path, request.body, metadata, account))
+            body = await gateway.call(
+                self._world, request.path, request.body, metadata, account, request.remote
+            )
+            bodies.append(body)
 
         try:
             await (self._while_connected(call) if gateway.may_wait(request.path) else call())
@@ -370,16 +373,24 @@ class _HttpConnection:
         return encode_headers([*cors, *headers])
 
 
-def _bind_call(world: World, gateway: Gateway, head: Head, http: HttpProtocol) -> InlineHandler | None:
+def _bind_call(
+    world: World, gateway: Gateway, head: Head, http: HttpProtocol, remote: str
+) -> InlineHandler | None:
     """Return the inline handler for a gateway method that has a callback, or None for other requests."""
     found = gateway.plain(head.target)
     if found is None or head.method != "POST" or (head.fields.length or 0) > PARSE_INLINE_BYTES:
         return None
     method, handler = found
     metadata = metadata_of(head.fields.headers)
+    traffic = gateway.traffic
+    now = world.clock.monotonic
 
-    def on_finished(record: Callable[[bool], None], call: CallbackCall) -> None:
+    def on_finished(record: Callable[[bool], None], started: float, call: CallbackCall) -> None:
         record(call.error is None)
+        if traffic is not None:
+            traffic.record_call(
+                method.path, metadata, remote, call.message, sum(map(len, call.parts)), started
+            )
         if call.error is not None:
             error = gateway.errors.response(GatewayFailure(call.error.code, call.error.message))
             http.reply(error.status, encode_headers(error.headers), error.body, error.trailers or b"")
@@ -395,7 +406,7 @@ def _bind_call(world: World, gateway: Gateway, head: Head, http: HttpProtocol) -
             message = gateway.first_message(method, body)
         except GatewayFailure:
             return False
-        done = partial(on_finished, gateway.start_timer(method))
+        done = partial(on_finished, gateway.start_timer(method), now())
         handler(CallbackCall(message, metadata, done, account=http.account))
         return True
 

@@ -18,6 +18,7 @@ from ...work_budget import WorkBudget
 from ...world import World
 from ..console.handler import Console
 from ..read_scheduler import ReadScheduler
+from ..traffic.monitor import TrafficMonitor
 from .auth import AuthService
 from .base import ResponseWriter
 from .cluster import ClusterService
@@ -38,6 +39,7 @@ from .range_stream import RangeStreamService
 from .reflection import ReflectionService
 from .snapshots import SnapshotService, open_view
 from .state_machines import MachineService
+from .traffic import TrafficService
 from .watch import WatchService
 from .write_queue import WriteQueue
 from .write_responses import WriteResponses
@@ -69,6 +71,7 @@ class Services:
             node, tokens, world.clock, config.behavior, client_cert_auth=config.client_tls.client_cert_auth
         )
         world.request_memory.is_authenticated = authenticator.is_known
+        self.traffic = traffic = TrafficMonitor(world, authenticator.name_of)
         self.console = Console(world, parts, config, authenticator)
         self.quota = quota = Quota(node, parts.database_size, config.quota_backend_bytes)
         self.read_scheduler = reads = ReadScheduler(
@@ -77,7 +80,7 @@ class Services:
         self.write_queue = WriteQueue(world.clock, parts, responses)
         self._write_responses = WriteResponses(world.clock, node, responses, reads)
         self.watch = WatchService(
-            world, node, responses, authenticator,
+            world, node, responses, authenticator, traffic,
             election_timeout=election_timeout, fragment_bytes=config.max_request_bytes,
             progress_needs_watch=config.behavior.progress_needs_watch, limits=limits,
         )  # fmt: skip
@@ -93,7 +96,7 @@ class Services:
         )
         self._machine_events = MachineEventService(world.clock, node, [one.name for one in config.machines])
 
-        methods = Dispatcher(world.probe, node, authenticator, responses, reads)
+        methods = Dispatcher(world.probe, node, authenticator, responses, reads, traffic)
         locks = LockQueue(node, methods, authenticator, self._key_waiters, world.budget)
         on_defragment = self._health.pause if config.stop_grpc_service_on_defrag else lambda _: None
         self._maintenance = MaintenanceService(world, parts, config, on_defragment)
@@ -123,10 +126,14 @@ class Services:
             self._maintenance,
             DowngradeService(node),
             SnapshotService(world, partial(open_view, parts)),
+            TrafficService(world, parts, traffic),
             self._health,
             ReflectionService(),
         )
         self.unary, self.stream, self.rules = methods.unary, methods.stream, methods.rules
+        #: The unary methods whose duration does not depend on other clients.
+        self.timed_paths = {path for path in self.unary if not self.rules[path].may_block}
+        traffic.timed_paths = self.timed_paths
         self._subscribe(parts, world)
 
     def _subscribe(self, parts: MemberParts, world: World) -> None:

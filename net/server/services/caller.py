@@ -90,15 +90,22 @@ class Caller(Permission):
 
 
 class StreamCaller(Permission):
-    """The client of a call with a stream of responses."""
+    """The client of a call with a stream of responses. ``on_send`` gets the size of each response."""
 
-    __slots__ = ("call",)
+    __slots__ = ("_on_send", "call", "sent_bytes")
 
-    def __init__(self, call: StreamCall, authenticator: Authenticator) -> None:
+    def __init__(
+        self, call: StreamCall, authenticator: Authenticator, on_send: Callable[[int], None]
+    ) -> None:
         super().__init__(authenticator, call, is_stream=True)
         self.call = call
+        #: The total size of the responses so far.
+        self.sent_bytes = 0
+        self._on_send = on_send
 
     async def send(self, message: bytes) -> None:
         """Send a serialized response, and wait while the client does not read. Raises ``RpcError``."""
         self.recheck()
+        self.sent_bytes += len(message)
+        self._on_send(len(message))
         await self.call.send(message)

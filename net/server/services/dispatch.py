@@ -30,8 +30,9 @@ from tercet.net.world import Probe
 
 from ...call import StreamCall, StreamHandler, UnaryCall, UnaryHandler, UnaryTask
 from ...handler_errors import status_of
-from ..pipeline import PipelinedStream
+from ..pipeline import PipelinedStream, RequestBatch
 from ..read_scheduler import ReadScheduler
+from ..traffic.monitor import TrafficMonitor, remote_of
 from .base import ResponseWriter
 from .caller import Caller, Reply, StreamCaller
 from .declare import Access, Kind, Rule, rules_of
@@ -50,7 +51,7 @@ class Dispatcher:
 
     def __init__(
         self, probe: Probe, node: Node, authenticator: Authenticator, responses: ResponseWriter,
-        reads: ReadScheduler,
+        reads: ReadScheduler, traffic: TrafficMonitor,
     ) -> None:  # fmt: skip
         self.unary: dict[str, UnaryHandler | UnaryTask] = {}
         self.stream: dict[str, StreamHandler] = {}
@@ -61,6 +62,7 @@ class Dispatcher:
         self._behavior = authenticator.behavior
         self._responses = responses
         self._reads = reads
+        self._traffic = traffic
         self._calls: defaultdict[str, Shares] = defaultdict(Shares)  # running handlers, by path and client
         self._request_bytes = Shares()  # of their large requests, by client
 
@@ -76,7 +78,8 @@ class Dispatcher:
                 elif rule.kind != Kind.CALLBACK:
                     self.stream[path] = partial(self._serve_stream, rule, handler)
                 elif METHODS[path].client_streaming:
-                    self.stream[path] = PipelinedStream(self._callback(rule, handler))
+                    serve = partial(self._serve_batch, path, self._callback(rule, handler))
+                    self.stream[path] = PipelinedStream(serve)
                 else:
                     self.unary[path] = self._callback(rule, handler)
 
@@ -108,12 +111,30 @@ class Dispatcher:
                 return
             if (message := await call.receive()) is None:
                 raise rpc_errors.undecodable(METHODS[rule.path].request.DESCRIPTOR.full_name)
-            caller = StreamCaller(call, self._authenticator)
-            request = await self._authorize_and_parse(rule, caller, message)
-            async with in_background(caller.monitor):
-                await handler(request, caller)
+            await self._serve_responses(rule, handler, call, message)
         except Exception as error:
             raise status_of(self._probe, error).with_traceback(None) from None
+
+    async def _serve_responses(
+        self, rule: Rule, handler: Callable[..., Awaitable[None]], call: StreamCall, message: bytes
+    ) -> None:
+        """Serve the one request of a method with a stream of responses."""
+        traffic = self._traffic
+        remote = remote_of(call)
+        started = traffic.now()
+        traffic.record_requests(rule.path, call, remote, (message,))
+        on_send = partial(traffic.record_response, rule.path, call, remote, message)
+        caller = StreamCaller(call, self._authenticator, on_send)
+        request = await self._authorize_and_parse(rule, caller, message)
+        try:
+            async with in_background(caller.monitor):
+                await handler(request, caller)
+        finally:
+            traffic.record_stream_end(rule.path, call, remote, message, caller.sent_bytes, started)
+
+    def _serve_batch(self, path: str, serve: UnaryHandler, batch: RequestBatch) -> None:
+        self._traffic.record_requests(path, batch, batch.client.remote, batch.messages)
+        serve(batch)
 
     def _callback(self, rule: Rule, handler: UnaryHandler) -> UnaryHandler:
         node, authenticator, responses = self._node, self._authenticator, self._responses

@@ -21,6 +21,7 @@ from tercet.core.wire.proto import (
     machines_pb2,
     reflection_pb2,
     rpc_pb2,
+    traffic_pb2,
 )
 
 from ...call import StreamCall
@@ -30,7 +31,13 @@ __all__ = ["ReflectionService"]
 
 _VERSIONS: Final = ("grpc.reflection.v1", "grpc.reflection.v1alpha")
 _METHOD: Final = "ServerReflection/ServerReflectionInfo"
-_PUBLIC: Final = (rpc_pb2.DESCRIPTOR, lock_pb2.DESCRIPTOR, election_pb2.DESCRIPTOR, machines_pb2.DESCRIPTOR)
+_PUBLIC: Final = (
+    rpc_pb2.DESCRIPTOR,
+    lock_pb2.DESCRIPTOR,
+    election_pb2.DESCRIPTOR,
+    machines_pb2.DESCRIPTOR,
+    traffic_pb2.DESCRIPTOR,
+)
 
 Request = reflection_pb2.ServerReflectionRequest
 Response = reflection_pb2.ServerReflectionResponse

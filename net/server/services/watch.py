@@ -32,6 +32,7 @@ from tercet.core.mvcc.record import Event
 from tercet.core.mvcc.store import Store
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.core.wire.varint import decode_varint
 from tercet.net.auth.authenticator import Authenticator
 from tercet.net.common.wakeup import Waker
 from tercet.net.node.cooperative import restarting
@@ -42,6 +43,7 @@ from ...config import SharedLimits
 from ...response_memory import SMALL_BYTES, account_of
 from ...world import World
 from ..fanout import Fanout
+from ..traffic.monitor import TrafficMonitor, remote_of
 from .base import ResponseWriter
 from .declare import Access, bidirectional
 from .watch_hub import WatchHub
@@ -54,12 +56,14 @@ __all__ = ["PROGRESS_SECONDS", "WatchService"]
 PROGRESS_SECONDS = 600.0
 #: The size of the events of one revision for one watch, including previous values.
 RESPONSE_BYTES_MAX = 32 << 20
+_PATH = "/etcdserverpb.Watch/Watch"
 _LEADERLESS_CHECKS = 3  # election timeouts without a leader before a hasleader stream ends
 _MAX_WATCHES = 100_000  # per stream
 _MAX_CONTROL = 10_000  # queued control responses per stream before reading pauses
 
 _RESPONSES_PER_YIELD = 64  # responses per stream that are sent together, between checkpoints
 _SHORT_STEPS = 8  # a read of history with more steps takes so much memory that only one runs at a time
+_WATCH_ID = b"\x10"  # the tag of that field
 _FRAGMENT = b"\x38\x01"  # the field of a ``WatchResponse``
 
 _EMPTY_RANGE = "mvcc: watcher range is empty"
@@ -86,6 +90,7 @@ class WatchService:
         member: Node,
         responses: ResponseWriter,
         authenticator: Authenticator,
+        traffic: TrafficMonitor,
         *,
         election_timeout: float,
         fragment_bytes: int,
@@ -97,6 +102,7 @@ class WatchService:
         self.member = member
         self.responses = responses
         self.authenticator = authenticator
+        self.traffic = traffic
         self.election_timeout = election_timeout
         self.fragment_bytes = fragment_bytes
         self.progress_needs_watch = progress_needs_watch
@@ -165,7 +171,7 @@ class WatchService:
         for stream in list(self.hub.streams):
             stream.shutdown()
 
-    @bidirectional("/etcdserverpb.Watch/Watch", access=Access.BY_REQUEST)
+    @bidirectional(_PATH, access=Access.BY_REQUEST)
     async def watch(self, call: StreamCall) -> None:
         """Serve one stream until its client disconnects."""
         stream = _Stream(self, call)
@@ -189,6 +195,7 @@ class _Stream:
         self._writer = service.responses
         self._call = call
         self._account = account_of(call)
+        self._remote = remote_of(call)
         self._watchers: dict[int, Watcher] = {}
         self._compacted: dict[int, None] = {}  # IDs of compacted watches, until the client cancels them
         self._identity = ANONYMOUS  # last resolved identity
@@ -268,6 +275,7 @@ class _Stream:
             except DecodeError:
                 self.end(rpc_errors.undecodable("etcdserverpb.WatchRequest"))
                 return
+            self._service.traffic.record_requests(_PATH, self._call, self._remote, (message,))
             match request.WhichOneof("request_union"):
                 case "create_request":
                     self._create(request.create_request, await self._check_permission(request.create_request))
@@ -432,8 +440,20 @@ class _Stream:
             break
         with await self._account.reserve(limit) as reservation:
             if messages := await self._take_events(limit):
-                reservation.resize(sum(map(len, messages)))
+                size = sum(map(len, messages))
+                reservation.resize(size)
+                weight = self._service.traffic.sample(1, size)
+                if weight:
+                    self._record_sample(weight, messages, size)
                 await self._send(messages)
+
+    def _record_sample(self, weight: float, messages: list[bytes], size: int) -> None:
+        """Attribute responses to one of their watches, which is chosen in proportion to its bytes."""
+        traffic = self._service.traffic
+        watcher = self._watchers.get(_watch_id_of(traffic.choose(messages)))
+        key = watcher.start if watcher is not None else b""
+        user = self._identity.name or traffic.user_of(self._call)  # a stream outlives its token
+        traffic.add(weight, _PATH, self._remote, user, key, sent=size)
 
     async def _take_events(self, limit: int) -> list[bytes]:
         """Return about ``limit`` bytes: the next response of several ready watchers.
@@ -585,6 +605,16 @@ class _Stream:
         if watcher.fragment:
             return _fragments(head, fields, self._service.fragment_bytes)
         return [b"".join((head, *fields))]
+
+
+def _watch_id_of(response: bytes) -> int:
+    """Return the ID in a response that starts with the header and ``Watcher.id_field``."""
+    header_size, position = decode_varint(response, 1)
+    position += header_size
+    if not response.startswith(_WATCH_ID, position):
+        return 0
+    watch_id, _ = decode_varint(response, position + 1)
+    return watch_id - (1 << 64) if watch_id >> 63 else watch_id
 
 
 def _first_steps(steps: Steps[list[bytes]]) -> Steps[list[bytes] | None]:

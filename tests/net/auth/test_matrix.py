@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 from tercet.core.wire.proto import election_pb2 as electionpb
 from tercet.core.wire.proto import lock_pb2 as lockpb
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.core.wire.proto import traffic_pb2
 from tercet.core.wire.services import METHODS
 from tercet.net.server.gateway.errors import GatewayFailure
 from tercet.net.server.gateway.gateway import ROUTES, Gateway
@@ -88,6 +89,7 @@ _REQUESTS: dict[str, list[Message]] = {
         name="a", perm={"permType": 2, "key": b"z/x"}  # type: ignore[arg-type]
     )],
     "etcdserverpb.Auth/RoleRevokePermission": [rpc.AuthRoleRevokePermissionRequest(role="a", key=b"a/")],
+    "tercetpb.Traffic/Top": [traffic_pb2.TopRequest()],
     "v3lockpb.Lock/Lock": [lockpb.LockRequest(name=b"z", lease=9), lockpb.LockRequest(name=b"a/l", lease=9)],
     "v3lockpb.Lock/Unlock": [lockpb.UnlockRequest(key=b"z/x")],
     "v3electionpb.Election/Campaign": [

@@ -51,6 +51,7 @@ def test_every_route_has_the_documented_access_rule() -> None:
         assert names[Access.ADMIN] | names[Access.ADMIN_PLAIN_ERRORS] == {
             "MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote", "Compact", "Downgrade", "ResetTime",
             "Defragment", "Hash", "HashKV", "MoveLeader", "Snapshot", "Export", "Manage", "ChangeTimers",
+            "Top",
         }  # fmt: skip
 
     run_in_world(test)

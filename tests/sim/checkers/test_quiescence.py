@@ -29,6 +29,7 @@ NOT_PENDING_WORK = {
     "PeerServer": "_accepted",
     "Peers": "peers",
     "Rollout": "_classes _has_polled _offsets _problems _warnings",
+    "TrafficMonitor": "_samples",
     # The next request resets these.
     "Fanout": "_budget",
     "Leader": "_is_suspect_queued",

@@ -40,6 +40,12 @@ function recordLoad(view) {
   drawLoad(view);
 }
 
+/** Add a gap for a poll that has failed, so that the last values are not shown as current. */
+function recordNoLoad(view) {
+  const members = view.members.map((member) => ({ ...member, state: null }));
+  recordLoad({ ...view, members });
+}
+
 const perSecond = (rate) => `${rate && rate < 10 ? rate.toFixed(1) : count(Math.round(rate))}/s`;
 const elapsed = (seconds) => (seconds >= 1 ? `${Number(seconds.toPrecision(2))} s` : `${Number((seconds * 1000).toPrecision(2))} ms`);
 

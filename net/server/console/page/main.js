@@ -9,6 +9,7 @@ const VIEWS = {
   raft: { name: "Raft, live", show: showRaft, draw: null },
   services: { name: "Services", show: showServices, draw: drawServices },
   machines: { name: "State machines", show: showMachines, draw: null },
+  top: { name: "Top", show: showTop, draw: null },
 };
 const page = { name: "", writes: false, ended: null };
 const writing = () => page.writes;
@@ -109,6 +110,7 @@ async function poll() {
     }
     if (!cluster.unreachable) logEvent("The member that serves this page is unreachable.", "bad");
     cluster.unreachable = true;
+    if (cluster.view) recordNoLoad(cluster.view);
     const others = (cluster.view?.members || []).filter((member) => member.id !== cluster.view.responder && member.client_urls[0]);
     clearTimeout(noticeTimer);
     $("notice").replaceChildren(h("p", { class: "bad" }, "The member that serves this page is unreachable. Retrying. ", others.length ? "Other members: " : "",

@@ -1,0 +1,1 @@
+"""The sources of a member's load, for ``tercetctl top`` and the console."""

@@ -1,0 +1,84 @@
+"""Poisson sampling of requests and bytes, at a rate that adapts to the load.
+
+Calls are laid end to end on a line, and a call is sampled if it contains one of a series of random points.
+The distances between the points are exponentially distributed, so no pattern in the traffic can avoid or
+attract them, and a call that is not sampled costs one subtraction. TCMalloc samples allocations this way.
+
+The length of a call is its size plus the recent mean size of a call. Half of the samples therefore follow the
+requests and half follow the bytes: a few huge responses do not hide many small requests, nor the reverse.
+
+A sample stands for ``1 / probability`` calls (the Horvitz-Thompson estimator). The probability depends only
+on earlier calls, so sums of weighted samples are unbiased, also while the rate changes.
+"""
+
+from __future__ import annotations
+
+from math import exp, expm1
+from random import Random
+from typing import Final
+
+__all__ = ["Sampler"]
+
+#: Samples per second under a steady load. Below the minimum, every call is sampled.
+SAMPLES_MIN: Final = 5.0
+SAMPLES_MAX: Final = 20.0
+#: Between those limits, one call in this many is sampled.
+_CALLS_PER_SAMPLE: Final = 100
+
+
+class Sampler:
+    """Selects calls. For each call, subtract its length from ``countdown``, and ``take`` it if that is then
+    negative. The caller does this itself because a method call would double the cost.
+
+    The length is ``size + count * call_bytes``, for ``count`` calls with ``size`` bytes together.
+    """
+
+    __slots__ = ("_adapted_at", "_bytes", "_calls", "_distance", "_rng", "call_bytes", "countdown")
+
+    def __init__(self, rng: Random, now: float) -> None:
+        #: The distance to the next point, rounded down.
+        self.countdown = 0
+        #: The length of an empty call; at least 1.
+        self.call_bytes = 1
+        self._rng = rng
+        # The mean distance between points; 0 while every call is sampled.
+        self._distance = 0.0
+        # Estimates of the calls and bytes per second: sums that decay by the factor e in each second.
+        self._calls = 0.0
+        self._bytes = 0.0
+        # The monotonic time up to which the sums have decayed.
+        self._adapted_at = now
+
+    def take(self, count: int, size: int, now: float) -> float:
+        """Return the weight of a sample, which is at least 1, and choose the next point."""
+        weight = 1.0
+        if self._distance:
+            length = size + count * self.call_bytes
+            weight = -1 / expm1(-length / self._distance)
+        self._decay(now)
+        self._calls += weight * count
+        self._bytes += weight * size
+        self._choose_point()
+        return weight
+
+    def adapt(self, now: float) -> None:
+        """Raise the rate if the load has dropped. Call this about once per second while there are calls."""
+        self._decay(now)
+        self._choose_point()
+
+    def _decay(self, now: float) -> None:
+        factor = exp(min(0.0, self._adapted_at - now))
+        self._calls *= factor
+        self._bytes *= factor
+        self._adapted_at = now
+
+    def _choose_point(self) -> None:
+        """Replace the next point. That adds no bias, because the exponential distribution has no memory."""
+        if self._calls <= SAMPLES_MIN:
+            self._distance = 0.0
+            self.countdown = 0
+            return
+        samples = min(max(self._calls / _CALLS_PER_SAMPLE, SAMPLES_MIN), SAMPLES_MAX)
+        self.call_bytes = int(self._bytes / self._calls) + 1
+        self._distance = (self._bytes + self._calls * self.call_bytes) / samples
+        self.countdown = int(self._rng.expovariate(1.0) * self._distance)
