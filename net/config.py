@@ -115,6 +115,7 @@ class MemberConfig:
     compaction_batch_limit: int = 1_000  # revisions removed per batch
     compaction_sleep_interval: float = 0.01  # seconds between batches
     strict_reconfig_check: bool = True
+    auto_defrag: bool = True  # defragment when much of the backend is reclaimable
     stop_grpc_service_on_defrag: bool = False  # report it in gRPC health checks
     bootstrap_defrag_threshold_megabytes: int = 0  # reclaimable MB that trigger it; 0: never
     downgrade_check_time: float = 5.0  # seconds between member version checks; > 0

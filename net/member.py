@@ -205,7 +205,7 @@ class _Member:
         self, world: World, config: MemberConfig, node: Node, peer_calls: PeerCalls
     ) -> None:
         self._compactor = Compactor(
-            world, node, config.auto_compaction_mode, config.auto_compaction_retention
+            world, node, config.data_dir, config.auto_compaction_mode, config.auto_compaction_retention
         )
         self._versions = VersionMonitor(
             world, node, peer_calls, config.reported_version, config.downgrade_check_time

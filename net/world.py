@@ -305,11 +305,17 @@ class Backend(Protocol):
     def size_in_use(self) -> int:
         """Return the bytes in use. The rest is reused later or reclaimed by ``defragment``."""
 
+    def size_limit(self) -> int:
+        """Return the file size in bytes at which the owner must stop adding data; at least the quota."""
+
     def readers(self) -> int:
         """Return the number of pinned states: the last committed one and every open view."""
 
-    async def defragment(self) -> None:
+    async def defragment(self, *, spare_bytes: int = 0) -> None:
         """Durably rewrite the file without free space. Must not overlap a commit.
+
+        Args:
+            spare_bytes: The disk must have this much more free space than the copy needs.
 
         Raises:
             OSError: There is too little space or no descriptor. Nothing has changed, and no copy remains.

@@ -39,6 +39,11 @@ class ChunkInfo(msgspec.Struct, gc=False):
         """The number of records that are not obsolete."""
         return self.count - len(self.gone or ())
 
+    @property
+    def mean_size(self) -> int:
+        """The mean bytes of an encoded value, rounded down."""
+        return self.size // max(1, self.count)
+
 
 class ChunkMap:
     """The stored chunks, keyed by the position of their first record. No method visits all of them at once.
@@ -47,11 +52,13 @@ class ChunkMap:
         purged: A compacted revision, or -1. All records up to it are stored, and each one that this
             compaction made obsolete is removed or listed in ``ChunkInfo.gone``.
         repacking: The number of chunks that ``select_for_repacking`` chose and that are still stored.
+        obsolete_bytes: The size of the stored obsolete values, estimated from the mean size in each chunk.
     """
 
     def __init__(self) -> None:
         self.purged = -1
         self.repacking = 0
+        self.obsolete_bytes = 0
         self._chunks: dict[RecordPosition, ChunkInfo] = {}
         self._blocks: list[list[RecordPosition]] = []  # the sorted positions; no block is empty
         self._starts: list[RecordPosition] = []  # the first position of each block
@@ -87,7 +94,10 @@ class ChunkMap:
     def add(self, first: RecordPosition, sizes: Sequence[int], gone: Iterable[RecordPosition] = ()) -> None:
         """Register a chunk whose values have these sizes in bytes. ``gone`` is its row in ``gone``."""
         assert first not in self._chunks
-        self._chunks[first] = ChunkInfo(len(sizes), sum(sizes), max(sizes, default=0), list(gone) or None)
+        info = ChunkInfo(len(sizes), sum(sizes), max(sizes, default=0), list(gone) or None)
+        self._chunks[first] = info
+        if info.gone:
+            self.obsolete_bytes += len(info.gone) * info.mean_size
         if not self._blocks:
             self._blocks, self._starts = [[]], [first]
         number = max(0, bisect_right(self._starts, first) - 1)
@@ -105,6 +115,8 @@ class ChunkMap:
         info = self._chunks.pop(first)
         assert not info.dirty
         self.repacking -= info.repack
+        if info.gone:
+            self.obsolete_bytes -= len(info.gone) * info.mean_size
         number = bisect_right(self._starts, first) - 1
         block = self._blocks[number]
         del block[bisect_left(block, first)]
@@ -123,6 +135,7 @@ class ChunkMap:
             if info.gone is None:
                 info.gone = []
             info.gone.append(position)
+            self.obsolete_bytes += info.mean_size
             if not info.dirty:
                 self._make_dirty(first)
 

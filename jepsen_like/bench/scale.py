@@ -80,7 +80,9 @@ def measure_scale(
 
 
 def _figures(name: str, keys: int, directory: Path, progress: Callable[[str], None]) -> Iterator[Figure]:
-    with Target(name, 1, directory) as target:
+    # An automatic defragmentation would overlap the compaction and the requested one, which are measured.
+    flags = ("--auto-defrag=false",) if name == "tercet" else ()
+    with Target(name, 1, directory, flags) as target:
         progress(f"{name}: filling {keys:,} keys")
         what = f"filling {keys:,} keys of {VALUE_BYTES} bytes"
         yield from _timed(target, what, lambda: trio.run(fill, target.url(""), _PREFIX, range(keys)))

@@ -35,6 +35,12 @@ FAILPOINTS: Final = tuple(name for name in POINTS if not name.startswith("adopt.
 _STARTING: Final = ("start.", "wal.recover.")
 _FREQUENT: Final = ("committer.commit.", "loop.", "wal.append.")
 _FAILPOINT_WINDOW_MS: Final = 4000
+#: With these knobs, a member defragments soon after every compaction.
+_EAGER_DEFRAGMENTATION: Final = {
+    "net.storage.defrag_schedule._DELAY_MS": 20,
+    "net.storage.defrag_schedule._RECLAIMABLE_BYTES_MIN": 1,
+    "net.storage.defrag_schedule._RECLAIMABLE_PERCENT_MIN": 0,
+}
 #: With these knobs, members truncate their logs and rotate their WAL segments several times per second.
 _SHORT_LOG: Final = {"snapshot_count": 5, "snapshot_catchup_entries": 3, "wal_segment_bytes": 4096}
 
@@ -434,6 +440,8 @@ def knobs_for_faults(schedule: Iterable[Fault], scenarios: Sequence[str] = ()) -
     knobs = dict(_SHORT_LOG) if any(name in ("left-behind", "two-snapshots") for name in scenarios) else {}
     if "two-snapshots" in scenarios:  # one chunk, so that the transfer completes on a slow disk
         knobs["net.peers.snapshot_send.CHUNK_BYTES"] = 1 << 20
+    if "compacting" in scenarios:  # the members also defragment by themselves, between the crashes
+        knobs |= _EAGER_DEFRAGMENTATION
     for fault in schedule:
         point = fault.event or failpoint_of(fault.kind)
         if has_trait(fault, Trait.SHORT_LOG) or ".rotate." in point or ".release." in point:

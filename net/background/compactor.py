@@ -5,12 +5,21 @@ revision of one period ago. The first compaction follows a full period; later on
 least hourly.
 
 *revision*: every 5 minutes, compact all but the configured number of most recent revisions.
+
+Unlike in etcd, a restart does not reset these timers: every member stores its samples in the file
+``member/revision-samples``. Invariant: a sample is at least as old as its stored age. Ages count only the
+time for which the member has run, on the monotonic clock, so a wrong wall clock cannot shorten the retention.
 """
 
 from __future__ import annotations
 
+import posixpath
 from collections import deque
-from typing import Final
+from functools import partial
+from math import inf
+from struct import Struct as Layout
+from typing import Final, NamedTuple
+from zlib import crc32
 
 from tercet.core import rpc_errors
 from tercet.core.machine import Command
@@ -25,6 +34,10 @@ __all__ = ["Compactor"]
 _REVISION_SECONDS: Final = 300.0
 _INTERVAL_MAX: Final = 3600.0
 _DIVISOR: Final = 10
+#: The shortest interval between two writes of the samples.
+_SAVE_SECONDS: Final = 0.5
+_CHECKSUM: Final = Layout(">I")  # of the rest of the file
+_STORED_SAMPLE: Final = Layout(">dq")  # the age in seconds, and the revision
 
 
 class Compactor:
@@ -35,9 +48,10 @@ class Compactor:
         retention: Seconds or revisions to retain. 0 disables auto compaction.
     """
 
-    def __init__(self, world: World, member: Node, mode: str, retention: float) -> None:
+    def __init__(self, world: World, member: Node, data_dir: str, mode: str, retention: float) -> None:
         self._world = world
         self._member = member
+        self._path = posixpath.join(data_dir, "member", "revision-samples")
         self._mode = mode
         self._retention = retention
 
@@ -47,27 +61,33 @@ class Compactor:
             await (self._by_revision() if self._mode == "revision" else self._by_time())
 
     async def _by_revision(self) -> None:
+        samples = _Samples(self._world, self._member, self._path, step=_REVISION_SECONDS, period=0.0)
+        await samples.load()
         done = 0
         while True:
-            await self._world.clock.sleep(_REVISION_SECONDS)
+            if not await samples.advance():
+                continue
             revision = self._member.machine.revision - int(self._retention)
             if revision > 0 and revision != done and self._member.is_leader and await self._compact(revision):
                 done = revision
 
     async def _by_time(self) -> None:
-        clock, period = self._world.clock, self._retention
-        interval = min(period, _INTERVAL_MAX)
-        revisions: deque[int] = deque(maxlen=int(period / (interval / _DIVISOR)) + 1)
-        succeeded, wait, done = clock.monotonic(), period, 0
+        clock = self._world.clock
+        interval = min(self._retention, _INTERVAL_MAX)
+        step = interval / _DIVISOR
+        samples = _Samples(self._world, self._member, self._path, step=step, period=self._retention)
+        await samples.load()
+        due = -inf
+        done = 0
         while True:
-            revisions.append(self._member.machine.revision)
-            await clock.sleep(interval / _DIVISOR)
-            revision = revisions[0]
-            if not self._member.is_leader or clock.monotonic() - succeeded < wait or revision == done:
+            await samples.advance()
+            revision = samples.expired_revision()
+            if revision in (0, done) or not self._member.is_leader or clock.monotonic() < due:
                 continue
-            wait = interval
             if await self._compact(revision):
-                succeeded, done = clock.monotonic(), revision
+                # Half a step of tolerance, or the duration of this compaction would delay the next by a step.
+                due = clock.monotonic() + interval - step / 2
+                done = revision
 
     async def _compact(self, revision: int) -> bool:
         log = self._world.probe.log
@@ -80,3 +100,86 @@ class Compactor:
                 return False
         log("info", "completed auto compaction", revision=revision, mode=self._mode)
         return True
+
+
+class _Sample(NamedTuple):
+    """The cluster had reached ``revision`` at the monotonic ``time``."""
+
+    time: float
+    revision: int
+
+
+class _Samples:
+    """The recent revisions of one member, across restarts. A lost or damaged file only delays compaction.
+
+    Args:
+        step: Seconds between two samples.
+        period: The age in seconds at which a sample expires. Only the newest expired sample is kept.
+    """
+
+    def __init__(self, world: World, member: Node, path: str, *, step: float, period: float) -> None:
+        self._world = world
+        self._member = member
+        self._path = path
+        self._step = step
+        self._period = period
+        self._samples: deque[_Sample] = deque()  # oldest first; not empty after ``load``
+        self._started = world.clock.monotonic()  # of this incarnation
+        self._saved = self._started  # the monotonic time of the last attempt to write the file
+
+    async def load(self) -> None:
+        """Read the samples of earlier incarnations, or take the first one."""
+        try:
+            stored = await self._world.disk.offload(self._read)
+        except (OSError, ValueError) as error:
+            self._world.probe.log("warn", "failed to read the timer of auto compaction", error=str(error))
+            stored = []
+        now = self._world.clock.monotonic()
+        current = self._member.machine.revision
+        # After --force-new-cluster, a stored revision may have been discarded, and would be assigned again.
+        self._samples.extend(_Sample(now - age, min(revision, current)) for age, revision in stored)
+        if not self._samples:
+            self._samples.append(_Sample(now, current))
+
+    async def advance(self) -> bool:
+        """Sleep for at most one step, and return whether a new sample was taken."""
+        clock = self._world.clock
+        now = clock.monotonic()
+        remaining = max(0.0, self._samples[-1].time + self._step - now)
+        # The pauses double after a start, so that a member that never runs for a whole step saves its ages.
+        pause = max(_SAVE_SECONDS, now - self._started)
+        is_sampled = remaining <= pause
+        await clock.sleep(min(remaining, pause))
+        now = clock.monotonic()
+        if is_sampled:
+            self._samples.append(_Sample(now, self._member.machine.revision))
+        while len(self._samples) > 1 and now - self._samples[1].time >= self._period:
+            self._samples.popleft()
+        machine = self._member.machine
+        if now - self._saved >= _SAVE_SECONDS and machine.revision > machine.store.compacted:
+            await self._save(now)
+        return is_sampled
+
+    def expired_revision(self) -> int:
+        """Return the revision of the newest sample that is at least one period old, or 0 if there is none."""
+        oldest = self._samples[0]
+        return oldest.revision if self._world.clock.monotonic() - oldest.time >= self._period else 0
+
+    async def _save(self, now: float) -> None:
+        self._saved = now
+        body = b"".join(_STORED_SAMPLE.pack(now - time, revision) for time, revision in self._samples)
+        disk = self._world.disk
+        try:
+            await disk.offload(partial(disk.write_atomic, self._path, _CHECKSUM.pack(crc32(body)) + body))
+        except OSError as error:
+            self._world.probe.log("warn", "failed to store the timer of auto compaction", error=str(error))
+
+    def _read(self) -> list[tuple[float, int]]:
+        disk = self._world.disk
+        if not disk.exists(self._path):
+            return []
+        data = disk.read(self._path)
+        body = data[_CHECKSUM.size :]
+        if data[: _CHECKSUM.size] != _CHECKSUM.pack(crc32(body)) or len(body) % _STORED_SAMPLE.size:
+            raise ValueError(f"{self._path} does not match its checksum")
+        return list(_STORED_SAMPLE.iter_unpack(body))

@@ -85,7 +85,9 @@ _MEMBER = (
     Flag("listen-client-http-urls", _R, "", "Member", _USED, "Separate URLs for HTTP client traffic."),
     Flag("max-snapshots", _U, "5", "Member", _IDLE, "Snapshot files to keep; 0 keeps all."),
     Flag("max-wals", _U, "5", "Member", _IDLE, "WAL files to keep; 0 keeps all."),
-    Flag("quota-backend-bytes", _I, "0", "Member", _USED, "Backend size that raises the NOSPACE alarm."),
+    Flag(
+        "quota-backend-bytes", _I, "0", "Member", _USED, "Backend size in use that raises the NOSPACE alarm."
+    ),
     Flag("backend-batch-interval", _D, "0s", "Member", _IDLE, "Maximum time between backend commits."),
     Flag("backend-batch-limit", _I, "0", "Member", _IDLE, "Maximum operations per backend commit."),
     Flag("backend-bbolt-freelist-type", _T, "map", "Member", _IDLE, "Freelist type of etcd's bbolt backend."),
@@ -382,7 +384,7 @@ _OTHER = (
         "false",
         "Features",
         _USED,
-        "Report NOT_SERVING in gRPC health checks during defragmentation.",
+        "Report NOT_SERVING in gRPC health checks during a requested defragmentation.",
     ),
     Flag(
         "bootstrap-defrag-threshold-megabytes",
@@ -458,6 +460,9 @@ _OTHER = (
         "max-apply-version", _U, "0", "Tercet", _USED, "Highest apply version to activate; 0 means no limit."
     ),
     Flag("value-cache-bytes", _U, "16777216", "Tercet", _USED, "Memory for values that are also on disk."),
+    Flag(
+        "auto-defrag", _B, "true", "Tercet", _USED, "Defragment the backend when 40% of its file is unused."
+    ),
     Flag("version", _B, "false", "Tercet", _USED, "Print the version and exit."),
     Flag("help", _B, "false", "Tercet", _USED, "Print the commands and exit."),
     Flag("help-flags", _B, "false", "Tercet", _USED, "Print this list and exit."),

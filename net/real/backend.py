@@ -122,6 +122,8 @@ class _Environment:
     def __init__(self, path: str, on_damage: OnDamage | None, quota_bytes: int) -> None:
         self.path = path
         self.handle = _open(path, map_bytes(path, quota_bytes))
+        #: The largest file for which the map still has its margins; the inverse of ``map_bytes``.
+        self.size_limit = (int(self.handle.info()["map_size"]) - _MAP_MARGIN_BYTES) * 4 // 5
         self.users = 1
         self._on_damage = on_damage
         self._pad_truncated_file()
@@ -316,11 +318,15 @@ class RealBackend:
     def size_in_use(self) -> int:
         return self._sizes[1]
 
+    def size_limit(self) -> int:
+        return max(self._quota_bytes, self._environment.size_limit)
+
     def readers(self) -> int:
         return self._environment.users - 1  # exclude the backend's own reference
 
-    async def defragment(self) -> None:
-        old, self._environment = self._environment, await self._job(self._rewrite)
+    async def defragment(self, *, spare_bytes: int = 0) -> None:
+        old = self._environment
+        self._environment = await self._job(lambda: self._rewrite(spare_bytes))
         self._current.close()
         self._current = _View(self._environment)
         self._sizes = self._environment.measure()
@@ -331,7 +337,7 @@ class RealBackend:
         with trio.CancelScope(shield=True):
             await self._threads.run(old.release)
 
-    def _rewrite(self) -> _Environment:
+    def _rewrite(self, spare_bytes: int) -> _Environment:
         """Replace the file with a compact copy, and return its environment.
 
         Every step that needs space or a descriptor comes before the rename. If one failed after it, later
@@ -340,7 +346,8 @@ class RealBackend:
         path, copy = self._path, f"{self._path}.defrag"
         directory = os.path.dirname(path) or "."
         # A copy that fills the disk would make the next write to the log fail, which stops the member.
-        needed, free = self.size_in_use() + _DEFRAGMENT_MARGIN_BYTES, shutil.disk_usage(directory).free
+        needed = self.size_in_use() + _DEFRAGMENT_MARGIN_BYTES + spare_bytes
+        free = shutil.disk_usage(directory).free
         if free < needed:
             text = f"the copy needs {needed >> 20} MiB of free space, but the disk has {free >> 20} MiB"
             raise OSError(errno.ENOSPC, text, path)

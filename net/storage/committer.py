@@ -42,6 +42,7 @@ from tercet.core.mvcc.value_cache import VALUE_CACHE_BYTES
 from tercet.core.raft import RaftState
 from tercet.core.raft.membership import meta_of
 from tercet.core.raft.types import HardState, SnapshotMeta, SnapshotReady
+from tercet.core.wire.proto import rpc_pb2 as rpc
 
 from ..common.wakeup import Waker
 from ..node.node import Node
@@ -64,6 +65,11 @@ TAIL_BYTES: Final = 16 << 20
 SNAPSHOT_RETENTION_BYTES: Final = 256 << 20
 _POLL_SECONDS: Final = 0.01
 _SETTLE_BATCH: Final = 10_000  # records per loop iteration
+#: A commit repacks at least this much, even if the file has no free pages.
+_REPACK_BYTES_MIN: Final = 96 << 10
+#: Otherwise it repacks the free bytes divided by this. LMDB reuses the pages that a commit frees only two
+#: commits later, and needs consecutive ones.
+_REPACK_DIVISOR: Final = 8
 
 
 class CommitterConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -111,6 +117,7 @@ class Committer:
         self._compaction = CompactionRunner(world, limits.purge_records)
         self._retention = LogRetention(world.clock)
         self._saved_wal_bytes = 0  # ``written_bytes`` of the WAL when the last finished commit began
+        self._repack_file_bytes = 0  # the file size when the last defragmentation began to copy
         self._announced = 0  # the last log base reported to Raft and the WAL
         self._remove_leftovers()
         self.backend: Backend = self._open_backend(self._path)
@@ -138,7 +145,7 @@ class Committer:
     def view(self) -> tuple[SnapshotMeta, BackendView]:
         """Return snapshot metadata and a consistent view. The caller closes the view.
 
-        Its reads raise ``ViewRevoked`` if it stays open for so long that it endangers the quota.
+        Its reads raise ``ViewRevoked`` if it stays open for so long that the file nears the quota.
         """
         view = self._views.track(self.backend.view())
         row = view.get(META_BUCKET, META_KEY)
@@ -177,7 +184,7 @@ class Committer:
             if node.machine.purging:
                 await self._compaction.step(node.machine)
                 pause = min(pause, self._limits.purge_seconds)
-            elif self._compaction_waiters:
+            elif self._compaction_waiters and self._has_compacted(node.machine):
                 waiting, self._compaction_waiters = self._compaction_waiters, []
                 for done in waiting:
                     done(None)
@@ -217,11 +224,14 @@ class Committer:
                     self._failure = error
                     raise
 
-    async def defragment(self) -> None:
+    async def defragment(self, *, spare_bytes: int = 0) -> None:
         """Finish any pending compaction, then return the backend's free space to the file system.
 
         The member keeps serving, but commits wait while the file is copied. Like ``commit``, this must not be
-        cancelled.
+        cancelled. It extends the file by at most a few times ``_REPACK_BYTES_MIN``, unless a view is open.
+
+        Args:
+            spare_bytes: See ``Backend.defragment``.
 
         Raises:
             OSError: A copy failed, for example on a full disk. The backend has lost nothing and stays usable.
@@ -245,14 +255,28 @@ class Committer:
             return unfinished and self._chunks is chunks
 
         await self._commit_while(is_cleaning)
-        # Repacking may extend the file, and a commit on a full disk stops the member. A copy fails harmlessly
+        self._repack_file_bytes = self.backend.size()
+        # Repacking needs free pages, and a commit on a full disk stops the member. A copy fails harmlessly
         # instead, and its success shows that the disk has room for the data twice.
-        await self._copy_backend()
+        await self._copy_backend(spare_bytes)
         async with self._busy:
             await _run_in_steps(self._chunks.select_for_repacking())
         if self._chunks.repacking:
             await self._commit_while(lambda: self._chunks.repacking > 0)
-            await self._copy_backend()
+            await self._copy_backend(spare_bytes)
+
+    def reclaimable_bytes(self) -> int:
+        """Estimate the bytes that ``defragment`` would free: the free pages and the obsolete records."""
+        return self.backend.size() - self.backend.size_in_use() + self._chunks.obsolete_bytes
+
+    def is_compacting(self) -> bool:
+        """Return whether a compaction still has records to drop or chunks to clean."""
+        return self.machine.purging or bool(self.machine.store.dropped) or self._chunks.has_dirty
+
+    def _repack_bytes(self) -> int:
+        """Return how much one commit may repack, so that the file stays within its earlier size."""
+        free_bytes = max(self._repack_file_bytes, self.backend.size()) - self.backend.size_in_use()
+        return max(_REPACK_BYTES_MIN, free_bytes // _REPACK_DIVISOR)
 
     async def _commit_while(self, condition: Callable[[], bool]) -> None:
         """Commit without pauses until ``condition`` is false or nothing is left to commit."""
@@ -263,11 +287,11 @@ class Committer:
             if self.meta is before or self._node.machine.purging:  # a commit cannot make progress yet
                 await self._world.clock.sleep(COMMIT_SECONDS)
 
-    async def _copy_backend(self) -> None:
+    async def _copy_backend(self, spare_bytes: int) -> None:
         async with self._busy:
             await stall(self._world, self._world.probe.point("committer.defragment.before"))
             try:
-                await self.backend.defragment()
+                await self.backend.defragment(spare_bytes=spare_bytes)
             except Corruption as error:
                 # The copy may have replaced the file. A commit that waits for the lock would then write to
                 # the deleted file, and release the log behind it before the member has stopped.
@@ -278,14 +302,27 @@ class Committer:
 
     def when_compacted(self, done: Callable[[None], None]) -> None:
         """Call ``done`` when pending compactions finish: immediately, or later from the committer's task."""
-        if self._node is None or not self._node.machine.purging:
+        if self._node is None or self._has_compacted(self._node.machine):
             done(None)
         else:
             self._compaction_waiters.append(done)
+            self._waker.wake()
+
+    def _has_compacted(self, machine: Machine) -> bool:
+        if machine.purging:
+            return False
+        # The operator disarms the alarm next. If the space were still in use, a write would raise it again.
+        if any(alarm.kind == rpc.NOSPACE for alarm in machine.alarms):
+            return self.has_stored_compaction(machine.store.purged)
+        return True
 
     def sizes(self) -> tuple[int, int]:
         """Return the backend's size on disk and its size in use, in bytes."""
         return self.backend.size(), self.backend.size_in_use()
+
+    def file_room(self) -> int:
+        """Return the bytes by which the backend's file may still grow. It is negative beyond its limit."""
+        return self.backend.size_limit() - self.backend.size()
 
     def _notify_commit(self) -> None:
         self._views.enforce()
@@ -376,7 +413,8 @@ class Committer:
         kept_bytes = machine.counters.unsaved_kept_bytes
         meta = self._next_meta(machine, state)
         records = ChunkCommit(self.backend, self._chunks, machine.store)
-        await _run_in_steps(records.prepare(clean=not self._compaction.is_midway(machine)))
+        should_clean = not self._compaction.is_midway(machine)
+        await _run_in_steps(records.prepare(clean=should_clean, repack_bytes=self._repack_bytes()))
 
         def rows() -> Iterator[Change]:
             yield from records.rows()

@@ -1,9 +1,9 @@
 """Enforce the backend size quota and raise the NOSPACE alarm.
 
 The member that receives a request that would exceed the quota rejects it and raises a cluster-wide NOSPACE
-alarm. All members then reject growth until an operator compacts, defragments and disarms the alarm. Request
-costs are estimated as in etcd. The size is the last committed size plus the cost of requests admitted since.
-Far below the limit, no accounting is done.
+alarm. All members then reject growth until an operator frees space and disarms the alarm. Request costs are
+estimated as in etcd. Unlike in etcd, free pages do not count: the size is the bytes in use at the last commit
+plus the cost of requests admitted since. Far below the limit, no accounting is done.
 
 The v2 API has its own users and no alarms. Its writes stop at a share of the quota and raise no alarm, so a
 v2 client cannot stop the writes of v3 clients.
@@ -39,36 +39,46 @@ class Quota:
     Args:
         database_size: Returns the bytes on disk and the bytes in use.
         limit: Quota in bytes. 0 means etcd's default of 2 GiB; a negative value disables the quota.
+        file_room: Returns the bytes by which the file may still grow, whatever part of it is in use.
 
     ``near_limit`` is true when the size is close enough to the limit that requests must go through
     ``reject_if_full``.
     """
 
-    def __init__(self, member: Node, database_size: Callable[[], tuple[int, int]], limit: int) -> None:
+    def __init__(
+        self,
+        member: Node,
+        database_size: Callable[[], tuple[int, int]],
+        limit: int,
+        file_room: Callable[[], float] = lambda: inf,
+    ) -> None:
         self._database_size = database_size
+        self._file_room = file_room
         self._member = member
         self.limit = limit or DEFAULT_QUOTA_BYTES
         self._admitted_bytes = 0  # bytes since the last commit
         self._earlier_bytes = 0  # admitted before the last commit ended, which may not include them
-        self._size = 0  # on disk, at the last refresh
+        self._size = 0.0  # the result of ``_counted_bytes`` at the last refresh
         self.near_limit = False
         self.refresh()
 
     def refresh(self) -> None:
         """Update the accounting after a commit or a defragmentation."""
         self._earlier_bytes, self._admitted_bytes = self._admitted_bytes, 0
-        self._size = self._database_size()[0]
+        self._size = self._counted_bytes()
         self.near_limit = self.limit > 0 and self._size + _NEAR_LIMIT_BYTES > self.limit
+
+    def _counted_bytes(self) -> float:
+        """Return the committed bytes that count toward the limit."""
+        # Under a limit on address space, free pages can fill the memory map, which would stop the member.
+        return max(self._database_size()[1], self.limit - self._file_room())
 
     def reject_if_full(self, cost: int, on_rejected: Callable[[RpcError], None]) -> bool:
         """Return whether the request exceeds the quota; if so, call ``on_rejected`` once the alarm is raised.
 
         Requests with zero cost always pass, so that space can be freed.
         """
-        if (
-            not (self.near_limit and cost)
-            or self._database_size()[0] + self._admitted_bytes + cost < self.limit
-        ):
+        if not (self.near_limit and cost) or self._counted_bytes() + self._admitted_bytes + cost < self.limit:
             self._admitted_bytes += cost
             return False
         self.raise_alarm(lambda: on_rejected(rpc_errors.NO_SPACE))
@@ -90,7 +100,7 @@ class Quota:
         if self.limit < 0:
             return inf
         # Also far below the limit: an import requests the space for a whole file before it deletes anything.
-        size = self._database_size()[0] if self.near_limit else self._size
+        size = self._counted_bytes() if self.near_limit else self._size
         return self.limit - size - self._admitted_bytes
 
     def count(self, cost: int) -> None:
@@ -103,7 +113,7 @@ class Quota:
             return True
         cost = _RECORD_COST + 2 * size  # the node and its event
         in_use = self._database_size()[1] + self._earlier_bytes + self._admitted_bytes
-        if in_use + cost > self.limit * _V2_SHARE:
+        if in_use + cost > self.limit * _V2_SHARE or cost > self._file_room():
             return False
         self._admitted_bytes += cost
         return True

@@ -1,9 +1,8 @@
-"""Revoke long-lived views of the backend before they drive it into the quota.
+"""Revoke long-lived views of the backend before they extend its file to the size of the quota.
 
-While a view is open, the backend reuses no page that is freed, so every commit extends the file. A slow
-download of a snapshot would raise the NOSPACE alarm although the data does not grow. A failed download harms
-less than a cluster that rejects writes, so a view may use only half of the room between the data and the
-quota.
+While a view is open, the backend reuses no page that is freed, so every commit extends the file. The quota
+does not count these pages, so a slow download of a snapshot could fill the disk. A failed download harms less
+than a member that stops, so a view may use only half of the room between the data and the quota.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ _REASON: Final = SNAPSHOT_TOO_SLOW.message.removeprefix("etcdserver: ")
 
 
 class ViewRevoked(OSError):
-    """The member has closed the view to protect its quota. A new view can be opened."""
+    """The member has closed the view to limit the size of its file. A new view can be opened."""
 
 
 class OpenViews:
@@ -40,12 +39,15 @@ class OpenViews:
 
     def track(self, view: BackendView) -> BackendView:
         """Take ownership of a new view. Reads of the result raise ``ViewRevoked`` once it is revoked."""
-        size, in_use = self._sizes()
-        # A full backend already rejects writes, and its operator needs a backup before the cleanup.
-        if self._quota < 0 or size >= self._quota:
+        if self._quota < 0:
             return view
+        size, in_use = self._sizes()
         tracked = _RevocableView(view, self._forget)
-        self._limits[tracked] = max(size, self._halfway(in_use))
+        if size >= self._quota:
+            # No room is left, but the operator of a full backend needs a backup before the cleanup.
+            self._limits[tracked] = max(size, 2 * max(in_use, self._quota))
+        else:
+            self._limits[tracked] = max(size, self._halfway(in_use))
         return tracked
 
     def enforce(self) -> None:

@@ -57,13 +57,13 @@ groups:
             or delete state that is no longer needed with `tercetctl machine delete`.
 
       - alert: TercetDatabaseFilling
-        expr: etcd_mvcc_db_total_size_in_bytes{job="tercet"} / etcd_server_quota_backend_bytes{job="tercet"} > 0.8
+        expr: etcd_mvcc_db_total_size_in_use_in_bytes{job="tercet"} / etcd_server_quota_backend_bytes{job="tercet"} > 0.8
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} has used {{ $value | humanizePercentage }} of its quota."
           description: >-
-            At 100%, the cluster rejects writes. Compact and defragment, or raise --quota-backend-bytes (runbook
+            At 100%, the cluster rejects writes. Delete keys and compact, or raise --quota-backend-bytes (runbook
             "Recover from a NOSPACE alarm").
 
       - alert: TercetLeaderMoves

@@ -113,10 +113,11 @@ _OTHER_TASKS: Final = OPTIONAL_TASKS | {
     "Peers._dial_until_removed", "Peers._ping", "Peers._serve_reverse", "until_error",
 }  # fmt: skip
 _DIRTY_CHUNKS: Final = "Committer._chunks._dirty"
-#: The work that lasts until a physical compaction has ended.
-_AWAITS_COMPACTION: Final = frozenset(
-    {_DIRTY_CHUNKS, "Committer._compaction_waiters", "Node.machine.purging"}
-)
+#: The work that lasts until a physical compaction has ended and no chunk is dirty.
+_AWAITS_COMPACTION: Final = (
+    _DIRTY_CHUNKS, "Committer._busy", "Committer._chunks.repacking", "Committer._compaction_waiters",
+    "Node.machine.purging",
+)  # fmt: skip
 _LISTED_MAX: Final = 8  # items in the detail of a violation
 _TICKS_LATE_MAX: Final = 5
 
@@ -141,15 +142,17 @@ class QuiescenceChecker:
         earlier = self._unfinished
         self._unfinished = {}
         for name in self._cluster.names:
+            items = list(self._inspect(name))
+            # With small knobs, a compaction removes 100 records a second, and a commit cleans one of
+            # thousands of chunks. Each step is progress, also for the work that waits for the last one.
+            dirty = next((value for _, item, value in items if item == _DIRTY_CHUNKS), 0)
+            _, earlier_dirty = earlier.get((_NO_WORK, name, _DIRTY_CHUNKS), (0.0, 0))
+            is_cleaning = cast("int", dirty) < cast("int", earlier_dirty)
             is_compacting = self._has_compaction_advanced(name)
-            for rule, item, value in self._inspect(name):
+            for rule, item, value in items:
                 key = (rule, name, item)
-                since, earlier_value = earlier.get(key, (self._cluster.sim.now, value))
-                # With small knobs, a commit cleans one of thousands of chunks. Each step is progress.
-                if item == _DIRTY_CHUNKS and cast("int", value) < cast("int", earlier_value):
-                    since = self._cluster.sim.now
-                # So is each step of a compaction, which removes 100 records a second with a batch limit of 1.
-                if item in _AWAITS_COMPACTION and is_compacting:
+                since, _ = earlier.get(key, (self._cluster.sim.now, value))
+                if (is_cleaning or is_compacting) and item in _AWAITS_COMPACTION:
                     since = self._cluster.sim.now
                 self._unfinished[key] = (since, value)
         return not self._unfinished

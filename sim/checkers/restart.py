@@ -31,7 +31,7 @@ from ..cluster import Cluster
 from ..engine.seeds import stream
 from ..faults.wal_corruption import DAMAGE
 from ..violation import Checker, Violation
-from ..world.disk import SimDisk
+from ..world.disk import Commit, SimDisk
 from ..world.host import Process
 from ..world.inode import Inode
 from ..world.world import SimWorld
@@ -57,6 +57,9 @@ class _InstantDisk(SimDisk):
 
     async def sync(self, inode: Inode, process: Process) -> None:
         inode.commit(inode.written)
+
+    async def commit(self, job: Commit) -> None:
+        job.settle(None)  # of --bootstrap-defrag-threshold-megabytes
 
     async def start_job(self) -> None:
         pass

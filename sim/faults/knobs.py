@@ -191,6 +191,10 @@ KNOBS: Final[Mapping[str, tuple[int, ...]]] = MappingProxyType({
     "net.server.machines.rollout.RETRY_SECONDS": (1,),
     "net.statemachine.call_log._LOGGED_MAX": (0,),
     "net.statemachine.requests.QUEUED_BYTES_MAX": (1 << 20,),
+    "net.storage.committer._REPACK_BYTES_MIN": (200,),
+    "net.storage.defrag_schedule._DELAY_MS": (20, 200),
+    "net.storage.defrag_schedule._RECLAIMABLE_BYTES_MIN": (1, 1_000),
+    "net.storage.defrag_schedule._RECLAIMABLE_PERCENT_MIN": (0, 5),
 })  # fmt: skip
 
 #: Minimum probabilities for knobs that affect every snapshot (which would otherwise be a single chunk) or
@@ -207,6 +211,10 @@ _MIN_PROBABILITY: Final[Mapping[str, float]] = MappingProxyType({
     "limits.watcher_events": 0.3,
     "net.server.v2.keys.LONG_NODES": 0.4,
     "net.statemachine.evaluator.ENTRY_BYTES": 0.5,
+    # A member defragments by itself in a short run only if these are small together.
+    "net.storage.defrag_schedule._DELAY_MS": 0.7,
+    "net.storage.defrag_schedule._RECLAIMABLE_BYTES_MIN": 0.7,
+    "net.storage.defrag_schedule._RECLAIMABLE_PERCENT_MIN": 0.7,
     "net.work_budget.STEPS_MAX": 0.7,
     "sim.world.backend.THREAD_DELAY_MS": 0.5,
     "sim.world.connection.CAPACITY": 0.4,

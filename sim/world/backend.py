@@ -33,6 +33,7 @@ __all__ = ["SimBackend"]
 THREAD_DELAY_MS: Final = 0
 #: With this many open views, commits and further views fail. LMDB has 126 readers, and needs a few itself.
 VIEWS_MAX: Final = 120
+_FILE_BYTES_MAX: Final = 1 << 40  # a simulated process has no limit on address space
 #: A delayed thread first reads fewer changes than this.
 _EARLY_CHANGES: Final = 8
 
@@ -218,14 +219,17 @@ class SimBackend:
     def size_in_use(self) -> int:
         return self._sizes[1]
 
+    def size_limit(self) -> int:
+        return _FILE_BYTES_MAX
+
     def readers(self) -> int:
         return 1 + len(self._views)
 
-    async def defragment(self) -> None:
+    async def defragment(self, *, spare_bytes: int = 0) -> None:
         await self._disk.start_job()
         with self._writing():
             state, _, checksum = self._with_changes(())
-            await self._write(state, self._inode.in_use(), checksum)  # the copy needs space too
+            await self._write(state, self._inode.in_use() + spare_bytes, checksum)  # the copy needs space too
         self._inode = self._disk.replace_backend(self._inode, self._process)
         self._views = {}  # the open ones keep the replaced file
         self._refresh()

@@ -73,7 +73,9 @@ class Services:
         world.request_memory.is_authenticated = authenticator.is_known
         self.traffic = traffic = TrafficMonitor(world, authenticator.name_of)
         self.console = Console(world, parts, config, authenticator)
-        self.quota = quota = Quota(node, parts.database_size, config.quota_backend_bytes)
+        self.quota = quota = Quota(
+            node, parts.database_size, config.quota_backend_bytes, parts.committer.file_room
+        )
         self.read_scheduler = reads = ReadScheduler(
             WorkBudget(world.clock.monotonic), responses.fail, world.response_memory, parts.flush
         )

@@ -20,6 +20,7 @@ from tercet.net.node.future import Future
 from tercet.net.parts import MemberParts
 
 from ...config import MemberConfig
+from ...storage.defrag_schedule import DefragSchedule
 from ...storage.quota import DEFAULT_QUOTA_BYTES
 from ...world import World
 from .caller import Caller, Reply
@@ -39,7 +40,7 @@ class MaintenanceService:
     """``etcdserverpb.Maintenance`` of one member. See also ``downgrade`` and ``snapshots``.
 
     Args:
-        on_defragment: Called with True when a defragmentation starts and with False when it ends.
+        on_defragment: Called with True when a requested defragmentation starts and with False when it ends.
     """
 
     def __init__(
@@ -52,7 +53,9 @@ class MaintenanceService:
         self._behavior = config.behavior
         self._on_defragment = on_defragment
         self._defragmented: Future[None] | None = None  # the calls that the next defragmentation serves
-        self._waker = Waker()
+        self._waker = Waker()  # wakes ``run``
+        self._schedule = DefragSchedule(world, parts.committer, is_enabled=config.auto_defrag)
+        parts.committer.on_commit.append(self._update_schedule)
 
     @unary(_SERVICE + "Status", access=Access.USER_SINCE_3_5, on_learner=True)
     async def status(self, request: rpc.StatusRequest, caller: Caller) -> rpc.StatusResponse:
@@ -98,32 +101,62 @@ class MaintenanceService:
         return Reply(None)
 
     async def run(self) -> None:
-        """Defragment on request, until cancelled. A client that gives up must not interrupt a commit."""
-        while True:
-            if self._defragmented is None:
-                await self._waker.sleep()
-            finished, self._defragmented = self._defragmented, None
-            assert finished is not None
-            finished.set(await self._defragment())
+        """Defragment on request and on schedule, until cancelled.
 
-    async def _defragment(self) -> RpcError | None:
+        The work runs in this task, because a client that gives up must not interrupt a commit.
+        """
+        while True:
+            if self._defragmented is not None:
+                finished = self._defragmented
+                self._defragmented = None
+                finished.set(await self._defragment_on_request())
+            elif await self._wait_until_due():
+                # The members do this at about the same time, so their health checks must keep passing.
+                await self._defragment(is_automatic=True)
+
+    def _update_schedule(self) -> None:
+        if self._schedule.update():
+            self._waker.wake()
+
+    async def _wait_until_due(self) -> bool:
+        """Sleep until the next event, and return whether an automatic defragmentation should start."""
+        clock = self._world.clock
+        self._schedule.update()
+        if self._schedule.due is None:
+            await self._waker.sleep()
+            return False
+        with clock.timeout(max(0.0, self._schedule.due - clock.monotonic())) as timer:
+            await self._waker.sleep()
+        return timer.cancelled_caught and self._schedule.take()
+
+    async def _defragment_on_request(self) -> RpcError | None:
+        self._on_defragment(True)
+        try:
+            return await self._defragment(is_automatic=False)
+        finally:
+            self._on_defragment(False)
+
+    async def _defragment(self, *, is_automatic: bool) -> RpcError | None:
         clock, probe = self._world.clock, self._world.probe
         started = clock.monotonic()
-        probe.log("info", "starting defragment", db_size_bytes=self._parts.database_size()[0])
-        self._on_defragment(True)
+        size, size_in_use = self._parts.database_size()
+        probe.log("info", "starting defragment", db_size_bytes=size, automatic=is_automatic)
         probe.gauge("etcd_disk_defrag_inflight", 1.0)
+        # The log grows during the copy, and a full disk stops the member. An operator may take that risk.
+        spare_bytes = self._config.wal_segment_bytes + size_in_use // 2 if is_automatic else 0
         try:
-            await self._parts.committer.defragment()
+            await self._parts.committer.defragment(spare_bytes=spare_bytes)
         except OSError as error:
+            self._schedule.record(clock.monotonic() - started, has_failed=True)
             probe.log("warn", "failed to defragment", error=str(error))
             code = Status.RESOURCE_EXHAUSTED if error.errno in _EXHAUSTED else Status.UNKNOWN
             return RpcRejected(
                 code, f"etcdserver: defragmentation failed and changed nothing: {error.strerror}"
             )
         finally:
-            self._on_defragment(False)
             probe.gauge("etcd_disk_defrag_inflight", 0.0)
         took, size = clock.monotonic() - started, self._parts.database_size()[0]
+        self._schedule.record(took, has_failed=False)
         probe.observe("etcd_disk_backend_defrag_duration_seconds", took)
         probe.log("info", "finished defragment", db_size_bytes=size, took=f"{took:.3f}s")
         return None

@@ -33,6 +33,16 @@ def test_lookups_match_a_sorted_list_while_chunks_are_added_and_removed(toggled:
         assert chunks.run_of(positions, position) == (holder, following or len(positions))
 
 
+def test_obsolete_bytes_follow_loaded_dropped_and_removed_records() -> None:
+    chunks = ChunkMap()
+    chunks.add(10, [100] * 4, [13])
+    chunks.add(20, [10, 30])
+    chunks.drop([11, 20])
+    assert chunks.obsolete_bytes == 220
+    chunks.remove(chunks.take_dirty())
+    assert chunks.obsolete_bytes == 20
+
+
 def test_dirty_chunks_are_taken_once_and_oldest_first() -> None:
     chunks = ChunkMap()
     for first in (10, 20, 30):

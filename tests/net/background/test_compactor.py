@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
+import pytest
 import trio
 
 from tercet.core import rpc_errors
@@ -48,9 +51,10 @@ def run(
         member = Member(world)
         member.is_leader, member.fails = leads_from == 0.0, fails
         began = world.clock.monotonic()
+        world.disk.make_dirs("/data/member")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(member.grow)
-            nursery.start_soon(Compactor(world, member, mode, retention).run)
+            nursery.start_soon(Compactor(world, member, "/data", mode, retention).run)
             await world.clock.sleep(leads_from)
             member.is_leader, member.fails = True, False
             await world.clock.sleep(seconds - leads_from)
@@ -87,3 +91,43 @@ def test_only_the_leader_compacts_and_failures_are_retried() -> None:
 
 def test_zero_retention_disables_compaction() -> None:
     assert run("periodic", 0.0, 10 * HOUR).compacted == []
+
+
+def run_with_restarts(
+    mode: str, retention: float, uptime: float, starts: int, between: Callable[[World], None] = lambda _: None
+) -> list[tuple[float, int]]:
+    """Start a compactor ``starts`` times for ``uptime`` seconds, and return (elapsed seconds, revision)."""
+
+    async def body(world: World) -> list[tuple[float, int]]:
+        member = Member(world)
+        began = world.clock.monotonic()
+        world.disk.make_dirs("/data/member")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(member.grow)
+            for _ in range(starts):
+                with world.clock.timeout(uptime):
+                    await Compactor(world, member, "/data", mode, retention).run()
+                between(world)
+            nursery.cancel_scope.cancel()
+        return [(at - began, revision) for at, revision in member.compacted]
+
+    return run_in_world(body)
+
+
+@pytest.mark.parametrize("uptime", [25.0, 250.0], ids=["less than a step", "several steps"])
+def test_periodic_mode_compacts_across_restarts_and_never_early(uptime: float) -> None:
+    done = run_with_restarts("periodic", 600.0, uptime, starts=int(2000 / uptime))
+    assert done[-1][1] > 600
+    assert all(at - revision >= 600 - 2 for at, revision in done)  # revision 1 is current from second 0
+
+
+def test_revision_mode_compacts_across_restarts() -> None:
+    assert run_with_restarts("revision", 100, uptime=100.0, starts=6)
+
+
+def test_damaged_samples_restart_the_timer() -> None:
+    def damage(world: World) -> None:
+        path = "/data/member/revision-samples"
+        world.disk.write_atomic(path, world.disk.read(path)[:-1] + b"\xff")
+
+    assert run_with_restarts("periodic", 600.0, uptime=400.0, starts=3, between=damage) == []

@@ -162,4 +162,5 @@ def test_limit_on_address_space_sizes_the_map_or_is_named(
     assert raised.value.errno == errno.ENOMEM
     backend = RealBackend(path, DiskThreads(1), quota_bytes=100 << 20)
     assert backend._environment.handle.info()["map_size"] == 189 << 20
+    assert backend.size_limit() == 100 << 20
     backend.close()

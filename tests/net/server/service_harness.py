@@ -218,7 +218,13 @@ class FakeCommitter:
     def when_compacted(self, done: Callable[[None], None]) -> None:
         done(None)
 
-    async def defragment(self) -> None:
+    def file_room(self) -> int:
+        return 1 << 40
+
+    def reclaimable_bytes(self) -> int:
+        return 0
+
+    async def defragment(self, *, spare_bytes: int) -> None:
         pass
 
 
@@ -346,10 +352,10 @@ def _response_of(method: str, call: FakeCall) -> Any:
 class ServiceHarness:
     """The services of one ``FakeMember``."""
 
-    def __init__(self, world: World, committer: Any = None, **options: Any) -> None:
+    def __init__(self, world: World, **options: Any) -> None:
         self.world = world
         self.member = FakeMember()
-        self.committer: Any = committer or FakeCommitter(world, self.member)
+        self.committer: Any = FakeCommitter(world, self.member)
         self.config = MemberConfig(name="n1", **options)
         member: Any = self.member  # it also stands in for the parts that these tests do not vary
         parts = MemberParts(

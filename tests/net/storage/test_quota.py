@@ -62,6 +62,20 @@ def test_request_over_quota_is_rejected_and_raises_alarm_once() -> None:
     assert not quota.reject_if_full(1_000, errors.append)
 
 
+def test_free_pages_count_only_when_the_file_cannot_grow() -> None:
+    member = Member()
+    errors: list[RpcError] = []
+    file_room = 1_500
+    quota = Quota(member, lambda: (500_000, 20_000), 100_000, lambda: file_room)
+    assert not quota.reject_if_full(1_000, errors.append)
+    assert quota.reject_if_full(1_000, errors.append)
+    assert not quota.admit_v2(1_000)
+    file_room = 1 << 40
+    quota.refresh()
+    assert quota.room() == 80_000
+    assert not quota.reject_if_full(70_000, errors.append)
+
+
 def test_request_costs_match_etcd() -> None:
     put = rpc.PutRequest(key=b"key", value=b"value")
     assert put_cost(put) == 256 + 8
@@ -75,7 +89,7 @@ def test_request_costs_match_etcd() -> None:
 
 def test_full_backend_rejects_growth_but_allows_deletes_and_reads() -> None:
     async def run(world: World) -> None:
-        desk = ServiceHarness(world, quota_backend_bytes=8_000)  # below the initial size
+        desk = ServiceHarness(world, quota_backend_bytes=4_000)  # below the initial size in use
         put = rpc.PutRequest(key=b"k", value=b"v")
         no_space = (rpc_errors.NO_SPACE.code, rpc_errors.NO_SPACE.message)
         assert desk.call("KV/Put", put).status == no_space

@@ -222,3 +222,31 @@ def test_file_size_follows_the_live_bytes_after_compaction_and_defragmentation(
 
     with TemporaryDirectory() as folder:
         trio.run(body, folder)
+
+
+async def test_defragmentation_of_a_file_without_free_pages_hardly_extends_it(tmp_path: Path) -> None:
+    world = real_world("test", seed=1, log_level="error", environment={})
+    storage, _ = await Storage.open(world, str(tmp_path), ME, segment_bytes=4096)
+    with closing(storage), closing(Committer(world, str(tmp_path), storage, CommitterConfig())) as committer:
+        node = FakeNode(committer.machine, storage)
+        committer.attach(node)  # type: ignore[arg-type]  # has what the committer reads
+
+        def apply(kind: Command, request: rpc.PutRequest | rpc.CompactionRequest) -> None:
+            node.persisted += 1
+            node.machine.apply(
+                Entry(TERM, node.persisted, encode_command(kind, 1, 1, request.SerializeToString()))
+            )
+
+        for keys in (range(2_000), range(0, 2_000, 8)):  # every chunk gets an obsolete record
+            for key in keys:
+                apply(Command.PUT, rpc.PutRequest(key=b"%d" % key, value=bytes(3_000)))
+            await committer.commit()
+        apply(Command.COMPACTION, rpc.CompactionRequest(revision=node.machine.revision))
+        backend = committer.backend
+        before = backend.size()
+        sizes: list[int] = []
+        committer.on_commit.append(lambda: sizes.append(backend.size()))
+        await committer.defragment()
+        assert max(sizes) < before + (1 << 20)
+        assert backend.size() < before - 500_000
+        assert committer.reclaimable_bytes() == 0

@@ -62,13 +62,24 @@ def test_slow_view_is_revoked_in_mid_scan_before_the_file_reaches_the_quota(memb
     assert member.probe.logged == ["ended a slow snapshot to stay within the quota"] * 3
 
 
-@pytest.mark.parametrize("quota", [-1, 100_000, 10 * QUOTA], ids=["no quota", "already full", "enough room"])
-def test_slow_view_stays_open_if_revoking_it_prevents_no_alarm(member: Member, quota: int) -> None:
+@pytest.mark.parametrize("quota", [-1, 10 * QUOTA], ids=["no quota", "enough room"])
+def test_slow_view_stays_open_if_the_file_may_grow(member: Member, quota: int) -> None:
     member.set_quota(quota)
     view = member.view()
     member.overwrite(60)
     assert member.backend.size() > QUOTA
     assert len(list(view.scan("rows"))) == ROWS
+    view.close()
+
+
+def test_view_of_a_full_backend_is_revoked_only_when_the_file_has_doubled(member: Member) -> None:
+    member.set_quota(member.backend.size())
+    view = member.view()
+    member.overwrite(10)
+    assert len(list(view.scan("rows"))) == ROWS
+    member.overwrite(50)
+    with pytest.raises(ViewRevoked):
+        view.buckets()
     view.close()
 
 

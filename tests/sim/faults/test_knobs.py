@@ -87,7 +87,7 @@ def test_seeds_vary_in_number_of_knobs() -> None:
     drawn = [generate_knobs(seed) for seed in range(200)]
     assert drawn[7] == generate_knobs(7)
     assert set().union(*drawn) == set(KNOBS)
-    assert min(map(len, drawn)) < 10 < 25 < max(map(len, drawn))
+    assert min(map(len, drawn)) < 15 < 25 < max(map(len, drawn))
 
 
 def test_stored_knob_gets_the_type_of_its_field() -> None:

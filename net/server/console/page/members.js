@@ -1,7 +1,7 @@
 // Members view: roles, replication lag, fault tolerance, and events since the page was opened.
 
 const ALARMS = {
-  NOSPACE: "This member's database exceeds its quota, so the cluster rejects writes. Compact, defragment, then disarm the alarm.",
+  NOSPACE: "This member's database exceeds its quota, so the cluster rejects writes. Delete keys or compact, then disarm the alarm.",
   CORRUPT: "This member's data differs from its peers', so the cluster rejects writes. Replace this member, then disarm the alarm.",
 };
 const news = [];
@@ -47,7 +47,7 @@ function memberCard(member, view) {
   const state = member.state, leads = member.id === view.leader, name = member.name || "not started yet";
   const [lag, severity] = lagOf(member, view);
   const role = !state ? "unreachable" : leads ? "leader" : member.learner ? "learner" : "follower";
-  const used = state?.quota ? state.db_size / state.quota : 0;
+  const used = state?.quota ? (state.db_in_use || 0) / state.quota : 0;
   const fact = (title, value, kind = "") => h("div", {}, h("dt", {}, title), h("dd", { class: kind }, value));
   return h("article", { class: `card member ${role}`, "data-member": member.name || member.id, "data-role": role },
     h("header", {}, h("h3", {}, name), h("span", { class: `badge ${role}` }, leads ? "♛ leader" : role)),
@@ -55,7 +55,7 @@ function memberCard(member, view) {
     state ? h("dl", {},
       fact("Log", lag, severity), fact("Term", count(state.term || 0)), fact("Version", state.version || "?"),
       fact("etcd API", state.etcd_version || "?"),
-      fact("Database", `${size(state.db_size || 0)}${state.quota ? ` of ${size(state.quota)}` : ""}`, used > 0.8 ? "warn" : "")) : h("p", {}, "This member is unreachable. If it does not recover, check its log and replace it."),
+      fact("Database", `${size(state.db_in_use || 0)}${state.quota ? ` of ${size(state.quota)}` : ""}`, used > 0.8 ? "warn" : "")) : h("p", {}, "This member is unreachable. If it does not recover, check its log and replace it."),
     state ? h("div", { class: "meter", title: `${Math.round(used * 100)}% of the quota` }, h("i", { class: used > 0.8 ? "warn" : "", style: { width: `${Math.max(1, used * 100)}%` } })) : null,
     member.alarms.map((alarm) => h("p", { class: "alarm" }, h("b", {}, alarm), ` ${ALARMS[alarm] || ""}`)),
     writing() ? h("div", { class: "row" }, memberActions(member, view, role)) : null);

@@ -56,17 +56,13 @@ def test_server_is_serving_and_named_services_are_unknown() -> None:
 
 
 def test_status_is_not_serving_during_defragmentation_if_configured() -> None:
-    class Committer:
-        def __init__(self) -> None:
-            self.finish = trio.Event()
-            self.on_commit: list[object] = []
+    finish = trio.Event()
 
-        async def defragment(self) -> None:
-            await self.finish.wait()
-
-    committer = Committer()
+    async def defragment(*, spare_bytes: int) -> None:
+        await finish.wait()
 
     async def test(harness: ServiceHarness, nursery: trio.Nursery) -> None:
+        harness.committer.defragment = defragment
         known, unknown = watch(harness, nursery, ""), watch(harness, nursery, "x")
         assert (await known.response()).status == healthpb.HealthCheckResponse.SERVING
         assert (await unknown.response()).status == healthpb.HealthCheckResponse.SERVICE_UNKNOWN
@@ -74,11 +70,11 @@ def test_status_is_not_serving_during_defragmentation_if_configured() -> None:
         job.request(rpc.DefragmentRequest())
         assert (await known.response()).status == healthpb.HealthCheckResponse.NOT_SERVING
         assert healthpb.HealthCheckResponse.FromString((await check(harness, "")).response).status == 2
-        committer.finish.set()
+        finish.set()
         assert (await known.response()).status == healthpb.HealthCheckResponse.SERVING
         assert unknown.unread() == 0
 
-    with_harness(test, committer=committer, stop_grpc_service_on_defrag=True)
+    with_harness(test, stop_grpc_service_on_defrag=True)
 
 
 def test_health_watch_reports_shutdown() -> None:

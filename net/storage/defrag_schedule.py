@@ -1,0 +1,74 @@
+"""Decide when a member defragments its backend without a request.
+
+A defragmentation is due when much of the file is *reclaimable*: free pages and obsolete records. It leaves
+almost nothing reclaimable, so its cost is proportional to the writes since the previous one. Each member
+decides for itself; the replicated state does not change.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ..world import World
+from .committer import Committer
+
+__all__ = ["DefragSchedule"]
+
+#: A defragmentation needs at least this many reclaimable bytes, and at least this share of the file.
+_RECLAIMABLE_BYTES_MIN: Final = 16 << 20
+_RECLAIMABLE_PERCENT_MIN: Final = 40
+#: It starts after 1 to 2 times this delay, so that members that apply one compaction do not start together.
+_DELAY_MS: Final = 2_000
+#: Backend commits wait during a copy. The pause after a defragmentation is this multiple of its duration.
+_PAUSE_FACTOR: Final = 10
+#: The minimum pause after a failure, such as a disk without room for the copy, as a multiple of the delay.
+_RETRY_FACTOR: Final = 15
+
+
+class DefragSchedule:
+    """The time of one member's next automatic defragmentation.
+
+    Args:
+        is_enabled: If False, none is ever due.
+    """
+
+    def __init__(self, world: World, committer: Committer, *, is_enabled: bool) -> None:
+        self._world = world  # for the clock and the random delay
+        self._committer = committer  # owns the backend
+        self._is_enabled = is_enabled  # ``--auto-defrag``
+        self._paused_until = 0.0  # no automatic defragmentation starts before this monotonic time
+        #: The monotonic time at which to call ``take``, or None if too little is reclaimable.
+        self.due: float | None = None
+
+    def update(self) -> bool:
+        """Set ``due`` if it is None and enough is reclaimable. Return whether it was set."""
+        if self.due is not None or not self._is_worthwhile():
+            return False
+        delay = self._world.rng.stream("defragment").uniform(1, 2) * _DELAY_MS / 1000
+        self.due = max(self._world.clock.monotonic(), self._paused_until) + delay
+        return True
+
+    def take(self) -> bool:
+        """Clear ``due``, and return whether to defragment now."""
+        self.due = None
+        # An open snapshot would keep the replaced file on disk, so the copy would only take more space.
+        if self._committer.backend.readers() > 1:
+            return False
+        # A defragmentation would finish the compaction without the pauses that protect other requests.
+        return not self._committer.is_compacting() and self._is_worthwhile()
+
+    def record(self, seconds: float, *, has_failed: bool) -> None:
+        """Start the pause after a defragmentation, automatic or requested, that took ``seconds``."""
+        pause = seconds * _PAUSE_FACTOR
+        if has_failed:
+            pause = max(pause, _RETRY_FACTOR * _DELAY_MS / 1000)
+        self._paused_until = self._world.clock.monotonic() + pause
+        self.due = None
+
+    def _is_worthwhile(self) -> bool:
+        if not self._is_enabled:
+            return False
+        reclaimable = self._committer.reclaimable_bytes()
+        if reclaimable < _RECLAIMABLE_BYTES_MIN:
+            return False
+        return 100 * reclaimable >= _RECLAIMABLE_PERCENT_MIN * self._committer.backend.size()

@@ -1,0 +1,173 @@
+"""Members return unused space without an operator, and the quota counts only the bytes in use."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tercet.core.rpc_errors import RpcError
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.client.rpc import RpcClient
+from tercet.sim.cluster import Cluster
+from tercet.sim.faults.knobs import override_knobs
+from tercet.sim.world.world import SimWorld
+
+from ...simulated_cluster import in_cluster
+
+_SERVICE = "/etcdserverpb.Maintenance/"
+_KEYS = 40
+_VALUE = bytes(10_000)
+_FULL_BYTES = _KEYS * len(_VALUE)
+
+
+@pytest.fixture(autouse=True)
+def small_threshold() -> Iterator[None]:
+    with override_knobs({"net.storage.defrag_schedule._RECLAIMABLE_BYTES_MIN": 50_000}):
+        yield
+
+
+async def fill(sim: SimWorld, client: RpcClient) -> None:
+    for number in range(_KEYS):
+        await client.put(b"%02d" % number, _VALUE)
+    await sim.sleep(0.3)
+
+
+async def free(client: RpcClient, keys: int) -> None:
+    """Delete the first keys, and compact."""
+    await client.delete(b"00", range_end=b"%02d" % keys)
+    await client.compact((await client.put(b"last", b"")).header.revision, physical=True)
+
+
+def file_bytes(cluster: Cluster, name: str = "n1") -> int:
+    return cluster.parts[name].committer.backend.size()
+
+
+def logged(sim: SimWorld, message: str) -> int:
+    return sum(text == message for _, _, text, _ in sim.host("n1").lines)
+
+
+@pytest.mark.parametrize(
+    ("deleted", "is_enabled", "shrinks"), [(30, True, True), (10, True, False), (30, False, False)]
+)
+def test_members_shrink_their_files_if_much_is_free(deleted: int, is_enabled: bool, shrinks: bool) -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        async with cluster.client("c1") as client:
+            await fill(sim, client)
+            await free(client, deleted)
+        await sim.sleep(6)
+        for name in cluster.names:
+            assert (file_bytes(cluster, name) < _FULL_BYTES) == shrinks
+        assert logged(sim, "starting defragment") == shrinks
+
+    in_cluster(test, auto_defrag=is_enabled)
+
+
+def test_obsolete_records_in_live_chunks_count_as_reclaimable() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        async with cluster.client("c1") as client:
+            puts = [rpc.PutRequest(key=b"%03d" % number, value=bytes(2_000)) for number in range(128)]
+            request = rpc.TxnRequest(success=[rpc.RequestOp(request_put=put) for put in puts])
+            await client.call("/etcdserverpb.KV/Txn", request, bytes)
+            for number in range(128):
+                if number % 16 < 7:  # every chunk stays more than half live
+                    await client.delete(b"%03d" % number)
+            await free(client, 0)
+        await sim.sleep(1.5)
+        backend = cluster.parts["n1"].committer.backend
+        assert backend.size_in_use() > 240_000
+        await sim.sleep(5)
+        assert backend.size() < 180_000
+
+    in_cluster(test, members=1)
+
+
+def test_member_waits_until_the_disk_has_room_for_the_copy_and_the_log() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        disk = sim.host("n1").disk
+        async with cluster.client("c1") as client:
+            await fill(sim, client)
+            await free(client, 30)
+            disk.capacity = disk.used() + 500_000  # enough for the copy, but not for a WAL segment
+            await sim.sleep(20)
+            await client.put(b"key", b"value")
+        assert logged(sim, "failed to defragment") == 1
+        assert file_bytes(cluster) > _FULL_BYTES
+        disk.capacity = None
+        await sim.sleep(20)
+        assert file_bytes(cluster) < _FULL_BYTES
+
+    in_cluster(test, members=1, wal_segment_bytes=1 << 20)
+
+
+def test_member_waits_for_open_views_and_stays_healthy() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        pauses: list[bool] = []
+        cluster.services["n1"]._maintenance._on_defragment = pauses.append
+        async with cluster.client("c1") as client:
+            await fill(sim, client)
+            _, view = cluster.parts["n1"].committer.view()
+            await free(client, 30)
+        await sim.sleep(10)
+        assert file_bytes(cluster) > _FULL_BYTES
+        view.close()
+        await sim.sleep(5)
+        assert file_bytes(cluster) < _FULL_BYTES
+        assert pauses == []
+
+    in_cluster(test, members=1)
+
+
+def test_member_waits_for_a_paced_compaction() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        async with cluster.client("c1") as client:
+            await fill(sim, client)
+            await free(client, 30)
+            for _ in range(100):
+                revision = (await client.put(b"last", b"")).header.revision
+            await client.compact(revision)
+        await sim.sleep(5)
+        assert cluster.nodes["n1"].machine.purging
+        assert logged(sim, "starting defragment") == 0
+        await sim.sleep(15)
+        assert file_bytes(cluster) < _FULL_BYTES
+
+    in_cluster(test, members=1, compaction_batch_limit=2, compaction_sleep_interval=0.1)
+
+
+@pytest.mark.parametrize("operation", range(1, 6))
+def test_power_cut_in_an_automatic_defragmentation_loses_nothing_and_only_delays_it(operation: int) -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        async with cluster.client("c1") as client:
+            await fill(sim, client)
+            await free(client, 29)
+        await sim.sleep(1.5)
+        sim.host("n1").arm("disk", operation)
+        await sim.sleep(4)
+        assert not sim.host("n1").up
+        sim.restart("n1")
+        await sim.sleep(8)
+        async with cluster.client("c2") as client:
+            rows = (await client.get(b"00", range_end=b"99")).kvs
+        assert [row.value for row in rows] == [_VALUE] * 11
+        assert file_bytes(cluster) < _FULL_BYTES
+
+    in_cluster(test, members=1)
+
+
+def test_write_succeeds_immediately_after_a_physical_compaction_and_disarming_the_alarm() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        async with cluster.client("c1") as client:
+            with pytest.raises(RpcError, match="space exceeded"):
+                for _ in range(_KEYS):
+                    revision = (await client.put(b"key", _VALUE)).header.revision
+                    await sim.sleep(0.2)
+            await client.compact(revision, physical=True)
+            disarm = rpc.AlarmRequest(
+                action=rpc.AlarmRequest.DEACTIVATE, memberID=cluster.nodes["n1"].member_id, alarm=rpc.NOSPACE
+            )
+            await client.call(_SERVICE + "Alarm", disarm, bytes)
+            await client.put(b"key", _VALUE)
+        assert logged(sim, "starting defragment") == 0
+
+    in_cluster(test, members=1, quota_backend_bytes=200_000)
