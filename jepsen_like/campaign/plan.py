@@ -113,7 +113,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     mixed_settings: bool = False  # each start of a member has its own (``sim.faults.mixed_settings``)
     mutation: str = ""
     against: str = ""  # command that accepts etcd's flags, to test real processes; see ``real.runner``
-    endpoints: tuple[str, ...] = ()  # URLs of an existing cluster, see ``real.observe``
+    endpoints: tuple[str, ...] = ()  # URLs of an existing cluster, see ``real.external_cluster``
     ignore_progress: bool = False  # do not check watch progress notifications
     idle: tuple[Idle, ...] = ()  # operations that shrinking has removed
     until: float | None = None  # stop at this virtual time in seconds, without the remaining checks

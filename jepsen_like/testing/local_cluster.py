@@ -96,7 +96,7 @@ class LocalCluster:
 
     @property
     def leader(self) -> str:
-        """The name of the current leader. Waits up to 20 s for one to be elected."""
+        """The name of the current leader. Waits up to 90 s for one, and then raises ``ClusterFailed``."""
         return self._loop.call(self._processes.leader)
 
     def log(self, member: str) -> str:
