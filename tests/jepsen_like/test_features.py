@@ -403,9 +403,9 @@ def test_client_api_finds_transaction_reads_at_mixed_revisions(
 
     monkeypatch.setattr(Transaction, "_read", read_the_newest)
     outcomes = (run_workload("client-api", seed=seed)[0] for seed in scan(range(3, 13)))
-    outcome = next(one for one in outcomes if one.verdict != "valid")
-    assert outcome.checker == "client-api"
-    assert outcome.reason.startswith("serializability")
+    # With some seeds, the first symptom is a needless retry.
+    causes = (outcome.violations[0].cause() for outcome in outcomes if outcome.violations)
+    assert ("client-api", "serializability") in causes
 
 
 def test_client_api_finds_missed_deletion_in_a_transaction_range(
