@@ -97,7 +97,7 @@ SEARCH_HINTS: Final[Mapping[str, SearchHint]] = MappingProxyType(
         "snapshot-resumes-after-failed-write": SearchHint(
             sizes=(3,), workload="register", seconds=4.0, failpoint="disk-errors:snapshot.receive.written"
         ),
-        "failed-expiry-reported": SearchHint("all", (3,), "leases"),
+        "failed-expiry-reported": SearchHint("overload", (3,), "leases"),
         "watch-before-compaction": SearchHint("all", (3,), "auto-compaction", seconds=3.0),
         "failed-proposal-keeps-bytes": SearchHint("isolate", (3,), "register", 200, clients=3),
         "read-does-not-wake-node": SearchHint("all", (3,), "register", 100, 2.0),
