@@ -199,17 +199,18 @@ async def _join(world: World, config: MemberConfig) -> BootstrapResult:
     cluster, rows = response
     known = {row.id: tuple(row.peerURLs) for row in rows}
     rows, local = await _normalize_urls(world, rows, config)
+    by_urls = {tuple(sorted(row.peerURLs)): row for row in rows}
+    ours = by_urls.get(local.get(config.name, ()))
+    # This check comes first: when a member loses its data, its --initial-cluster is often outdated too.
+    if ours is not None and ours.clientURLs:
+        raise AlreadyStarted(ours.id, rows)
     reason = _difference(rows, list(local.values()))
     if reason:
         members = " ".join(row.go_text() for row in sorted(rows, key=lambda row: row.id))
         shown = f"{{ClusterID:{cluster:x} Members:[{members}] RemovedMemberIDs:[]}}"
         raise BootstrapError(f"error validating peerURLs {shown}: {reason}")
-    by_urls = {tuple(sorted(row.peerURLs)): row for row in rows}
-    ours = by_urls[local[config.name]]
-    if ours.clientURLs:
-        raise AlreadyStarted(ours.id, rows)
     return BootstrapResult(
-        Identity(cluster, ours.id),
+        Identity(cluster, by_urls[local[config.name]].id),
         peer_urls=known,
         names=tuple(sorted((by_urls[urls].id, name) for name, urls in local.items())),
     )

@@ -18,7 +18,7 @@ from tercet.net.config import MemberConfig
 from tercet.net.flags.command_line import parse
 from tercet.net.member import RunningMember, run_member
 from tercet.net.real.world import real_world
-from tercet.net.startup.bootstrap import BootstrapError
+from tercet.net.startup.bootstrap import AlreadyStarted, BootstrapError, plan_start
 from tercet.net.startup.url_compare import UnknownHost, same_urls
 from tercet.sim.cluster import Cluster
 from tercet.sim.simulation import Simulation
@@ -184,6 +184,24 @@ def test_member_with_wiped_data_cannot_rejoin_under_old_id() -> None:
             assert [kv.value for kv in (await client.get(b"key")).kvs] == [b"acknowledged"]
 
     in_cluster(test, seed=7)
+
+
+def test_member_with_wiped_data_and_an_outdated_initial_cluster_reports_the_lost_data() -> None:
+    """It joined when the cluster had one more member. Only ``AlreadyStarted`` comes with recovery steps."""
+
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        await sim.sleep(1.0)
+        current = cluster.config("n1")
+        outdated = replace(
+            current,
+            data_dir="/empty",
+            initial_cluster_state="existing",
+            initial_cluster={**current.initial_cluster, "n4": ("http://n4:2380",)},
+        )
+        with pytest.raises(AlreadyStarted):
+            await plan_start(sim.world_for("n1"), outdated)
+
+    in_cluster(test)
 
 
 def test_new_cluster_bootstraps_with_all_disks_empty() -> None:
