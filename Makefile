@@ -45,7 +45,7 @@ QUICK_TESTS ?= tests/core tests/net
 CLUSTER_TESTS ?= tests/e2e/test_crash.py
 NIGHTLY_MINUTES ?= 30
 
-.PHONY: help install cluster fast test test-ecosystem simulate-packages simulate-applications simulate-servers simulate-current-servers basic-tests quiet-checks bytecode seeds lab-matrix lab-mutants lab-grading site dist test-wheel test-pythons nightly new-seeds campaign-coverage pins docs check lint types unit client-matrix discovery-acceptance fuzz-cost debian-basic debian tools etcd-tools bench zoo hypothesis-zoo simulate-zoo upstream kubernetes soak proto clean
+.PHONY: help install cluster fast test test-ecosystem simulate-packages simulate-applications simulate-servers simulate-current-servers basic-tests quiet-checks bytecode seeds lab-matrix lab-mutants lab-grading site dist test-wheel test-pythons nightly new-seeds campaign-coverage pins docs check lint types unit client-matrix discovery-acceptance fuzz-cost debian-basic debian tools etcd-tools bench zoo hypothesis-zoo simulate-zoo upstream kubernetes statefulset soak proto clean
 
 help:
 	@echo "make install        install into .venv; then run: . .venv/bin/activate"
@@ -76,7 +76,8 @@ help:
 	@echo "make hypothesis-zoo plant consistency bugs, then let Hypothesis find and shrink them"
 	@echo "make simulate-zoo   let tercet.simulate find known bugs in small systems; see ZOO_ARGS=--help"
 	@echo "make upstream       run etcd's and Kubernetes' own tests against Tercet; see UPSTREAM_ARGS=--help"
-	@echo "make kubernetes     execute the guide docs/kubernetes.md; needs micromamba"
+	@echo "make kubernetes     execute the guides docs/statefulset.md and docs/kubernetes.md; needs micromamba"
+	@echo "make statefulset    execute only the first of them"
 	@echo "make proto          regenerate the protobuf modules"
 	@echo "make clean          remove build products and tools; cluster data is kept"
 
@@ -350,9 +351,14 @@ $(TOOLS)/browser/.installed: | $(VENV)/.dev-installed
 upstream: $(VENV)/.run-installed debian $(TOOLS)/bin/etcdctl37 $(TOOLS)/bin/etcdutl37
 	$(BIN)/python tests/upstream/suite.py $(UPSTREAM_ARGS)
 
-kubernetes: $(VENV)/.run-installed $(TOOLS)/bin/etcd37 $(TOOLS)/kubernetes/bin/kubectl
-	PATH="$(abspath $(BIN)):$(abspath $(TOOLS))/kubernetes/bin:$(abspath $(TOOLS))/bin:$$PATH" \
-		unshare --map-root-user --net --pid --kill-child --mount-proc python tests/kubernetes/run_guide.py build/kubernetes
+ISOLATED_PYTHON = PATH="$(abspath $(BIN)):$(abspath $(TOOLS))/kubernetes/bin:$(abspath $(TOOLS))/bin:$$PATH" \
+	unshare --map-root-user --net --pid --kill-child --mount-proc python
+
+kubernetes: $(VENV)/.run-installed $(TOOLS)/bin/etcd37 $(TOOLS)/kubernetes/bin/kubectl statefulset
+	$(ISOLATED_PYTHON) tests/kubernetes/run_guide.py build/kubernetes
+
+statefulset: $(VENV)/.run-installed $(TOOLS)/kubernetes/bin/kubectl
+	$(ISOLATED_PYTHON) -m tests.kubernetes.run_statefulset build/statefulset
 
 $(TOOLS)/kubernetes/bin/kubectl:
 	@command -v micromamba >/dev/null || { echo "install micromamba: it fetches Kubernetes from conda-forge" >&2; exit 1; }

@@ -50,6 +50,7 @@ nav:
   - For operators:
       - Deploy on three hosts: deploy.md
       - Deploy with systemd or containers: packaging/README.md
+      - Deploy in Kubernetes: statefulset.md
       - Run a cluster: operations.md
       - Runbooks: runbooks.md
       - Run Kubernetes on Tercet: kubernetes.md

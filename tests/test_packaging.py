@@ -25,11 +25,12 @@ from tercet.net.flags.flag_table import FLAGS
 
 from .e2e.processes import Cluster
 from .e2e.systemd_units import run_backup, settings_of
+from .kubernetes.kubelet import container_variables, expand
 
 PACKAGING = Path(__file__).parent.parent / "packaging"
 FILES = [
     "tercet.service", "tercet-backup.service", "tercet-backup.timer", "tercet.conf.yml", "Containerfile",
-    "entrypoint", "compose.yaml",
+    "entrypoint", "compose.yaml", "statefulset.yaml",
 ]  # fmt: skip
 VARIABLES = {"ETCD_" + name.upper().replace("-", "_") for name in FLAGS}
 
@@ -107,6 +108,27 @@ def test_compose_services_form_one_cluster() -> None:
     assert len(services) == 3
     assert ids[0] == ids[1] == ids[2]
     assert len({service["ports"][0] for service in services.values()}) == 3
+
+
+def test_statefulset_pods_form_the_cluster_that_the_guide_lists() -> None:
+    """``make statefulset`` runs the pods; this checks that manifest, guide and flags agree."""
+    service, budget, stateful_set = yaml.safe_load_all((PACKAGING / "statefulset.yaml").read_text())
+    template = stateful_set["spec"]["template"]
+    assert service["spec"]["selector"] == template["metadata"]["labels"]
+    assert budget["spec"]["selector"]["matchLabels"] == template["metadata"]["labels"]
+    assert stateful_set["spec"]["serviceName"] == service["metadata"]["name"]
+    domain = "{name}.{namespace}.svc.cluster.local".format(**service["metadata"])
+    guide = (PACKAGING.parent / "docs" / "statefulset.md").read_text()
+    assert f"DOMAIN={domain}\n" in guide
+    config_map = dict(re.findall(r"(ETCD_\w+)=(\S+)", guide.replace("$DOMAIN", domain)))
+    (container,) = template["spec"]["containers"]
+    for name in ("tercet-0", "tercet-1", "tercet-2"):
+        variables = container_variables(container, config_map, name, "10.1.0.2")
+        config = parse([expand(word, variables) for word in container["command"][1:]], variables).config
+        assert config.initial_cluster[name] == config.initial_advertise_peer_urls
+        assert len(config.initial_cluster) == 3
+        assert config.auto_promote
+    compile(container["readinessProbe"]["exec"]["command"][-1], "readinessProbe", "exec")
 
 
 def test_sample_config_has_only_known_keys_and_parses() -> None:
