@@ -1,6 +1,6 @@
 """Execute docs/statefulset.md; ``make statefulset`` runs this script.
 
-Every shell block runs verbatim against a real API server and its controllers, with ``kubelet.py`` in place of
+Every shell block runs verbatim against a real API server and its controllers, with ``kubelet.py`` acting as
 a node. A comment before a block lists what to check: ``N voters`` afterwards, that ``writes continue``
 meanwhile, and ``after lose_volume`` erases a volume first. The guide's last block, the restart of all pods,
 also runs with 5 members, and finally the leader is disconnected. The script must run as root of new user,
