@@ -67,6 +67,14 @@ class Dialer:
         """Return whether ``dial`` uses TLS for an address."""
         return self._secure_by_default if address.secure is None else address.secure
 
+    def verifies(self, url: str) -> bool:
+        """Return whether ``dial`` verifies the certificate of the server at a URL. False if it is invalid."""
+        try:
+            address = read_url(url)
+        except ValueError:
+            return False
+        return self.uses_tls(address) and not self._credentials.settings.insecure_skip_verify
+
     async def _dial(self, address: Address, first_address: int, timeout: float) -> Connection:
         world = self._world
         if address.path:

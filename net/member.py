@@ -32,7 +32,7 @@ from .background.version_monitor import VersionMonitor
 from .call import Methods
 from .channel import Identity
 from .config import MemberConfig
-from .dial import Dialer
+from .dial import Dialer, read_url
 from .listeners import Listeners, with_auto_certificates
 from .node.node import Limits, Node
 from .node.peer_calls import PeerCalls
@@ -166,8 +166,16 @@ class _Member:
         )
         own_urls = config.initial_advertise_peer_urls
         calls_max = config.shared_limits.peer_calls
+        is_tls_only = all(read_url(url).secure for url in config.listen_peer_urls)
         self._peers = Peers(
-            world, identity, start.peer_urls, own_urls, dialer, calls_max, self._hello_seconds
+            world,
+            identity,
+            start.peer_urls,
+            own_urls,
+            dialer,
+            calls_max,
+            self._hello_seconds,
+            requires_certificates=is_tls_only and config.peer_tls.wants_client_certificates,
         )
         self._snapshots = SnapshotDriver(
             world, identity.member_id, lambda event: self.node.post_event(event), self._peers, self._committer

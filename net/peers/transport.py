@@ -171,6 +171,8 @@ class Peers:
         dialer: Connects to a URL. The default presents no client certificate.
         calls_max: The calls of one method that may be in flight to one peer; capped at ``CALLS_MAX``.
         hello_seconds: The time that a peer has for its part of the handshake.
+        requires_certificates: Whether the peer port admits only peers with a verified certificate. Then
+            only such peers get a reverse connection.
     """
 
     def __init__(
@@ -182,7 +184,10 @@ class Peers:
         dialer: Dialer | None = None,
         calls_max: int = CALLS_MAX,
         hello_seconds: float = HELLO_SECONDS,
+        *,
+        requires_certificates: bool = False,
     ) -> None:
+        self._requires_certificates = requires_certificates  # of a peer that requests a reverse connection
         self._hello_seconds = hello_seconds
         self._calls_max = min(calls_max, CALLS_MAX)
         self._world = world
@@ -470,16 +475,19 @@ class Peers:
         # The peer repeats its request at each ping, also while this member waits for a slow lookup.
         if snapshot in peer.reverse_dials or peer.reverse_connections >= REVERSE_CONNECTIONS_MAX:
             return
+        url, lap = peer.reached_at
+        # A host that takes over the address of an http:// peer URL could otherwise send Raft messages.
+        if self._requires_certificates and not self._dialer.verifies(url):
+            return
         assert self._nursery is not None
         peer.reverse_dials.add(snapshot)
         peer.reverse_connections += 1
-        self._nursery.start_soon(self._serve_reverse, peer, snapshot)
+        self._nursery.start_soon(self._serve_reverse, peer, url, lap, snapshot)
 
-    async def _serve_reverse(self, peer: Peer, snapshot: bool) -> None:
+    async def _serve_reverse(self, peer: Peer, url: str, lap: int, snapshot: bool) -> None:
         """Dial a reverse connection and serve it. After a failure, the peer asks again."""
         with suppress(OSError, trio.ClosedResourceError):
             try:
-                url, lap = peer.reached_at
                 connection = await self._dialer.dial(url, first_address=lap, timeout=CONNECT_SECONDS)
             finally:
                 peer.reverse_dials.remove(snapshot)
