@@ -5,7 +5,7 @@ exits.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from math import inf
 from typing import TypeVar
 
@@ -24,7 +24,7 @@ __all__ = ["Lease", "LeaseLost", "check_ttl", "hold_by_lease", "open_lease", "un
 
 Resource = TypeVar("Resource")
 
-#: Timeout for revoking the lease at exit. If it passes, the lease is left to expire.
+#: Timeout for the first attempt to revoke the lease at exit, which a cancellation does not interrupt.
 REVOKE_SECONDS = 1.0
 
 
@@ -95,10 +95,14 @@ async def open_lease(client: RpcClient, ttl: int) -> AsyncIterator[Lease]:
     requested_at = clock.monotonic()
     granted = await client.lease_grant(ttl, idempotent=True)
     until = trusted_until(requested_at, granted.ttl)
+    if until <= clock.monotonic():  # the grant may have waited for a slow lookup before it was even sent
+        with suppress(TercetError), clock.timeout(granted.ttl):
+            requested_at = clock.monotonic()
+            until = trusted_until(requested_at, await client.lease_keep_alive_once(granted.id))
     body = trio.CancelScope()
     alive = KeepAlive(client, granted.id, alive_until=until, on_lost=body.cancel)
     lease = Lease(granted.id, granted.ttl, clock, alive)
-    existed = True
+    existed: bool | None = True
     with body:
         try:
             async with alive:
@@ -107,7 +111,9 @@ async def open_lease(client: RpcClient, ttl: int) -> AsyncIterator[Lease]:
             lease._ended = True
             if not alive.lost.is_set():
                 existed = await _revoke(client, granted.id)
-    if alive.lost.is_set() or not existed:
+        if existed is None and client.request_timeout > REVOKE_SECONDS:
+            await _revoke_again(client, granted.id, alive.alive_until)
+    if alive.lost.is_set() or existed is False:
         raise LeaseLost(
             f"lease {granted.id:x} was lost: it was revoked, or not renewed within its {granted.ttl} s"
         )
@@ -167,11 +173,24 @@ def check_ttl(ttl: int) -> None:
         raise ValueError(f"ttl must be a whole number of seconds >= 1, got {ttl!r}")
 
 
-async def _revoke(client: RpcClient, lease_id: int) -> bool:
-    """Revoke the lease, so that waiters need not wait for it to expire. Return False if it was gone."""
+async def _revoke(client: RpcClient, lease_id: int) -> bool | None:
+    """Revoke the lease, so that waiters need not wait for it to expire.
+
+    Return False if it was gone, and None if ``REVOKE_SECONDS`` have passed.
+    """
     with trio.CancelScope(shield=True), client.world.clock.timeout(REVOKE_SECONDS):
         try:
             await client.lease_revoke(lease_id)
         except TercetError as error:
             return error != LEASE_NOT_FOUND
-    return True
+        return True
+    return None
+
+
+async def _revoke_again(client: RpcClient, lease_id: int, alive_until: float) -> None:
+    """Make a second attempt, until the client's timeout, the lease's deadline or a cancellation."""
+    clock = client.world.clock
+    client.rotate()  # as after any timeout: the member may be silent
+    # "Not found" does not show a loss here, because the first attempt may have succeeded.
+    with suppress(TercetError), clock.timeout(max(0.0, alive_until - clock.monotonic())):
+        await client.lease_revoke(lease_id)

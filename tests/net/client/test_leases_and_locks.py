@@ -30,6 +30,50 @@ def test_lease_keys_are_deleted_when_the_body_exits() -> None:
     with_cluster(test)
 
 
+def test_lease_is_usable_after_a_lookup_that_takes_longer_than_its_ttl() -> None:
+    async def test(setting: ClusterEnv) -> None:
+        setting.sim.network.names.delay = 3.0
+        async with setting.connect(timeout=10) as db, db.lease(ttl=2) as lease:
+            await db.put("here", "i am", lease=lease)
+            await setting.sim.sleep(3.0)
+            assert await db.get("here") == "i am"
+
+    with_cluster(test)
+
+
+def test_lease_is_revoked_at_exit_after_a_slow_lookup() -> None:
+    async def test(setting: ClusterEnv) -> None:
+        async with setting.connect(timeout=10) as db:
+            async with db.lease(ttl=60) as lease:
+                await db.put("here", "i am", lease=lease)
+                setting.sim.network.names.delay = 3.0
+                db._client.rotate()
+            assert await db.get("here") is None
+
+    with_cluster(test)
+
+
+@pytest.mark.parametrize(
+    ("ttl", "cancel_after", "seconds"), [(60, 99, 11), (5, 99, 4.5), (60, 0, 1), (60, 2, 2)]
+)
+def test_exit_without_a_cluster_ends_with_the_timeout_the_lease_or_a_cancellation(
+    ttl: int, cancel_after: float, seconds: float
+) -> None:
+    async def test(setting: ClusterEnv) -> None:
+        sim = setting.sim
+        async with setting.connect(timeout=10) as db:
+            with trio.CancelScope() as scope:
+                async with db.lease(ttl=ttl):
+                    cut_at = sim.now
+                    for link in sim.network.links(["app"], ["n1"]):
+                        link.cut += 1
+                    scope.deadline = trio.current_time() + cancel_after
+                    await trio.lowlevel.checkpoint()
+            assert sim.now - cut_at == pytest.approx(seconds, abs=0.3)
+
+    with_cluster(test)
+
+
 def test_body_is_cancelled_when_its_lease_is_lost() -> None:
     async def test(setting: ClusterEnv) -> None:
         sim = setting.sim
