@@ -96,7 +96,7 @@ def test_defragment_frees_unused_space(machine: Machine) -> None:
         assert backend.size_in_use() < before // 4
         await backend.defragment()
         assert backend.size() < before // 4
-        assert backend.size_in_use() <= backend.size()
+        assert backend.size_in_use() <= backend.size() < before < backend.size_limit()
         assert [key for key, _ in backend.scan("rows")] == [b"%04d" % n for n in range(10)]
         await backend.commit([("rows", b"after", b"it")])
         backend.close()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 import signal
 from pathlib import Path
@@ -11,17 +10,15 @@ from typing import Any
 import pytest
 import trio
 
-from tercet.core.rpc_errors import RpcError
 from tercet.net.client.rpc import open_client
-from tercet.net.config import MemberConfig
 from tercet.net.real.world import real_world
+from tercet.net.server.services.write_queue import BACKLOG_BYTES
 
 from .processes import HOST, TIMEOUT, Cluster, Member, free_ports, wait_until
 from .reconfigurations import catch_up, grow, move_leaders, replace
 from .write_load import Report
 
 NO_STRICT_RECONFIG = "--strict-reconfig-check=false"
-TOO_MANY = "etcdserver: too many requests"
 LARGE = 1_400_000  # value size in bytes
 
 
@@ -127,7 +124,7 @@ def test_learner_is_promoted_and_a_dead_member_is_replaced(tmp_path: Path) -> No
 
 
 @pytest.mark.needs("etcdctl")
-def test_leader_without_quorum_rejects_writes_over_the_uncommitted_limit(tmp_path: Path) -> None:
+def test_leader_without_quorum_proposes_only_its_backlog_and_recovers(tmp_path: Path) -> None:
     """The leader stays in its role for 45 s after the other member stops."""
     with Cluster(tmp_path, 1, flags=[NO_STRICT_RECONFIG, "--election-timeout=45000"]) as cluster:
         leader, other = cluster.members[0], new_member(cluster, "n2")
@@ -135,30 +132,28 @@ def test_leader_without_quorum_rejects_writes_over_the_uncommitted_limit(tmp_pat
         cluster.wait_healthy()
         assert other.process is not None
         other.process.send_signal(signal.SIGSTOP)
-        limit = MemberConfig().max_uncommitted_bytes
-        numbers = itertools.count()
 
-        async def put_until_rejected() -> None:
-            world, urls = real_world("filler", write_log=lambda line: None), (f"http://{leader.endpoint}",)
-            async with open_client(world, urls, request_timeout=60) as client:
-                with pytest.raises(RpcError, match=TOO_MANY):
-                    for attempt in range(1, 60):
-                        # The leader keeps the entry of a cancelled request, and admits the next request.
-                        with trio.move_on_after(0.03 * attempt):
-                            await client.put(b"large/%d" % next(numbers), bytes(LARGE))
+        async def put_and_give_up(number: int) -> None:
+            world = real_world("filler", write_log=lambda line: None)
+            async with open_client(world, (f"http://{leader.endpoint}",), request_timeout=60) as client:
+                # The leader keeps the entry of a cancelled request, and drops a request that still waits.
+                with trio.move_on_after(5) as scope:
+                    await client.put(b"large/%d" % number, bytes(LARGE))
+                assert scope.cancelled_caught
 
         async def main() -> None:
             async with trio.open_nursery() as nursery:
-                for _ in range(5):
-                    nursery.start_soon(put_until_rejected)
+                for number in range(10):
+                    nursery.start_soon(put_and_give_up, number)
 
         trio.run(main)
-        output = cluster.etcdctl("--endpoints", leader.endpoint, "put", "big", check=False, stdin="x" * LARGE)
-        assert output.strip().endswith(f"Error: {TOO_MANY}"), output
+        # The leader has seen the cancellations once it has served a later connection.
+        cluster.etcdctl("--endpoints", leader.endpoint, "get", "small", "--consistency=s")
         other.process.send_signal(signal.SIGCONT)
         cluster.wait_healthy()
         etcdctl(cluster, "put", "small", "v")
-        assert len(etcdctl(cluster, "get", "large/", "--prefix", "--keys-only").split()) == limit // LARGE
+        stored = etcdctl(cluster, "get", "large/", "--prefix", "--keys-only").split()
+        assert 1 <= len(stored) <= BACKLOG_BYTES // LARGE + 1
 
 
 def key_of(member: Member) -> Any:

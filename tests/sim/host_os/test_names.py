@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 import trio
-from hypothesis import settings
 
 import tercet
 from tercet.sim.testbed.world import SimulatedWorld
@@ -102,7 +101,7 @@ def test_only_an_address_from_a_lookup_becomes_stale() -> None:
 
 
 @pytest.mark.parametrize("keeps_address", [False, True])
-def test_default_search_finds_a_program_that_keeps_a_resolved_address(keeps_address: bool) -> None:
+def test_default_faults_expose_a_program_that_keeps_a_resolved_address(keeps_address: bool) -> None:
     def request(known: dict[str, str]) -> bool:
         with suppress(OSError):
             if not (keeps_address and known):
@@ -110,8 +109,7 @@ def test_default_search_finds_a_program_that_keeps_a_resolved_address(keeps_addr
             return responds(known["db"])
         return False
 
-    @settings(database=None, derandomize=True, max_examples=150)
-    @tercet.simulate(members=0, clients=0)
+    @tercet.simulate(members=0, clients=0, seeds=150)
     async def test(world: SimulatedWorld) -> None:
         world.host("db").start(serve)
         known: dict[str, str] = {}
