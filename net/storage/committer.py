@@ -2,8 +2,9 @@
 
 The state machine lives in memory and runs ahead of the backend, which is safe because the WAL holds the
 difference. Every 100 ms the committer writes the changes and the applied index in one backend commit, in a
-thread. Invariant: an entry is committed to the backend only after it is durable in this member's WAL, so the
-WAL always reaches at least as far as the backend.
+thread. A commit costs as much as several writes, so a few small entries that no request waits for are
+collected for a second. Invariant: an entry is committed to the backend only after it is durable in this
+member's WAL, so the WAL always reaches at least as far as the backend.
 
 After enough entries the log is truncated, keeping a tail so that slightly lagging followers need no snapshot.
 The order matters: the backend durably records the new log base, then Raft drops the entries, then the WAL
@@ -52,12 +53,17 @@ from .record_chunks import ChunkCommit, ValueReader
 from .views import OpenViews
 from .wal import Storage, failure
 
-__all__ = ["COMMIT_SECONDS", "Committer", "CommitterConfig"]
+__all__ = ["COMMIT_SECONDS", "QUIET_COMMIT_SECONDS", "Committer", "CommitterConfig"]
 
 #: Interval between backend commits.
 COMMIT_SECONDS: Final = 0.1
 #: The interval while writes wait for the next commit.
 _URGENT_SECONDS: Final = 0.02
+#: The interval while only a few small entries are unsaved.
+QUIET_COMMIT_SECONDS: Final = 1.0
+#: Entries are few below ``snapshot_count`` divided by this. The log is truncated only at a commit.
+_QUIET_ENTRIES_DIVISOR: Final = 50
+_QUIET_BYTES: Final = 256 << 10
 #: The log is also truncated when it reaches this size, and the retained tail is limited by size.
 RELEASE_BYTES: Final = 24 << 20
 TAIL_BYTES: Final = 16 << 20
@@ -113,6 +119,7 @@ class Committer:
         self.on_commit: list[Callable[[], None]] = []
         #: Set while writes wait for the next commit.
         self.is_urgent = False
+        self._awaited_index = 0  # the highest argument of ``wait_saved``
         self._compaction_waiters: list[Callable[[None], None]] = []
         self._compaction = CompactionRunner(world, limits.purge_records)
         self._retention = LogRetention(world.clock)
@@ -156,6 +163,7 @@ class Committer:
 
     async def wait_saved(self, index: int) -> None:
         """Wait until the backend durably holds the state after the entry at ``index``, or a later state."""
+        self._awaited_index = max(self._awaited_index, index)
         while self.meta.index < index:
             await self._world.clock.sleep(_POLL_SECONDS)
 
@@ -173,10 +181,12 @@ class Committer:
         """Commit periodically until cancelled. A disk error is raised and must stop the node."""
         clock, node = self._world.clock, self._node
         assert node is not None
-        due = clock.monotonic() + COMMIT_SECONDS
+        collecting_since = clock.monotonic()
+        due = collecting_since + COMMIT_SECONDS
         while True:
             if self._is_idle(node.machine):
                 await self._waker.sleep()
+                collecting_since = clock.monotonic()
                 due = clock.monotonic() + self._interval()
             if self._discarded:
                 await self._delete_discarded()
@@ -189,9 +199,25 @@ class Committer:
                 for done in waiting:
                     done(None)
             await clock.sleep(pause)
-            if clock.monotonic() >= due:
+            if clock.monotonic() < due:
+                continue
+            if clock.monotonic() >= collecting_since + QUIET_COMMIT_SECONDS or not self._is_quiet(node):
                 await self.commit()
-                due = clock.monotonic() + self._interval()
+                collecting_since = clock.monotonic()
+            due = clock.monotonic() + self._interval()
+
+    def _is_quiet(self, node: Node) -> bool:
+        """Return whether only a few small entries are unsaved, and nothing waits for their commit."""
+        machine = node.machine
+        # A removed member exits only when a voter has saved the removal, and a new one needs a snapshot.
+        awaited_index = max(self._awaited_index, node.members_index)
+        if self.is_urgent or awaited_index > self.meta.index:
+            return False
+        if machine.purging or self._has_storage_work(machine):
+            return False
+        entries = machine.applied_index - self.meta.index
+        entries_max = self._limits.snapshot_count // _QUIET_ENTRIES_DIVISOR
+        return entries < entries_max and self.unsaved_bytes() < _QUIET_BYTES
 
     def _interval(self) -> float:
         return _URGENT_SECONDS if self.is_urgent else COMMIT_SECONDS
@@ -398,13 +424,16 @@ class Committer:
     # ---- commits
 
     def _is_due(self, machine: Machine) -> bool:
-        meta, store = self.meta, machine.store
+        return machine.applied_index != self.meta.index or self._has_storage_work(machine)
+
+    def _has_storage_work(self, machine: Machine) -> bool:
+        """Return whether a compaction, a defragmentation or a snapshot installation needs a commit."""
+        store = machine.store
         return (
-            machine.applied_index != meta.index
-            or bool(store.dropped)
+            bool(store.dropped)
             or self._chunks.has_dirty
             or self._chunks.purged != store.purged
-            or meta.installed
+            or self.meta.installed
         )
 
     async def _commit(self, node: Node) -> None:

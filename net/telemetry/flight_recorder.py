@@ -4,13 +4,13 @@ Every step that changes state is recorded, which covers minutes in a quiet clust
 period is recorded until its budget is spent; after that only role and term changes are kept. A step with
 sequence 0 marks the start of the recording or the end of a gap, and its effects summarize the state there.
 Only the last few heartbeats are kept. Large values are truncated to bound memory, so the recording cannot be
-replayed through the core.
+replayed through the core. Most recordings are never read, so a step with little data is truncated only then.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 import msgspec
@@ -54,11 +54,29 @@ PERIOD_TICKS: Final = 5
 DATA_BYTES_MAX: Final = 200
 SHOWN_BYTES: Final = 32
 _PARSED_BYTES_MAX: Final = 2 << 20  # parsing a larger put on every step would stall the event loop
+#: A step whose entries have more data is truncated at once, so that the recording does not retain them.
+_RETAINED_BYTES_MAX: Final = 4 << 10
+_ENTRY_OVERHEAD_BYTES: Final = 100
 _LAST_ENTRIES: Final = 8
 #: Events recorded even without effects: a received message or a completed fsync.
 _ALWAYS_RECORDED: Final = (Receive, Persisted)
 _HEARTBEATS: Final = frozenset((HeartbeatRequest, HeartbeatReply))
 _CARRIERS: Final = frozenset((AppendRequest, ProposeRequest))  # message types that carry entries
+
+
+@dataclass(slots=True)
+class _Record:
+    step: Step
+    #: The share of ``ENTRIES_MAX`` that the step takes.
+    cost: int
+    is_truncated: bool = False
+
+    def truncate(self) -> None:
+        if not self.is_truncated:
+            event = _short_event(self.step.event)
+            effects = _short(self.step.effects)
+            self.step = msgspec.structs.replace(self.step, event=event, effects=effects)
+            self.is_truncated = True
 
 
 class FlightRecorder:
@@ -69,7 +87,7 @@ class FlightRecorder:
         self.world = replace(world, probe=with_step_hook(world.probe, self._step))
         #: Number of steps recorded so far, excluding heartbeats.
         self.count = 0
-        self._recorded: deque[tuple[int, Step]] = deque()  # (cost, step)
+        self._recorded: deque[_Record] = deque()
         self._heartbeats: deque[tuple[int, int, Event, Effects]] = deque(maxlen=HEARTBEATS_MAX)
         self._cost = 0
         self._budget_left = BUDGET
@@ -82,7 +100,10 @@ class FlightRecorder:
         beats = (
             Step(node, 1, time_ns, event, effects, b"") for time_ns, node, event, effects in self._heartbeats
         )
-        return sorted([*(step for _, step in self._recorded), *beats], key=lambda step: step.time_ns)
+        for record in self._recorded:
+            record.truncate()
+        steps = [record.step for record in self._recorded]
+        return sorted([*steps, *beats], key=lambda step: step.time_ns)
 
     def _step(self, event: Any, effects: Any, state: Any) -> None:
         busy = self._budget_left <= 0 and effects.soft_state is None and type(event) is not Tick
@@ -119,14 +140,17 @@ class FlightRecorder:
 
     def _make_step(self, event: Event, effects: Effects, state: RaftState, sequence: int) -> Step:
         time_ns = int(self._clock.wall() * 1e9)
-        return Step(state.config.node_id, sequence, time_ns, _short_event(event), _short(effects), b"")
+        return Step(state.config.node_id, sequence, time_ns, event, effects, b"")
 
     def _record(self, step: Step, cost: int) -> None:
         self.count += 1
-        self._recorded.append((cost, step))
+        record = _Record(step, cost)
+        if _retained_bytes(step) > _RETAINED_BYTES_MAX:
+            record.truncate()
+        self._recorded.append(record)
         self._cost += cost
         while len(self._recorded) > STEPS_MAX or self._cost > ENTRIES_MAX:
-            self._cost -= self._recorded.popleft()[0]
+            self._cost -= self._recorded.popleft().cost
 
 
 def is_heartbeat(event: Event, effects: Effects) -> bool:
@@ -139,6 +163,30 @@ def is_heartbeat(event: Event, effects: Effects) -> bool:
     if effects is NO_EFFECTS:
         return True
     return _HEARTBEATS.issuperset(map(type, effects.send)) and effects == Effects(send=effects.send)
+
+
+def _retained_bytes(step: Step) -> int:
+    """Estimate the memory of the entries that a step refers to. A shared entry counts each time."""
+    event = step.event
+    effects = step.effects
+    entries = effects.entries + effects.committed
+    commands = effects.dropped
+    messages = effects.send + effects.send_after_persist
+    if type(event) is Receive:
+        messages += (event.message,)
+    elif type(event) is Propose:
+        commands += event.entries
+    for message in messages:
+        if type(message) is AppendRequest:
+            entries += message.entries
+        elif type(message) is ProposeRequest:
+            commands += message.entries
+    total = _ENTRY_OVERHEAD_BYTES * (len(entries) + len(commands))
+    for entry in entries:
+        total += len(entry.data)
+    for command in commands:
+        total += len(command)
+    return total
 
 
 def _summary(state: RaftState) -> Effects:

@@ -79,6 +79,7 @@ class FakeNode:
         self.events: list[Event] = []
         self.on_applied: list[Callable[[], None]] = []
         self.persisted = machine.applied_index
+        self.members_index = 0
         self.leadership: SimpleNamespace | None = None
 
     @property

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 import pytest
 
 from tercet.core.machine import Command, encode_command
@@ -75,8 +77,22 @@ def test_state_summary_is_recorded_after_gap(lives: dict[int, list[Row]]) -> Non
     assert last.effects.hard_state.commit_index == state.commit_index > 0
 
 
-def test_large_values_are_truncated_and_keep_their_key(lives: dict[int, list[Row]]) -> None:
-    put = rpc.PutRequest(key=b"large", value=b"v" * 1_000_000).SerializeToString()
+@pytest.mark.parametrize(("size", "is_retained"), [(500, True), (1_000_000, False)])
+def test_data_is_retained_until_it_is_read_only_if_it_is_small(
+    lives: dict[int, list[Row]], size: int, is_retained: bool
+) -> None:
+    state = max(lives.values(), key=len)[-1][2]
+    data = encode_command(Command.PUT, 1, 1, rpc.PutRequest(key=b"k", value=bytes(size)).SerializeToString())
+    references = sys.getrefcount(data)
+    recorder = record([(Tick(), Effects(committed=(Entry(1, 9, data),)), state)])
+    assert (sys.getrefcount(data) > references) == is_retained
+    recorder.steps()
+    assert sys.getrefcount(data) == references
+
+
+@pytest.mark.parametrize("size", [500, 1_000_000])
+def test_values_are_truncated_and_keep_their_key(lives: dict[int, list[Row]], size: int) -> None:
+    put = rpc.PutRequest(key=b"large", value=b"v" * size).SerializeToString()
     state = max(lives.values(), key=len)[-1][2]
     data = encode_command(Command.PUT, 1, 1, put)
     step = record([(Propose((data,)), Effects(entries=(Entry(1, 9, data),)), state)]).steps()[-1]

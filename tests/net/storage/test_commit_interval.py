@@ -1,0 +1,48 @@
+"""A quiet member commits its backend once a second, unless something waits for the commit."""
+
+from __future__ import annotations
+
+import pytest
+
+from tercet.net.storage.committer import COMMIT_SECONDS, QUIET_COMMIT_SECONDS
+from tercet.sim.cluster import Cluster
+from tercet.sim.world.world import SimWorld
+
+from ...simulated_cluster import in_cluster
+
+
+@pytest.mark.parametrize(
+    ("value_bytes", "snapshot_count", "commits_min", "commits_max"),
+    [(100, 10_000, 2, 4), (300_000, 10_000, 20, 40), (100, 20, 20, 40)],
+    ids=["small values", "large values", "short log"],
+)
+def test_commits_for_20_puts_per_second(
+    value_bytes: int, snapshot_count: int, commits_min: int, commits_max: int
+) -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        committer = cluster.parts["n1"].committer
+        commits: list[int] = []
+        async with cluster.client("c1") as client:
+            await sim.sleep(2)
+            committer.on_commit.append(lambda: commits.append(committer.meta.index))
+            for _ in range(60):
+                await client.put(b"key", bytes(value_bytes))
+                await sim.sleep(0.05)
+        assert commits_min <= len(commits) <= commits_max
+        await sim.sleep(QUIET_COMMIT_SECONDS + 2 * COMMIT_SECONDS)
+        assert committer.unsaved_bytes() == 0
+
+    in_cluster(test, members=1, snapshot_count=snapshot_count)
+
+
+def test_awaited_entry_is_committed_at_the_usual_interval() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        parts = cluster.parts["n1"]
+        async with cluster.client("c1") as client:
+            await sim.sleep(2)
+            await client.put(b"key", b"value")
+            started = sim.now
+            await parts.committer.wait_saved(parts.node.applied_index)
+            assert sim.now - started < 2 * COMMIT_SECONDS
+
+    in_cluster(test, members=1, snapshot_count=10_000)
