@@ -30,7 +30,7 @@ from .world import World
 
 __all__ = ["ETCD_FAILPOINTS", "FailPoints"]
 
-#: Maps etcd's failpoint names to ours (``Probe.point``). The code at each of them calls ``stall``.
+#: Maps etcd's failpoint names to ours (``Probe.point``). See ``_point_of`` for where a term sleeps.
 ETCD_FAILPOINTS: Final[Mapping[str, str]] = {
     "raftBeforeSave": "wal.append.before",
     "raftAfterSave": "wal.append.after",

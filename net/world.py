@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -18,6 +18,7 @@ from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 import trio
 
+from .common.wakeup import Waker
 from .request_memory import RequestMemory
 from .response_memory import ResponseMemory
 from .work_budget import WorkBudget
@@ -37,8 +38,11 @@ __all__ = [
     "InlineCompute",
     "InlineUserCode",
     "Interrupted",
+    "IoWaker",
     "Listener",
     "Network",
+    "OnPersisted",
+    "PlainIoWaker",
     "Probe",
     "ReceiveLoop",
     "Rng",
@@ -230,6 +234,93 @@ class DiskFile(Protocol):
 
 class DiskLock(Protocol):
     def release(self) -> None: ...
+
+
+#: Receives what ``DiskFile.persist`` would have returned or raised.
+OnPersisted: TypeAlias = Callable[[float | OSError], None]
+
+
+class IoWaker(Protocol):
+    """The wait point of the Raft task: a ``Waker`` whose task can wait for sockets and for the disk itself.
+
+    ``sleep`` and ``checkpoint`` may call the callbacks of ``start_persist`` and of any connection's
+    ``receive_each``. If a callback wakes the task, it continues without an iteration of Trio's scheduler.
+    """
+
+    @property
+    def task(self) -> trio.lowlevel.Task | None:
+        """The task that is in ``sleep`` and has not been woken, or None."""
+
+    def wake(self) -> None:
+        """End the current ``sleep``, if there is one. Call it from any task or callback, but no thread."""
+
+    async def run(self, loop: Callable[[], Awaitable[None]]) -> None:
+        """Call ``loop`` in the current task. Only ``loop`` may use the methods below.
+
+        It must not wait in any other way, because the connections may depend on it. When it ends, this waits
+        for a write that a disk thread has begun, even if cancelled.
+
+        Raises:
+            OSError: The process is out of file descriptors.
+        """
+
+    async def sleep(self) -> None:
+        """Wait until ``wake`` is called."""
+
+    async def checkpoint(self) -> None:
+        """Let the other tasks and the callbacks run, without waiting."""
+
+    def start_persist(self, file: DiskFile, offset: int, data: bytes, done: OnPersisted) -> None:
+        """Start ``file.persist`` and return. The previous call's ``done`` must have been called.
+
+        ``done`` is called later, from any task. An exception from it ends ``run``, possibly in a group.
+        """
+
+
+class PlainIoWaker(Waker):
+    """An ``IoWaker`` that leaves all I/O to other tasks, for the simulator and for hosts without epoll."""
+
+    __slots__ = ("_write", "_writer")
+
+    def __init__(self) -> None:
+        super().__init__()
+        # The arguments of the call of ``start_persist`` that has not finished.
+        self._write: tuple[DiskFile, int, bytes, OnPersisted] | None = None
+        # Where the task that performs the writes waits.
+        self._writer = Waker()
+
+    async def run(self, loop: Callable[[], Awaitable[None]]) -> None:
+        """As in ``IoWaker``."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._persist_each)
+            await loop()
+            nursery.cancel_scope.cancel()
+
+    async def checkpoint(self) -> None:
+        """As in ``IoWaker``."""
+        await trio.lowlevel.checkpoint()
+
+    def start_persist(self, file: DiskFile, offset: int, data: bytes, done: OnPersisted) -> None:
+        """As in ``IoWaker``."""
+        assert self._write is None, "writes must not overlap"
+        self._write = (file, offset, data, done)
+        self._writer.wake()
+
+    async def _persist_each(self) -> None:
+        while True:
+            if self._write is None:
+                await self._writer.sleep()
+            else:
+                await self._persist(*self._write)
+
+    async def _persist(self, file: DiskFile, offset: int, data: bytes, done: OnPersisted) -> None:
+        result: float | OSError
+        try:
+            result = await file.persist(offset, data)
+        except OSError as problem:
+            result = problem
+        self._write = None
+        done(result)
 
 
 #: A backend change: (bucket, key, value). A value of None deletes the key, which need not exist.
@@ -504,6 +595,8 @@ class World:
     environment: Mapping[str, str]
     compute: Compute = field(default_factory=InlineCompute)
     user_code: UserCode = field(default_factory=InlineUserCode, kw_only=True)
+    #: Creates the wait point of a Raft task.
+    new_waker: Callable[[], IoWaker] = field(default=PlainIoWaker, kw_only=True)
     descriptors: int = 1 << 20  # open file limit
     budget: WorkBudget = field(kw_only=True)  # shared by the tasks that do expensive work
     response_memory: ResponseMemory = field(default_factory=ResponseMemory, kw_only=True)

@@ -22,6 +22,7 @@ NOT_DRIVERS = {
     "net/real/datagram.py",
     "net/real/disk.py",
     "net/real/exec_check.py",
+    "net/real/io_waker.py",
     "net/real/launch.py",
     "net/real/poller.py",
     "net/common/portable.py",

@@ -47,6 +47,7 @@ __all__ = [
     "memory_usage",
     "network_bytes",
     "new_epoll",
+    "new_eventfd",
     "open_file",
     "open_files",
     "open_files_limit",
@@ -272,6 +273,12 @@ ACCEPT_AGAIN: Final = frozenset({
 def new_epoll() -> Any:
     """Return a ``select.epoll``. Requires ``HAS_EPOLL``."""
     return _select.epoll()
+
+
+def new_eventfd() -> int:
+    """Return the descriptor of a non-blocking counter; see eventfd(2). Requires ``HAS_EPOLL``."""
+    descriptor: int = _os.eventfd(0, _os.EFD_NONBLOCK | _os.EFD_CLOEXEC)
+    return descriptor
 
 
 def unix_family() -> int:

@@ -3,6 +3,8 @@
 Most clients send another request as soon as they get a response, so another append usually follows a commit.
 Piggybacking saves each follower a frame and a loop iteration. If no append follows within
 ``DELAY_ITERATIONS`` iterations (tens of microseconds each), the notification is sent separately.
+
+A leader without another proposal in progress does not wait: the iterations would cost more than the frame.
 """
 
 from __future__ import annotations
@@ -45,10 +47,10 @@ class CommitNotifier:
             outgoing.append(message)
         return outgoing
 
-    def end_iteration(self) -> list[Message]:
-        """Count a loop iteration and return the notifications that are due."""
+    def end_iteration(self, *, is_busy: bool) -> list[Message]:
+        """Count a loop iteration and return the notifications that are due: all, unless ``is_busy``."""
         self._iterations += 1
-        return [] if self._iterations < DELAY_ITERATIONS else self.release()
+        return [] if is_busy and self._iterations < DELAY_ITERATIONS else self.release()
 
     def release(self) -> list[Message]:
         """Remove and return all held notifications."""

@@ -1,7 +1,8 @@
 """The Raft driver: one task owns one Raft core, steps it with queued events, and executes its effects.
 
-Only the task in ``Node.run`` steps the core. Other tasks queue events and wake it: ticks, peer messages,
-client proposals and reads, completed disk writes. Each iteration steps all queued events and collects their
+Only the task in ``Node.run`` steps the core. Callbacks and other tasks queue events and wake it: ticks, peer
+messages, client proposals and reads, completed disk writes. While it waits, it may run the callbacks of the
+sockets and the disk itself (``net.world.IoWaker``). Each iteration steps all queued events and collects their
 effects. It then sends the messages that need no fsync, starts the next WAL write, applies committed entries,
 responds, and flushes each client connection once. Under load, one frame, fsync and flush carry many requests.
 
@@ -52,10 +53,9 @@ from tercet.core.raft.types import (
 )
 from tercet.core.rpc_errors import RpcError
 
-from ..common.wakeup import Waker
 from ..telemetry.metrics import histogram_of
 from ..work_budget import WorkBudget
-from ..world import World, stall
+from ..world import World
 from .apply import Applier, Subscriber, V2Subscriber
 from .commit_notify import CommitNotifier
 from .future import wait_applied
@@ -160,7 +160,8 @@ class Node:
         )  # fmt: skip
         self._reads = ReadIndexQueue(incarnation << 40)
         self._proposals = ProposalQueue(member_id, self._pending, limits.propose_bytes)
-        self._persister = Persister(storage, self._on_durable)
+        self._waker = world.new_waker()
+        self._persister = Persister(storage, self._waker, self._on_durable)
         self.disk_monitor = DiskMonitor(world.probe, self._persister, self._tick_seconds)
         self._installer = SnapshotInstaller(world.clock, self._persister)
         self._now = world.clock.monotonic()
@@ -171,7 +172,6 @@ class Node:
         self._stopped = False
         self._lease = state.config.read_only_lease
         self._ticked_until = self._now  # time accounted for by ticks (a lower bound)
-        self._waker = Waker()
         # Queued inputs other than proposals and reads.
         self._tick_due = False
         self._stall_seconds: float | None = None  # requested by a failpoint
@@ -421,7 +421,7 @@ class Node:
                 nursery.start_soon(self._persister.run)
                 nursery.start_soon(self._ticks)
                 nursery.start_soon(self._installer.run, self._install)
-                await self._loop()
+                await self._waker.run(self._loop)
         finally:
             self._stopped, self._proposal_limit = True, -1
             self._pending.fail_all(rpc_errors.STOPPED)
@@ -435,13 +435,19 @@ class Node:
             if self._idle() and not (self._fast_start and self._campaign_if_sole_voter()):
                 await self._waker.sleep()
             else:
-                await trio.lowlevel.checkpoint()
+                await self._waker.checkpoint()
             self._iterate()
             if self._commit_notifier:
-                self._outbox.send(self._commit_notifier.end_iteration())
+                self._outbox.send(self._commit_notifier.end_iteration(is_busy=bool(self._pending)))
             if self._stall_seconds:
-                seconds, self._stall_seconds = self._stall_seconds, None
-                await stall(self._world, seconds)
+                await self._stall(self._stall_seconds)
+
+    async def _stall(self, seconds: float) -> None:
+        """Do not step the core for a failpoint's ``seconds``, but keep serving the connections."""
+        self._stall_seconds = None
+        with self._world.clock.timeout(seconds):
+            while True:
+                await self._waker.sleep()
 
     def _campaign_if_sole_voter(self) -> bool:
         """Campaign immediately if this member is the sole voter. Called once the log is replayed."""

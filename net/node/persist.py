@@ -1,7 +1,8 @@
 """Group commit: collect hard state and entries during one fsync, and write them as the next WAL record.
 
-The Raft task calls ``enqueue`` and ``after`` without waiting. A separate task writes one batch at a time, in
-a disk thread, so batches grow with the load and a hung disk never blocks the event loop.
+The Raft task calls ``enqueue``, ``after`` and ``start`` without waiting. A disk thread writes one batch at a
+time, so batches grow with the load and a hung disk never blocks the event loop. Creating a WAL segment takes
+several disk operations, so a separate task writes the rare batch that needs one.
 
 Invariant: a message passed to ``after`` is sent only when everything queued before it is durable. A
 follower's AppendEntries response and a granted vote are such messages (Raft paper, figure 2).
@@ -18,8 +19,7 @@ import trio
 
 from tercet.core.raft.types import Entry, HardState, Message, SnapshotMeta
 
-from ..common.wakeup import Waker
-from ..world import Clock, Probe
+from ..world import Clock, IoWaker, Probe
 
 __all__ = ["DiskMonitor", "LogStorage", "Persister", "SnapshotInstaller", "WalBatch"]
 
@@ -28,6 +28,14 @@ class LogStorage(Protocol):
     """The part of ``net.storage.wal.Storage`` that the persister uses; raises when the disk fails."""
 
     async def append(self, hard_state: HardState | None, entries: tuple[Entry, ...]) -> None: ...
+
+    def start_append(
+        self,
+        waker: IoWaker,
+        hard_state: HardState | None,
+        entries: tuple[Entry, ...],
+        done: Callable[[], None],
+    ) -> bool: ...
 
 
 class WalBatch:
@@ -56,11 +64,12 @@ class WalBatch:
 class Persister:
     """Orders WAL writes. Calls ``durable(batch)`` once per batch, in order, after its fsync has returned."""
 
-    def __init__(self, storage: LogStorage, durable: Callable[[WalBatch], None]) -> None:
+    def __init__(self, storage: LogStorage, waker: IoWaker, durable: Callable[[WalBatch], None]) -> None:
         self._storage = storage
+        self._waker = waker  # of the Raft task
         self._durable = durable
-        self._next: WalBatch | None = None
-        self._waker = Waker()
+        self._next: WalBatch | None = None  # collects what is queued during a write
+        self._needs_segment = trio.Event()  # set if ``run`` has to write ``writing``
         #: The batch whose fsync has not returned yet; None: no write is in flight.
         self.writing: WalBatch | None = None
         #: While true, writes are queued but not started, because the log is being replaced.
@@ -91,21 +100,29 @@ class Persister:
         return True
 
     def start(self) -> None:
-        """Wake the writer task if a batch is queued."""
-        if self._next is not None and not self.paused:
-            self._waker.wake()
+        """Start writing the queued batch, unless a write is in flight. The Raft task calls this."""
+        batch = self._next
+        if batch is None or self.writing is not None or self.paused:
+            return
+        self._next = None
+        self.writing = batch
+        if not self._storage.start_append(self._waker, batch.hard_state, tuple(batch.entries), self._finish):
+            self._needs_segment.set()
 
     async def run(self) -> None:
-        """Write batches until cancelled. Disk errors propagate and must stop the node."""
+        """Write the batches that need a new segment, until cancelled. Disk errors must stop the node."""
         while True:
-            batch = self._next
-            if batch is None or self.paused:
-                await self._waker.sleep()
-                continue
-            self._next, self.writing = None, batch
-            await self._storage.append(batch.hard_state, tuple(batch.entries))
-            self.writing = None
-            self._durable(batch)
+            await self._needs_segment.wait()
+            self._needs_segment = trio.Event()
+            assert self.writing is not None
+            await self._storage.append(self.writing.hard_state, tuple(self.writing.entries))
+            self._finish()
+
+    def _finish(self) -> None:
+        batch = self.writing
+        assert batch is not None
+        self.writing = None
+        self._durable(batch)
 
 
 #: Warn when a write is pending for this long, and again each time the duration doubles.

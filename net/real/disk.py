@@ -12,6 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
+import outcome
 import trio
 
 from ..common import portable
@@ -65,15 +66,32 @@ class RealFile:
         await self._job(partial(portable.sync_data, self._open()))
 
     async def persist(self, offset: int, data: bytes) -> float:
-        def work() -> float:
-            started = time.monotonic()
-            _write_fully(self._descriptor, offset, data)
-            took = time.monotonic() - started
-            portable.sync_data(self._descriptor)
-            return took
-
         self._open()
-        return await self._job(work)
+        return await self._job(partial(self._write_and_sync, offset, data))
+
+    def start_persist(
+        self, offset: int, data: bytes, deliver: Callable[[outcome.Outcome[float]], None]
+    ) -> None:
+        """Start ``persist``. ``deliver`` may be called in a disk thread. Call ``end_job`` after it."""
+        self._threads.start(partial(self._write_and_sync, offset, data), deliver)
+        self._jobs += 1
+
+    def end_job(self) -> None:
+        """Note that a thread no longer uses the file, and perform a deferred ``close``."""
+        self._jobs -= 1
+        if self._close_later and not self._jobs:
+            self._close_later = False
+            self.close()
+
+    def _write_and_sync(self, offset: int, data: bytes) -> float:
+        took = self._timed_write(offset, data)
+        portable.sync_data(self._descriptor)
+        return took
+
+    def _timed_write(self, offset: int, data: bytes) -> float:
+        started = time.monotonic()
+        _write_fully(self._descriptor, offset, data)
+        return time.monotonic() - started
 
     def close(self) -> None:
         if self._descriptor < 0:
@@ -95,10 +113,7 @@ class RealFile:
         try:
             return await self._threads.run(work)
         finally:
-            self._jobs -= 1
-            if self._close_later and not self._jobs:
-                self._close_later = False
-                self.close()
+            self.end_job()
 
 
 class _NoFsyncFile(RealFile):
@@ -113,11 +128,16 @@ class _NoFsyncFile(RealFile):
         await trio.lowlevel.checkpoint()
 
     async def persist(self, offset: int, data: bytes) -> float:
-        started = time.monotonic()
-        self.write_at(offset, data)
-        took = time.monotonic() - started
+        self._open()
+        took = self._timed_write(offset, data)
         await trio.lowlevel.checkpoint()
         return took
+
+    def start_persist(
+        self, offset: int, data: bytes, deliver: Callable[[outcome.Outcome[float]], None]
+    ) -> None:
+        self._jobs += 1
+        deliver(outcome.capture(self._timed_write, offset, data))
 
 
 def _write_fully(descriptor: int, offset: int, data: bytes) -> None:

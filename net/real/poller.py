@@ -6,21 +6,26 @@ does not wait behind thousands of clients.
 
 The polling task runs in a nursery that one of the callers of ``receive_each`` opens. When that caller
 returns, the longest-waiting caller takes over; epoll is level-triggered, so no data is missed in between.
+
+While a member runs, its Raft task borrows both pollers and the polling tasks rest (``net.real.io_waker``).
 """
 
 from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, Final, TypeAlias
 
 import outcome
 import trio
 
 from ..common import portable
+from ..common.wakeup import Waker
 
-__all__ = ["notify_closing", "receive_each"]
+__all__ = ["Poller", "borrow", "notify_closing", "receive_each"]
 
 #: Connections per poll, and seconds before yielding to other tasks. Each may carry hundreds of requests.
 BATCH_SIZE: Final = 64
@@ -54,36 +59,57 @@ class _Reader:
             trio.lowlevel.reschedule(task)
 
 
-class _Poller:
-    """An epoll set and its readers, by descriptor. Closed when the last reader leaves."""
+class Poller:
+    """An epoll set and its readers, by descriptor. Closed when it has no reader and is not lent."""
 
     def __init__(self, spin_polls: int) -> None:
         self.closed = False
+        #: Whether a borrower calls ``serve`` instead of the polling task.
+        self.is_lent = False
         self._spin_polls = spin_polls
         self._served = 0  # receives in the previous batch
         self._epoll = portable.new_epoll()
+        self._ready: deque[tuple[int, int]] = deque()  # epoll events that were not served yet
         self._readers: dict[int, _Reader] = {}
         self._host: _Reader | None = None  # its caller has the nursery of the polling task
+        self._returned = Waker()  # where the polling task waits while the poller is lent
+
+    def fileno(self) -> int:
+        """Return a descriptor that is readable while one of the sockets is."""
+        descriptor: int = self._epoll.fileno()
+        return descriptor
 
     @trio.lowlevel.enable_ki_protection
     async def _poll(self) -> None:
         """Serve readable sockets until cancelled."""
         while True:
-            await trio.lowlevel.wait_readable(self._epoll.fileno())
-            more_until = time.monotonic() + LINGER_SECONDS
-            until = time.monotonic() + YIELD_SECONDS
-            served = 0
-            ready = self._epoll.poll(0, BATCH_SIZE)
-            while ready:
-                for descriptor, _ in ready:
-                    self._receive(descriptor)
-                    now = time.monotonic()
-                    if now > until:
-                        await trio.lowlevel.checkpoint()
-                        until = time.monotonic() + YIELD_SECONDS
-                served += len(ready)
-                ready = self._poll_again(served) if now < more_until else []
-            self._served = served
+            if self.is_lent:
+                await self._returned.sleep()
+            else:
+                await trio.lowlevel.wait_readable(self._epoll.fileno())
+                self.serve()
+
+    def serve(self) -> None:
+        """Serve readable sockets for ``YIELD_SECONDS`` at most. The rest come first in the next call."""
+        started = time.monotonic()
+        elapsed = 0.0
+        served = 0
+        ready = self._ready
+        if not ready:
+            ready.extend(self._epoll.poll(0, BATCH_SIZE))
+        while ready and elapsed <= YIELD_SECONDS:
+            self._receive(ready.popleft()[0])
+            served += 1
+            elapsed = time.monotonic() - started
+            if not ready and elapsed < LINGER_SECONDS:
+                ready.extend(self._poll_again(served))
+        self._served = served
+
+    def give_back(self) -> None:
+        """Let the polling task serve the sockets again."""
+        self.is_lent = False
+        self._returned.wake()
+        self._close_if_unused()
 
     def _poll_again(self, served: int) -> list[tuple[int, int]]:
         """Return the readable sockets; poll a few more times if the previous batch was larger."""
@@ -141,7 +167,10 @@ class _Poller:
         self._host = next(iter(self._readers.values()), None)
         if self._host is not None:
             self._host.wake()
-        else:
+        self._close_if_unused()
+
+    def _close_if_unused(self) -> None:
+        if self._host is None and not self.is_lent:
             self.closed = True
             trio.lowlevel.notify_closing(self._epoll.fileno())
             self._epoll.close()
@@ -179,19 +208,42 @@ class _Poller:
 
 
 #: The pollers of the current Trio run, by urgency.
-_pollers: trio.lowlevel.RunVar[dict[bool, _Poller]] = trio.lowlevel.RunVar("pollers")
+_pollers: trio.lowlevel.RunVar[dict[bool, Poller]] = trio.lowlevel.RunVar("pollers")
+
+
+def _open_poller(*, urgent: bool) -> Poller:
+    """Return a poller of the current Trio run. Raises ``OSError`` if there is no descriptor for a new one."""
+    pollers = _pollers.get({})
+    if urgent not in pollers or pollers[urgent].closed:
+        pollers[urgent] = Poller(spin_polls=0 if urgent else SPIN_POLLS)
+        _pollers.set(pollers)
+    return pollers[urgent]
 
 
 async def receive_each(sock: socket.socket, on_data: ReceiveCallback, *, urgent: bool) -> None:
     """See ``net.world.Connection.receive_each``."""
-    pollers = _pollers.get({})
-    if urgent not in pollers or pollers[urgent].closed:
-        try:
-            pollers[urgent] = _Poller(spin_polls=0 if urgent else SPIN_POLLS)
-        except OSError as problem:  # out of file descriptors
-            raise trio.BrokenResourceError(str(problem)) from problem
-        _pollers.set(pollers)
-    await pollers[urgent].receive_each(sock, on_data)
+    try:
+        poller = _open_poller(urgent=urgent)
+    except OSError as problem:
+        raise trio.BrokenResourceError(str(problem)) from problem
+    await poller.receive_each(sock, on_data)
+
+
+@contextmanager
+def borrow(*, urgent: bool) -> Iterator[Poller | None]:
+    """Yield a poller whose ``serve`` the caller must call whenever it is readable.
+
+    Yields None if another member in this Trio run has borrowed it. Raises ``OSError`` without a descriptor.
+    """
+    poller = _open_poller(urgent=urgent)
+    if poller.is_lent:
+        yield None
+        return
+    poller.is_lent = True
+    try:
+        yield poller
+    finally:
+        poller.give_back()
 
 
 def notify_closing(descriptor: int) -> None:

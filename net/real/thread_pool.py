@@ -1,9 +1,8 @@
 """A thread pool for blocking disk operations, with a low-overhead handoff.
 
-Every group commit waits for an fsync in a thread, so the round trip is on the write path. ``trio.to_thread``
-names the thread, copies the context and acquires a limiter, which costs 60 us of CPU and several scheduler
-iterations. This pool queues the job directly to an idle thread and wakes the task with one call, which costs
-28 us (both measured with an empty job).
+``trio.to_thread`` names the thread, copies the context and acquires a limiter, which costs 60 us of CPU and
+several scheduler iterations. This pool queues the job directly to an idle thread and wakes the task with one
+call, which costs 28 us (both measured with an empty job). WAL writes need no task: see ``start``.
 
 Idle threads exit after a timeout.
 """
@@ -14,6 +13,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Final, TypeVar
 
@@ -44,11 +44,9 @@ class DiskThreads:
             self._waiting.append(trio.lowlevel.current_task())
             await trio.lowlevel.wait_task_rescheduled(_deny_abort)
         self._busy += 1
-        try:
-            worker = self._idle.pop()
-        except IndexError:
-            worker = _Worker(self._idle)
-        worker.jobs.put((job, trio.lowlevel.current_task(), trio.lowlevel.current_trio_token()))
+        self.start(
+            job, partial(_reschedule, trio.lowlevel.current_trio_token(), trio.lowlevel.current_task())
+        )
         try:
             result: T = await trio.lowlevel.wait_task_rescheduled(_deny_abort)
         finally:
@@ -56,6 +54,21 @@ class DiskThreads:
             if self._waiting:
                 trio.lowlevel.reschedule(self._waiting.popleft())
         return result
+
+    def start(self, job: Callable[[], T], deliver: Callable[[outcome.Outcome[T]], None]) -> None:
+        """Run ``job`` in a thread immediately, even at the limit. That thread then calls ``deliver``."""
+        try:
+            worker = self._idle.pop()
+        except IndexError:
+            worker = _Worker(self._idle)
+        worker.jobs.put((job, deliver))
+
+
+def _reschedule(
+    token: trio.lowlevel.TrioToken, task: trio.lowlevel.Task, result: outcome.Outcome[Any]
+) -> None:
+    with suppress(trio.RunFinishedError):
+        token.run_sync_soon(trio.lowlevel.reschedule, task, result)
 
 
 def _deny_abort(_: Any) -> trio.lowlevel.Abort:
@@ -66,16 +79,14 @@ class _Worker:
     """A worker thread and its job queue. It adds itself to ``idle`` after each job."""
 
     def __init__(self, idle: list[_Worker]) -> None:
-        self.jobs: SimpleQueue[tuple[Callable[[], Any], trio.lowlevel.Task, trio.lowlevel.TrioToken]] = (
-            SimpleQueue()
-        )
+        self.jobs: SimpleQueue[tuple[Callable[[], Any], Callable[[Any], None]]] = SimpleQueue()
         self._idle = idle
         threading.Thread(target=self._work, name="disk", daemon=True).start()
 
     def _work(self) -> None:
         while True:
             try:
-                job, task, token = self.jobs.get(timeout=_IDLE_SECONDS)
+                job, deliver = self.jobs.get(timeout=_IDLE_SECONDS)
             except Empty:
                 try:
                     self._idle.remove(self)
@@ -84,6 +95,5 @@ class _Worker:
                 return
             result = outcome.capture(job)
             self._idle.append(self)
-            with suppress(trio.RunFinishedError):
-                token.run_sync_soon(trio.lowlevel.reschedule, task, result)
-            del job, task, token, result  # drop the references while idle
+            deliver(result)
+            del job, deliver, result  # drop the references while idle

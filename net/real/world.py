@@ -29,10 +29,11 @@ from ..telemetry.log_outputs import open_outputs
 from ..telemetry.log_queue import LogQueue
 from ..telemetry.log_rotation import Rotation
 from ..work_budget import WorkBudget
-from ..world import ReceiveLoop, World
+from ..world import PlainIoWaker, ReceiveLoop, World
 from .bind_errors import bind_error
 from .datagram import RealDatagramSocket
 from .disk import RealDisk, RealFile, RealLock
+from .io_waker import EpollIoWaker
 from .poller import notify_closing, receive_each
 
 if TYPE_CHECKING:
@@ -539,6 +540,7 @@ def real_world(
         probe=probe,
         environment=dict(os.environ) if environment is None else environment,
         compute=RealCompute(),
+        new_waker=EpollIoWaker if portable.HAS_EPOLL else PlainIoWaker,
         descriptors=portable.open_files_limit(),
         budget=WorkBudget(clock.monotonic),
     )

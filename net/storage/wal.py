@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import errno
 import posixpath
+from collections.abc import Callable
 from functools import partial
 
 import msgspec
@@ -36,7 +37,7 @@ from tercet.core.wal import (
 
 from ..config import default_wal_dir
 from ..telemetry.metrics import histogram_of
-from ..world import DiskFile, DiskLock, World, stall
+from ..world import DiskFile, DiskLock, IoWaker, World, stall
 
 __all__ = ["DirectoryLocked", "Recovered", "Storage", "StorageFailed", "failure"]
 
@@ -77,7 +78,7 @@ class Recovered(msgspec.Struct, frozen=True):
 
 
 class Storage:
-    """One member's open WAL. It is used by a single task; appends must not overlap."""
+    """One member's open WAL. Appends must not overlap."""
 
     def __init__(
         self, world: World, directory: str, lock: DiskLock, identity: Identity, capacity: int
@@ -167,7 +168,7 @@ class Storage:
         Raises:
             StorageFailed: The disk failed. The node must stop without acknowledging anything else.
         """
-        await self._begin()
+        self._begin()
         try:
             file, offset, data, position = self._encode(hard_state, entries)
             if position.offset > self._zeroed_to:
@@ -180,8 +181,36 @@ class Storage:
         except BaseException:
             self._failure = StorageFailed("an append was interrupted")
             raise
-        self._write_seconds.observe(write_seconds)
-        await self._end(position, hard_state, entries, started, offset)
+        self._end(position, hard_state, entries, started, write_seconds)
+
+    def start_append(
+        self,
+        waker: IoWaker,
+        hard_state: HardState | None,
+        entries: tuple[Entry, ...],
+        done: Callable[[], None],
+    ) -> bool:
+        """Like ``append``, but return immediately, and call ``done`` once the record is durable.
+
+        Returns False, having done nothing, if the record needs a new segment, which only ``append`` creates.
+
+        Raises:
+            StorageFailed: The log has failed earlier. If this write fails, ``waker.run`` raises the error.
+        """
+        file, offset, data, position = self._encode(hard_state, entries)
+        if position.offset > self._zeroed_to:
+            return False
+        self._begin()
+        started = self._world.clock.monotonic()
+
+        def on_persisted(result: float | OSError) -> None:
+            if isinstance(result, OSError):
+                raise self._fail(result) from result
+            self._end(position, hard_state, entries, started, result)
+            done()
+
+        waker.start_persist(file, offset, data, on_persisted)
+        return True
 
     async def restart_at(self, index: int, term: int, hard_state: HardState) -> None:
         """Discard the log and continue after ``index``, which an installed snapshot covers.
@@ -189,7 +218,7 @@ class Storage:
         Raises:
             StorageFailed: The disk failed. The next start finds either the old or the new log.
         """
-        await self._begin()
+        self._begin()
         try:
             await self._rotate(HEADER_BYTES)
             self._world.probe.point("wal.restart.rotated")
@@ -240,21 +269,22 @@ class Storage:
             self._file = None
         self._lock.release()
 
-    async def _begin(self) -> None:
+    def _begin(self) -> None:
         if self._failure is not None:
             raise StorageFailed(f"the log stopped earlier: {self._failure}", self._failure.errno)
         assert not self._appending, "appends must not overlap"
         self._appending = True
-        await stall(self._world, self._world.probe.point("wal.append.before"))
+        self._world.probe.point("wal.append.before")
 
-    async def _end(
+    def _end(
         self,
         position: Position,
         hard_state: HardState | None,
         entries: tuple[Entry, ...],
         started: float,
-        offset: int,
+        write_seconds: float,
     ) -> None:
+        size = position.offset - self._position.offset
         self._position = position
         if hard_state is not None:
             self._hard_state = hard_state
@@ -264,18 +294,19 @@ class Storage:
             if last > self._highest:
                 self._highest = last
                 self._segments[-1] = (self._segments[-1][0], last)
-        self.written_bytes += position.offset - offset
+        self.written_bytes += size
         self._appending = False
         probe = self._world.probe
         took = self._world.clock.monotonic() - started
+        self._write_seconds.observe(write_seconds)
         self._fsync_seconds.observe(took)
         if took > SLOW_SYNC_SECONDS:
             probe.log(
                 "warn", "slow fdatasync: the disk is slow, and may cost this member its leadership",
-                took=f"{took:.3f}s", expected=f"{SLOW_SYNC_SECONDS:g}s", bytes=position.offset - offset,
+                took=f"{took:.3f}s", expected=f"{SLOW_SYNC_SECONDS:g}s", bytes=size,
             )  # fmt: skip
-        probe.count("etcd_disk_wal_write_bytes_total", position.offset - offset)
-        await stall(self._world, probe.point("wal.append.after"))
+        probe.count("etcd_disk_wal_write_bytes_total", size)
+        probe.point("wal.append.after")
 
     def _fail(self, problem: OSError) -> StorageFailed:
         self._failure = failure("append", self._directory, problem)

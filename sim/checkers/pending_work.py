@@ -62,7 +62,8 @@ BACKGROUND_TASKS: Final = frozenset({
     "Committer.run", "ConnectionLimiter.accept_loop", "CorruptionCheck._expire_captures",
     "CorruptionCheck.run", "Fanout.run", "Flusher.run", "Leader.run", "LeaderCalls.run", "LeaseExpirer.run",
     "LeaseService.run", "MachineService.run", "MaintenanceService.run", "Node._ticks", "Node.run",
-    "Peers.run", "Persister.run", "Queries.run", "ReadScheduler.run", "RequestMemory.run",
+    "Peers.run", "Persister.run", "PlainIoWaker._persist_each",
+    "Queries.run", "ReadScheduler.run", "RequestMemory.run",
     "ResponseMemory._close_stalled", "ResponseMemory.run", "Rollout.run", "Router.run", "Services.run",
     "SnapshotDriver.run", "SnapshotInstaller.run", "V2Router.run", "VersionMonitor.run",
     "WatchService._monitor_leader", "WatchService._monitor_permissions", "WatchService.run",
@@ -211,8 +212,8 @@ class _Member:
             if has_input or (node.leader_id and (node._proposals.ready or node._reads.has_waiting)):
                 yield "Node sleeps although it has input"
             persister = node._persister
-            if persister._next is not None and persister._waker.task is not None and not persister.paused:
-                yield "Persister sleeps although a write is queued"
+            if persister._next is not None and persister.writing is None and not persister.paused:
+                yield "Node sleeps although a write is queued"
         committer = self._committer
         if committer._waker.task is not None:
             machine = node.machine

@@ -56,6 +56,7 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     "DiskMonitor": "stalled_seconds",
     "OpenViews": "_limits",
     "Persister": "_next writing paused",
+    "PlainIoWaker": "_write",
     "SnapshotInstaller": "_pending",
     "SnapshotReceiver": "_partial _busy",
     "SnapshotSender": "_sending _limit",

@@ -72,6 +72,7 @@ def test_every_method_of_the_world_has_a_contract_test() -> None:
                 for name, interface in get_type_hints(World).items()
                 if interface in _INTERFACES
             }
+            recorders["new_waker"] = lambda: _Recorder(world.new_waker(), interfaces.IoWaker, used)
             return body(replace(world, **recorders))
 
         run_in_world(recorded, seed=11)

@@ -21,7 +21,7 @@ from tercet.core.raft.types import (
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.node.node import Limits, Node
-from tercet.net.world import Clock, World
+from tercet.net.world import Clock, IoWaker, World
 
 from ..simulated_host import run_in_world
 
@@ -37,17 +37,41 @@ class HeldStorage:
         self.written: list[tuple[HardState | None, tuple[Entry, ...]]] = []
         self.gate = trio.Event()
         self.gate.set()
-        self.failure: Exception | None = None
+        self.failure: OSError | None = None
+        self.needs_segment = False  # if set, ``start_append`` declines
 
     def hold(self) -> None:
         self.gate = trio.Event()
 
     async def append(self, hard_state: HardState | None, entries: tuple[Entry, ...]) -> None:
         self.written.append((hard_state, entries))
+        await self.persist(0, b"")
+
+    def start_append(
+        self,
+        waker: IoWaker,
+        hard_state: HardState | None,
+        entries: tuple[Entry, ...],
+        done: Callable[[], None],
+    ) -> bool:
+        def on_persisted(result: float | OSError) -> None:
+            if isinstance(result, OSError):
+                raise result
+            done()
+
+        if self.needs_segment:
+            return False
+        self.written.append((hard_state, entries))
+        waker.start_persist(cast("Any", self), 0, b"", on_persisted)
+        return True
+
+    async def persist(self, offset: int, data: bytes) -> float:
+        """Act as the log's file."""
         await self.gate.wait()
         if self.failure is not None:
             raise self.failure
         await trio.lowlevel.checkpoint()
+        return 0.0
 
 
 class FakeOutbox:

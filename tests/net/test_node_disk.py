@@ -23,8 +23,10 @@ from ..simulated_host import run_in_world
 from .node_bench import Bench, HeldStorage, on_bench
 
 
-def test_proposals_during_fsync_share_next_record_and_wait_for_it() -> None:
+@pytest.mark.parametrize("needs_segment", [False, True])
+def test_proposals_during_fsync_share_next_record_and_wait_for_it(needs_segment: bool) -> None:
     async def test(bench: Bench) -> None:
+        bench.storage.needs_segment = needs_segment
         bench.storage.hold()
         bench.storage.written.clear()
         for key in (b"a", b"b"):
@@ -142,21 +144,24 @@ def test_messages_wait_for_newest_pending_wal_batch() -> None:
     async def main(world: World) -> None:
         storage = HeldStorage()
         finished: list[WalBatch] = []
-        persister = Persister(storage, finished.append)
+        waker = world.new_waker()
+        persister = Persister(storage, waker, finished.append)
         reply = HeartbeatReply(sender=1, to=2, term=1)
-        assert not persister.after((reply,))
-        storage.hold()
-        persister.enqueue(HardState(1, 2, 0), (), 1)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(persister.run)
-            await world.clock.sleep(0.001)
+
+        async def loop() -> None:
+            assert not persister.after((reply,))
+            storage.hold()
+            persister.enqueue(HardState(1, 2, 0), (), 1)
+            persister.start()
             assert persister.after((reply,))
             persister.enqueue(None, (Entry(1, 1),), 1)
             assert persister.after((reply, reply))
             storage.gate.set()
-            await world.clock.sleep(0.001)
-            assert [len(batch.messages) for batch in finished] == [1, 2]
-            assert persister.idle
-            nursery.cancel_scope.cancel()
+            while not persister.idle:
+                persister.start()
+                await waker.checkpoint()
+
+        await waker.run(loop)
+        assert [len(batch.messages) for batch in finished] == [1, 2]
 
     run_in_world(main)

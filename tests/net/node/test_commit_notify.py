@@ -24,7 +24,7 @@ def test_append_replaces_a_pending_commit_notification() -> None:
     notifier = CommitNotifier()
     assert notifier.hold([notice(5), notice(5, to=3)]) == []
     assert notifier.hold([append(5)]) == [append(5)]
-    assert [notifier.end_iteration() for _ in range(DELAY_ITERATIONS)] == [
+    assert [notifier.end_iteration(is_busy=True) for _ in range(DELAY_ITERATIONS)] == [
         *[[]] * (DELAY_ITERATIONS - 1),
         [notice(5, to=3)],
     ]
@@ -34,7 +34,13 @@ def test_append_replaces_a_pending_commit_notification() -> None:
 def test_stale_append_leaves_the_newest_notification_pending() -> None:
     notifier = CommitNotifier()
     assert notifier.hold([notice(5), notice(6), append(5)]) == [append(5)]
-    assert [notifier.end_iteration() for _ in range(DELAY_ITERATIONS)][-1] == [notice(6)]
+    assert [notifier.end_iteration(is_busy=True) for _ in range(DELAY_ITERATIONS)][-1] == [notice(6)]
+
+
+def test_a_leader_without_other_proposals_notifies_in_the_same_iteration() -> None:
+    notifier = CommitNotifier()
+    assert notifier.hold([notice(5)]) == []
+    assert notifier.end_iteration(is_busy=False) == [notice(5)]
 
 
 def test_regular_and_lost_heartbeats_are_not_delayed() -> None:

@@ -18,6 +18,9 @@ class Log:
         self._clock = clock
         self._seen = seen
 
+    def start_append(self, *arguments: object) -> bool:
+        return False  # leave every write to ``append``
+
     async def append(self, hard_state: HardState | None, entries: tuple[Entry, ...]) -> None:
         self._seen.append(f"write {entries[0].index}")
         await self._clock.sleep(1.0)
@@ -26,7 +29,9 @@ class Log:
 
 async def _install_while_writing(world: World) -> list[str]:
     seen: list[str] = []
-    persister = Persister(Log(world.clock, seen), lambda batch: None)
+    persister: Persister = Persister(
+        Log(world.clock, seen), world.new_waker(), lambda batch: persister.start()
+    )
     installer = SnapshotInstaller(world.clock, persister)
 
     def enqueue(index: int) -> None:

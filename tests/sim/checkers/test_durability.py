@@ -20,7 +20,7 @@ from tercet.net.node.node import Node
 from tercet.net.node.persist import Persister, WalBatch
 from tercet.net.storage.committer import Committer
 from tercet.net.storage.wal import Storage
-from tercet.net.world import Backend, World
+from tercet.net.world import Backend, DiskFile, IoWaker, OnPersisted, PlainIoWaker, World
 from tercet.sim.checkers import restart
 from tercet.sim.checkers.durable_state import DurableMember
 from tercet.sim.cluster import Cluster
@@ -35,33 +35,46 @@ from .. import load
 
 
 def _without_sync(monkeypatch: pytest.MonkeyPatch) -> None:
+    def start_persist(
+        self: PlainIoWaker, file: DiskFile, offset: int, data: bytes, done: OnPersisted
+    ) -> None:
+        file.write_at(offset, data)
+        done(0.0)
+
     async def append(self: Storage, hard_state: HardState | None, entries: tuple[Entry, ...]) -> None:
-        await self._begin()
+        self._begin()
         file, offset, data, position = self._encode(hard_state, entries)
         if position.offset > self._zeroed_to:
             await self._rotate(position.offset - offset)
             file, offset, data, position = self._encode(hard_state or self._hard_state, entries)
         file.write_at(offset, data)
-        await self._end(position, hard_state, entries, self._world.clock.monotonic(), offset)
+        self._end(position, hard_state, entries, self._world.clock.monotonic(), 0.0)
 
+    monkeypatch.setattr(PlainIoWaker, "start_persist", start_persist)
     monkeypatch.setattr(Storage, "append", append)
 
 
 def _persisted_before_fsync_returns(monkeypatch: pytest.MonkeyPatch) -> None:
     """The fsync is in flight and will succeed, but the core must not rely on that."""
 
-    async def append(self: Storage, hard_state: HardState | None, entries: tuple[Entry, ...]) -> None:
+    def start_append(
+        self: Storage,
+        waker: IoWaker,
+        hard_state: HardState | None,
+        entries: tuple[Entry, ...],
+        done: Callable[[], None],
+    ) -> bool:
         if entries and self in loops:
             loops[self].post_event(Persisted(entries[-1].index, entries[-1].term, entries[-1].term))
-        await original(self, hard_state, entries)
+        return original(self, waker, hard_state, entries, done)
 
     def init(self: Node, world: World, **parts: Any) -> None:
         loops[parts["storage"]] = self
         original_init(self, world, **parts)
 
     loops: dict[Storage, Node] = {}
-    original, original_init = Storage.append, Node.__init__
-    monkeypatch.setattr(Storage, "append", append)
+    original, original_init = Storage.start_append, Node.__init__
+    monkeypatch.setattr(Storage, "start_append", start_append)
     monkeypatch.setattr(Node, "__init__", init)
 
 
@@ -150,7 +163,7 @@ def test_planted_durability_bug_is_detected(
 
 
 def test_stepping_the_core_from_a_second_task_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    def on_durable(self: Node, batch: WalBatch) -> None:  # runs in the persister's task
+    def on_durable(self: Node, batch: WalBatch) -> None:  # runs in the task that waited for the disk
         original(self, batch)
         self._iterate()
 

@@ -1,0 +1,137 @@
+"""The ``IoWaker`` of ``net.world`` on Linux: the Raft task waits for sockets and WAL writes itself.
+
+The task waits for one epoll set, which contains:
+
+- the two pollers of ``net.real.poller``, for peers and for clients;
+- an eventfd that the disk thread signals when a write is durable;
+- an eventfd that other tasks signal in ``wake``.
+
+So a message or a completed fsync costs one iteration of Trio's scheduler, including the step of the core.
+
+The pollers belong to the Trio run. If it has several members, the first one serves the sockets of all.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack, closing
+from typing import Any, Final
+
+import outcome
+import trio
+
+from ..common import portable
+from ..world import DiskFile, OnPersisted
+from .disk import RealFile
+from .poller import borrow
+
+__all__ = ["EpollIoWaker"]
+
+#: Writing this to an eventfd makes it readable, until it is read.
+_SIGNAL: Final = (1).to_bytes(8, sys.byteorder)
+
+
+class EpollIoWaker:
+    """See ``net.world.IoWaker``. It has descriptors only while ``run`` is running."""
+
+    def __init__(self) -> None:
+        #: The task that is in ``sleep`` and has not been woken.
+        self.task: trio.lowlevel.Task | None = None
+        # Whether that task waits for the epoll set, rather than running a callback.
+        self._is_blocked = False
+        # The epoll set, and what to call when one of its descriptors is readable.
+        self._epoll: Any = None
+        self._handlers: dict[int, Callable[[], None]] = {}
+        # The eventfds for ``wake`` and for the disk thread.
+        self._woken = -1
+        self._written = -1
+        # The file and the callback of the write in flight.
+        self._write: tuple[RealFile, OnPersisted] | None = None
+        # The result of that write. The disk thread sets it before it signals ``_written``.
+        self._result: outcome.Outcome[float] | None = None
+
+    @trio.lowlevel.enable_ki_protection
+    async def run(self, loop: Callable[[], Awaitable[None]]) -> None:
+        self._written = portable.new_eventfd()
+        try:
+            with ExitStack() as resources:
+                self._open(resources)
+                await loop()
+        finally:
+            # The pollers are given back by now, so a hung disk does not block the other users of this run.
+            if self._write is not None:
+                with trio.CancelScope(shield=True):
+                    await trio.lowlevel.wait_readable(self._written)
+            try:
+                if self._write is not None:
+                    self._on_written()
+            finally:
+                os.close(self._written)
+
+    def _open(self, resources: ExitStack) -> None:
+        self._epoll = resources.enter_context(closing(portable.new_epoll()))
+        self._woken = portable.new_eventfd()
+        resources.callback(os.close, self._woken)
+        self._handlers = {self._woken: self._on_woken, self._written: self._on_written}
+        resources.callback(self._handlers.clear)
+        for urgent in (True, False):
+            poller = resources.enter_context(borrow(urgent=urgent))
+            if poller is not None:
+                self._handlers[poller.fileno()] = poller.serve
+        for descriptor in self._handlers:
+            self._epoll.register(descriptor, portable.EPOLLIN)
+
+    @trio.lowlevel.enable_ki_protection
+    def wake(self) -> None:
+        if self.task is not None:
+            self.task = None
+            if self._is_blocked:
+                os.write(self._woken, _SIGNAL)
+
+    async def sleep(self) -> None:
+        self.task = trio.lowlevel.current_task()
+        try:
+            while self.task is not None:
+                self._is_blocked = True
+                await trio.lowlevel.wait_readable(self._epoll.fileno())
+                self._is_blocked = False
+                self._serve()
+        finally:
+            self.task = None
+
+    async def checkpoint(self) -> None:
+        await trio.lowlevel.checkpoint()
+        self._serve()
+
+    def _serve(self) -> None:
+        for descriptor, _ in self._epoll.poll(0, len(self._handlers)):
+            self._handlers[descriptor]()
+
+    def _on_woken(self) -> None:
+        os.read(self._woken, len(_SIGNAL))
+
+    def start_persist(self, file: DiskFile, offset: int, data: bytes, done: OnPersisted) -> None:
+        assert self._write is None, "writes must not overlap"
+        assert isinstance(file, RealFile)
+        file.start_persist(offset, data, self._deliver)
+        self._write = (file, done)  # only now: if no thread could be started, ``run`` must not wait for one
+
+    def _deliver(self, result: outcome.Outcome[float]) -> None:
+        """Pass the result of a write to the Raft task. Called in the disk thread."""
+        self._result = result
+        os.write(self._written, _SIGNAL)
+
+    def _on_written(self) -> None:
+        os.read(self._written, len(_SIGNAL))
+        assert self._write is not None and self._result is not None
+        file, done = self._write
+        self._write = None
+        file.end_job()
+        result: float | OSError
+        try:
+            result = self._result.unwrap()
+        except OSError as problem:
+            result = problem
+        done(result)
