@@ -86,6 +86,7 @@ net/node/node.py:
   Node.run: The simulator records every step.
   Node._step: The simulator records every step.
   Node._loop: Only the failpoints of real members return a delay. The simulator stalls the host instead.
+  Node._stall: Only the failpoints of real members return a delay. The simulator stalls the host instead.
   Node._campaign_if_sole_voter: A sole voter always wins within two election timeouts.
   Node.propose_internal: A background task must propose while its member shuts down, which is rare.
 net/node/peer_calls.py:
