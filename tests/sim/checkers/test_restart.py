@@ -60,6 +60,7 @@ def test_planted_recovery_bug_is_detected(
     plant: Callable[[pytest.MonkeyPatch], None], rule: str, words: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(monkeypatch)
+    monkeypatch.setitem(restart.RATES, "a backend commit", 1.0)  # one client causes few commits
     (found,) = load.run(1, schedule=(), knobs={}, clients=1, until=4.0)[0].violations
     assert found.property == rule
     assert words in found.detail
