@@ -21,7 +21,7 @@ from typing import Final
 import trio
 
 from tercet.core.errors import Corruption
-from tercet.core.raft.types import Unreachable
+from tercet.core.raft.types import MemberDown, Unreachable
 from tercet.core.trace import Header
 from tercet.core.wire.peer import HelloReject
 
@@ -284,6 +284,12 @@ class _Member:
         node.on_applied.append(lambda: self._snapshots.on_applied(node.applied_index))
         peers.on_removed = self._confirm_removal
         peers.on_lost = lambda member_id: node.post_event(Unreachable(member_id))
+        peers.on_refused = self._on_refused
+
+    def _on_refused(self, member_id: int) -> None:
+        # A leader whose own connection is still open is running, even if its port has become unreachable.
+        if member_id == self.node.leader_id and not self._peer_server.is_connected(member_id):
+            self.node.post_event(MemberDown(member_id))
 
     async def run(self, listeners: Listeners, task_status: trio.TaskStatus[RunningMember]) -> None:
         """Run until cancelled or removed, then shut down gracefully. A failure skips the graceful

@@ -3,7 +3,8 @@
 When its election timeout elapses, a node first checks whether it could win (PreVote), so a partitioned node
 does not force a new term when it rejoins. A node that heard from a leader within the minimum election timeout
 rejects RequestVote. A leader that has not heard from a quorum for that long steps down (CheckQuorum).
-Together, these rules keep a working leader in place and remove an isolated one.
+Together, these rules keep a working leader in place and remove an isolated one. A follower that learns
+that the leader's process has exited does not wait for the whole timeout (``member_down``).
 
 A candidate sends RequestVote only after its own vote is durable, and a voter responds only after votedFor is
 durable. Otherwise a crash could let a node vote twice in one term.
@@ -20,7 +21,7 @@ from .log import Log
 from .progress import Progress, ProgressState
 from .quorum import VoteResult
 from .state import EffectsBuilder, Leadership, Lease, RaftState, election_timeout
-from .types import Role, Tick, TimeoutNow, VoteReply, VoteRequest
+from .types import MemberDown, Role, Tick, TimeoutNow, VoteReply, VoteRequest
 
 __all__ = [
     "become_follower",
@@ -30,6 +31,7 @@ __all__ = [
     "log_up_to_date",
     "may_campaign",
     "may_vote",
+    "member_down",
     "on_timeout_now",
     "on_vote_reply",
     "on_vote_request",
@@ -53,6 +55,28 @@ def tick(state: RaftState, event: Tick, out: EffectsBuilder) -> RaftState:
     if elapsed >= state.election_timeout and not leader_lease.guard_active(state):
         return campaign(state, out)
     return replace(state, election_elapsed=elapsed)
+
+
+def member_down(state: RaftState, event: MemberDown, out: EffectsBuilder) -> RaftState:
+    """Forget a leader that has exited, and campaign as soon as its heartbeat is overdue.
+
+    If the report is wrong, the leader's next message restores the timer, and the voters that still hear it
+    reject the PreVote. A promise not to vote (``leader_lease``) stays in force.
+    """
+    if state.leadership is not None or event.member != state.leader_id:
+        return state
+    state = replace(state, leader_id=0)
+    config = state.config
+    voters = sorted({*state.configuration.voters, *state.configuration.outgoing} - {event.member})
+    # Without PreVote, one wrong report would raise the term, and so depose a leader that has a quorum.
+    if not config.pre_vote or config.node_id not in voters:
+        return state
+    # The promises of the other voters may end one tick after that of this node.
+    earliest = max(config.heartbeat_ticks, state.election_elapsed + state.lease_guard) + 1
+    # All followers get the report at once, and would split the vote. They take turns, two ticks apart,
+    # because their ticks are not aligned.
+    timeout = earliest + 2 * voters.index(config.node_id)
+    return replace(state, election_timeout=min(timeout, state.election_timeout))
 
 
 def _leader_tick(state: RaftState, leadership: Leadership, out: EffectsBuilder) -> RaftState:

@@ -13,6 +13,9 @@ may be served once that index is applied. Three conditions make this safe:
 Reads that arrive while a round is in flight are batched into the next one. A follower forwards the request to
 the leader. If the response is lost, the driver retries with a new context.
 
+A follower creates its request after the read began, so the request proves what its heartbeat response would:
+that it had not moved on to a later term. If the follower and the leader are a quorum, no round is needed.
+
 Source: Ongaro's thesis, section 6.4.
 """
 
@@ -27,6 +30,7 @@ from .types import ReadIndex, ReadIndexReply, ReadIndexRequest, ReadState
 
 __all__ = [
     "confirm",
+    "confirms_leadership",
     "drop",
     "leader_is_ready",
     "on_read_index_reply",
@@ -63,7 +67,20 @@ def on_read_index_request(state: RaftState, message: ReadIndexRequest, out: Effe
     if state.leadership is None:
         out.reject("read/not-leader", f"context {message.context} of {message.sender}")
         return state
+    if leader_is_ready(state) and confirms_leadership(state, message):
+        _respond(state, PendingRead(message.sender, message.context, state.commit_index, 0), out)
+        return state
     return _add_read(state, message.sender, message.context, out)
+
+
+def confirms_leadership(state: RaftState, request: ReadIndexRequest) -> bool:
+    """Return whether the request alone proves that no later leader existed when its read began."""
+    if request.term != state.current_term:
+        return False
+    # Leader 1 and learner 4 are partitioned from voters 2 and 3, which elect a leader and commit a write. The
+    # request of 4 still has the term of 1. So does that of a voter, if it is one of five.
+    both = (state.config.node_id, request.sender)
+    return quorum.vote_result(state.configuration, both) == quorum.VoteResult.WON
 
 
 def on_read_index_reply(state: RaftState, message: ReadIndexReply, out: EffectsBuilder) -> RaftState:

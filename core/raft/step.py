@@ -36,6 +36,7 @@ from .types import (
     HardState,
     HeartbeatReply,
     HeartbeatRequest,
+    MemberDown,
     Message,
     Persisted,
     Propose,
@@ -230,6 +231,7 @@ _EVENTS: dict[type, _Handler] = {
     SnapshotInstalled: snapshot.installed,
     SnapshotSent: snapshot.sent,
     Unreachable: replication.unreachable,
+    MemberDown: election.member_down,
 }
 
 _MESSAGES: dict[type, _Handler] = {

@@ -27,6 +27,7 @@ __all__ = [
     "HardState",
     "HeartbeatReply",
     "HeartbeatRequest",
+    "MemberDown",
     "Message",
     "Natural",
     "Persisted",
@@ -378,6 +379,12 @@ class Unreachable(_Event, frozen=True, array_like=True, tag="Unreachable"):
     member: int
 
 
+class MemberDown(_Event, frozen=True, array_like=True, tag="MemberDown"):
+    """The process of ``member`` seems to have exited. This is a hint, and safety does not depend on it."""
+
+    member: int
+
+
 Event: TypeAlias = (
     Tick
     | Receive
@@ -391,6 +398,7 @@ Event: TypeAlias = (
     | SnapshotInstalled
     | SnapshotSent
     | Unreachable
+    | MemberDown
 )
 
 

@@ -7,7 +7,7 @@ import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 import click
 from rich.console import Console
@@ -18,6 +18,9 @@ from tercet.net.cli.ctl.latency_files import write_latencies
 from .compare import Row, compare
 from .h2load import Load, LoadFailed, parse_load
 from .targets import TargetFailed, command_of
+
+if TYPE_CHECKING:
+    from .scale import ScaleRow
 
 __all__ = ["bench"]
 
@@ -62,6 +65,8 @@ def _members(_: click.Context, __: click.Parameter, value: str) -> list[int]:
 @click.option("--v2", is_flag=True, help="Measure the v2 API instead; both servers get --enable-v2.")
 @click.option("--kubernetes", is_flag=True,
               help="Measure CPU time under the loads of a Kubernetes API server instead.")  # fmt: skip
+@click.option("--failover", is_flag=True,
+              help="Measure the time from a leader's failure to the next write instead.")  # fmt: skip
 @click.option("--self", "own", is_flag=True,
               help="Measure the simulator, the explorer and the checkers instead.")  # fmt: skip
 @click.option("--scale", is_flag=True, help="Measure large numbers of keys, watchers and leases instead.")
@@ -92,6 +97,7 @@ def bench(
     rounds: int,
     v2: bool,
     kubernetes: bool,
+    failover: bool,
     own: bool,
     scale: bool,
     machines: bool,
@@ -113,6 +119,8 @@ def bench(
                 rows = _machine_rows(loads, seconds, rounds, status.update)
             elif scale:
                 rows = _scale_rows(_targets(against, v2), counts, status.update)
+            elif failover:
+                rows = _failover_rows(_targets(against, v2), rounds, status.update)
             elif kubernetes:
                 rows = _kubernetes_rows(_targets(against, v2), seconds, rounds, status.update)
             else:
@@ -210,7 +218,17 @@ def _machine_rows(loads: list[Load], seconds: float, rounds: int, progress: _Pro
 def _scale_rows(targets: tuple[str, str], counts: dict[str, int], progress: _Progress) -> _Rows:
     from .scale import measure_scale
 
-    for row in measure_scale(targets, counts, progress):
+    return _comparison_rows(measure_scale(targets, counts, progress))
+
+
+def _failover_rows(targets: tuple[str, str], rounds: int, progress: _Progress) -> _Rows:
+    from .failover import measure_failover
+
+    return _comparison_rows(measure_failover(targets, rounds, progress))
+
+
+def _comparison_rows(measured: Iterator[ScaleRow]) -> _Rows:
+    for row in measured:
         ours, theirs = (f"{figure:,.2f}" for figure in row.figures)
         yield row.as_json(), {
             "what": row.what, "unit": row.unit, "tercet": ours, "reference": theirs,

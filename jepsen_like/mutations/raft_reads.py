@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 
@@ -9,12 +10,16 @@ from msgspec.structs import replace
 
 from tercet.core.raft import Config, RaftState, leader_lease, read_index
 from tercet.core.raft.state import EffectsBuilder, Leadership, PendingRead
+from tercet.core.raft.types import Message, ReadIndex, ReadIndexRequest
 from tercet.sim.model.exhaustive.scope import Scope
 
-from .mutation import Mutation, replaced
+from .mutation import Mutation, replaced, rerouted
 
-__all__ = ["MUTATIONS"]
+__all__ = ["MUTATIONS", "reads_sent_to_all_voters", "request_term_ignored"]
 
+_step = importlib.import_module("tercet.core.raft.step")  # the package exports a function of that name
+_original_newer_term = _step._newer_term
+_original_confirms = read_index.confirms_leadership
 _original_ready = read_index.leader_is_ready
 _original_enter = read_index._add_read
 
@@ -89,6 +94,58 @@ def _read_without_quorum() -> AbstractContextManager[None]:
     return replaced(read_index, "_add_read", _confirm_immediately)
 
 
+def _ask_all_voters(state: RaftState, event: ReadIndex, out: EffectsBuilder) -> RaftState:
+    if state.leadership is not None or not state.leader_id:
+        return read_index.read_index(state, event, out)
+    node_id = state.config.node_id
+    for voter in state.configuration.voters:
+        if voter != node_id:
+            out.send += (
+                ReadIndexRequest(sender=node_id, to=voter, term=state.current_term, context=event.context),
+            )
+    return state
+
+
+def reads_sent_to_all_voters() -> AbstractContextManager[None]:
+    """Let a follower's read reach deposed leaders too. This alone is harmless: its term deposes them."""
+    return rerouted(_step._EVENTS, ReadIndex, _ask_all_voters)
+
+
+def _keep_term_for_reads(state: RaftState, message: Message, out: EffectsBuilder) -> RaftState | None:
+    if type(message) is ReadIndexRequest:
+        return state
+    after: RaftState | None = _original_newer_term(state, message, out)
+    return after
+
+
+def _confirms_in_any_term(state: RaftState, request: ReadIndexRequest) -> bool:
+    return _original_confirms(state, replace(request, term=state.current_term))
+
+
+@contextmanager
+def request_term_ignored() -> Iterator[None]:
+    """Omit the leader's term checks. This alone is harmless: a follower asks only the leader of its term."""
+    with (
+        replaced(_step, "_newer_term", _keep_term_for_reads),
+        replaced(read_index, "confirms_leadership", _confirms_in_any_term),
+    ):
+        yield
+
+
+@contextmanager
+def _follower_read_ignores_term() -> Iterator[None]:
+    with reads_sent_to_all_voters(), request_term_ignored():
+        yield
+
+
+def _any_sender_confirms(state: RaftState, request: ReadIndexRequest) -> bool:
+    return request.term == state.current_term
+
+
+def _follower_read_without_quorum() -> AbstractContextManager[None]:
+    return replaced(read_index, "confirms_leadership", _any_sender_confirms)
+
+
 MUTATIONS = (
     Mutation(
         "read-before-term-commit",
@@ -147,5 +204,21 @@ MUTATIONS = (
         "a partitioned leader, a write at the new leader, and a read at the old one",
         _read_without_quorum,
         scope=Scope(terms=2, entries=0, reads=1),
+    ),
+    Mutation(
+        "follower-read-ignores-term",
+        "Raft 6.4",
+        "A follower sends its read to every voter, and a leader confirms it without comparing their terms.",
+        "a deposed leader that has not noticed, and a read at a follower of the new one",
+        _follower_read_ignores_term,
+        scope=Scope(terms=2, entries=0, reads=1),
+    ),
+    Mutation(
+        "follower-read-without-quorum",
+        "Raft 6.4",
+        "A leader confirms a forwarded read immediately, even if it and the sender are not a quorum.",
+        "a learner or one of five voters that is partitioned with the leader, and a read there",
+        _follower_read_without_quorum,
+        outside="4 nodes in 2 terms, about 20 moves",
     ),
 )

@@ -60,6 +60,7 @@ from .apply import Applier, Subscriber, V2Subscriber
 from .commit_notify import CommitNotifier
 from .future import wait_applied
 from .interfaces import Outbox, Snapshots
+from .leader_change import LeaderChange
 from .observer import ApplyObserver
 from .pending import Done, PendingProposals
 from .persist import DiskMonitor, LogStorage, Persister, SnapshotInstaller, WalBatch
@@ -160,6 +161,8 @@ class Node:
         )  # fmt: skip
         self._reads = ReadIndexQueue(incarnation << 40)
         self._proposals = ProposalQueue(member_id, self._pending, limits.propose_bytes)
+        #: Ends the requests that a former leader has left without a response.
+        self.leader_change = LeaderChange(self._pending, self._proposals)
         self._waker = world.new_waker()
         self._persister = Persister(storage, self._waker, self._on_durable)
         self.disk_monitor = DiskMonitor(world.probe, self._persister, self._tick_seconds)
@@ -535,6 +538,8 @@ class Node:
         self._proposal_limit = -1 if behind or self.is_learner else self.limits.max_request_bytes
         if self._soft_state is not None:
             self._notify_soft_state()
+        if self.leader_change.is_in_progress:
+            self.failed_proposals += self.leader_change.advance(self._state, self._now)
         self._reads.release(applier.applied_index)
         self._flush()
 
@@ -572,6 +577,8 @@ class Node:
             record(event, effects, transition.state)
         raft.check_transition(before, transition.state)  # before any effect leaves this member
         if effects is not raft.NO_EFFECTS:
+            if transition.state.current_term != before.current_term:
+                self.leader_change.begin(before, self._now)
             self._collect_effects(effects)
 
     def _collect_effects(self, effects: Effects) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeAlias
 
+import trio
+
 from tercet.core import rpc_errors
 
 from ..handler_errors import status_of
@@ -34,6 +36,8 @@ class PeerCalls:
         self._probe = probe
         self._node = node
         self._handlers: dict[str, Handler] = {}
+        self._forwarded: dict[trio.CancelScope, int] = {}  # the calls of ``forward``, with their receivers
+        node.leader_change.on_replaced.append(self._abandon_former_leaders)
 
     def register(self, method: str, handler: Handler) -> None:
         """Serve ``method`` with ``handler``."""
@@ -46,7 +50,22 @@ class PeerCalls:
             raise rpc_errors.NO_LEADER.with_traceback(None)
         if leader_id == self._node.member_id:
             return await self.serve(method, payload)
-        return await self.call_member(leader_id, method, payload, CALL_SECONDS)
+        return await self.forward(leader_id, method, payload, CALL_SECONDS)
+
+    async def forward(self, leader_id: int, method: str, payload: bytes, timeout: float) -> bytes:
+        """Like ``call_member``, but raise TIMEOUT_LEADER_FAIL as soon as that leader has been replaced."""
+        with trio.CancelScope() as scope:
+            self._forwarded[scope] = leader_id
+            try:
+                return await self.call_member(leader_id, method, payload, timeout)
+            finally:
+                del self._forwarded[scope]
+        raise rpc_errors.TIMEOUT_LEADER_FAIL.with_traceback(None)
+
+    def _abandon_former_leaders(self, leader_id: int) -> None:
+        for scope, receiver in self._forwarded.items():
+            if receiver != leader_id:
+                scope.cancel()
 
     async def serve(self, method: str, payload: bytes) -> bytes:
         """Pass a call to its handler. An unexpected exception fails it, as it would a client's call."""

@@ -6,7 +6,7 @@ other class can reach the callbacks.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import TypeAlias
 
 from tercet.core.machine import ApplyResult
@@ -35,6 +35,9 @@ class PendingProposals:
 
     def __len__(self) -> int:
         return len(self._proposals)
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._proposals)
 
     def __contains__(self, sequence: int) -> bool:
         return sequence in self._proposals

@@ -105,6 +105,10 @@ class ProposalQueue:
         """Return the sequence numbers of the queued writes."""
         return map(self.sequence_of, self.entries)
 
+    def all_sequences(self) -> set[int]:
+        """Return the sequence numbers of the queued writes and membership changes."""
+        return {*self.sequences(), *(self.sequence_of(change.context) for change in self.changes)}
+
     def _awaited(self, data: bytes) -> bool:
         return self.sequence_of(data) in self._pending
 

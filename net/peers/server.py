@@ -177,6 +177,10 @@ class PeerServer:
             decoder.bytes_max = FRAME_BYTES_MAX
             await self._snapshot_handler(hello.sender, connection, decoder)
 
+    def is_connected(self, member_id: int) -> bool:
+        """Return whether a connection on which the member has sent a frame is still open."""
+        return member_id in self._accepted
+
     def disconnect(self, member_id: int) -> None:
         """Close a removed member's connections. It learns of its removal when it redials."""
         for connection in self._accepted.pop(member_id, ()):

@@ -8,6 +8,9 @@ ones do not linger.
 A member that cannot reach a peer, but receives its pings, asks it for a reverse connection: the peer dials,
 and the two then swap roles. So one working direction is enough, as in etcd, also for snapshots.
 
+A lost connection does not show that the peer has exited. A refusal to connect again at the same URL does
+(``on_refused``): the host is up, and nothing listens there any more.
+
 Each method has its own window of calls per peer, and further calls queue here. So a peer never rejects a call
 for its load, and calls that wait for the log do not delay those of another method, such as lease renewals.
 
@@ -86,6 +89,7 @@ class Peer:
         self.advertised_urls: tuple[str, ...] = ()  # URLs from its hello, possibly newer than the membership
         self.other_urls: tuple[str, ...] = ()  # of all members, once one of them has responded in its place
         self.reached_at = ("", 0)  # the URL and the ``lap`` of the last attempt to dial that succeeded
+        self.was_listening = False  # whether the last attempt to dial, other than for a snapshot, succeeded
         self.openings: dict[bool, Opening] = {}  # by whether the connection is for a snapshot
         self.reverse_dials: set[bool] = set()  # likewise: the reverse connections that are being dialed
         self.reverse_connections = 0  # dialed at its request, including ``reverse_dials``
@@ -151,7 +155,7 @@ class _PendingCall:
 
 
 def _ignore_lost(member_id: int) -> None:
-    """Do nothing; the default ``on_lost``."""
+    """Do nothing; the default ``on_lost`` and ``on_refused``."""
 
 
 def _ignore_removed() -> None:
@@ -198,6 +202,8 @@ class Peers:
         self.sent = Traffic()
         #: Called with the member ID when a connection is lost.
         self.on_lost: Callable[[int], None] = _ignore_lost
+        #: Called with the member ID when the URL of a lost connection refuses the next one.
+        self.on_refused: Callable[[int], None] = _ignore_lost
         #: Called when a peer reports that this member was removed.
         self.on_removed: Callable[[], None] = _ignore_removed
         #: Serves a reverse connection that this member has dialed, like one that it has accepted.
@@ -354,9 +360,16 @@ class Peers:
         while True:
             lap = peer.lap
             url = peer.next_url()
+            was_listening = peer.was_listening
+            peer.was_listening = False
             try:
-                return await self._dial(peer, url, lap, opening, snapshot=False)
+                await self._dial(peer, url, lap, opening, snapshot=False)
+                peer.was_listening = True
+                return
             except (OSError, trio.ClosedResourceError) as error:
+                # A URL that has never worked, or a firewall that rejects this direction, proves nothing.
+                if was_listening and isinstance(error, ConnectionRefusedError):
+                    self.on_refused(peer.member_id)
                 reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
                 refused = False
             except PeerProtocolError as error:

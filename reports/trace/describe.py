@@ -22,6 +22,7 @@ from tercet.core.raft import (
     Event,
     HeartbeatReply,
     HeartbeatRequest,
+    MemberDown,
     Message,
     Persisted,
     Propose,
@@ -211,6 +212,8 @@ def event_text(event: Event, name: Name) -> Phrase:
             return done if ok else "snapshot transfer to {0} failed", name(member)
         case Unreachable(member=member):
             return "lost the connection to {0}", name(member)
+        case MemberDown(member=member):
+            return "{0} has closed its connections and refuses new ones", name(member)
 
 
 def consequences(

@@ -20,6 +20,7 @@ from tercet.core.raft import (
     Applied,
     Configuration,
     Event,
+    MemberDown,
     ProposeConfChange,
     RaftState,
     Receive,
@@ -399,7 +400,13 @@ class _ViewBuilder:
 
 #: Administrative requests and their results, which are always shown.
 _ADMIN_EVENTS = (
-    ProposeConfChange | TransferLeader | SnapshotReady | SnapshotInstalled | SnapshotSent | Unreachable
+    ProposeConfChange
+    | TransferLeader
+    | SnapshotReady
+    | SnapshotInstalled
+    | SnapshotSent
+    | Unreachable
+    | MemberDown
 )
 
 _KINDS = {

@@ -225,6 +225,8 @@ class _Moves:
         yield self._rng.choice(
             (types.SnapshotSent(self._peer, self._rarely()), types.Unreachable(self._peer))
         )
+        if self._peer == state.leader_id:
+            yield types.MemberDown(self._peer)
 
     def _unexpected(self) -> Iterator[Event]:
         """Yield a message that is misdirected, comes from a removed member, or reports a lost entry."""

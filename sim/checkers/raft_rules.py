@@ -403,5 +403,9 @@ def _check_reads(step: _Step) -> None:
         )
         current = _has_committed_own_term(after) and index >= floor
         _require(current, rule, "a read waits for the leader's commit index, and for a commit in its term")
-        backed = _has_lease(new) or is_quorum(after.configuration, _confirmers(after, new, number))
+        confirmers = _confirmers(after, new, number)
+        if type(message) is ReadIndexRequest and message.term == after.current_term:
+            if (message.sender, message.context) == (asker, context):  # it was sent after the read began
+                confirmers.append(asker)
+        backed = _has_lease(new) or is_quorum(after.configuration, confirmers)
         _require(backed, rule, "a read needs a valid lease, or a quorum round that began after its request")

@@ -38,9 +38,9 @@ ETCD_SCENARIOS: Final[dict[str, tuple[str, ...]]] = {
     "confchange_v2_add_single_explicit": ("change_joint_explicit", "change_joint_single"),
     "confchange_v2_replace_leader": ("change_replaces_leader", "change_new_leader_leaves"),
     "confchange_v2_replace_leader_stepdown": ("change_replaces_leader",),
-    "forget_leader": (),  # ForgetLeader is not supported (see docs/reference/names.md)
-    "forget_leader_prevote_checkquorum": (),  # ForgetLeader: voting despite a live leader
-    "forget_leader_read_only_lease_based": (),  # ForgetLeader: etcd ignores it when leases are enabled
+    "forget_leader": ("early_election",),
+    "forget_leader_prevote_checkquorum": ("early_election", "early_election_wrong_report"),
+    "forget_leader_read_only_lease_based": ("early_election_lease",),
     "heartbeat_resp_recovers_from_probing": ("flow_unreachable", "flow_lost_append"),
     "lagging_commit": ("flow_lagging_commit",),
     "prevote": ("pre_vote_old_log", "returns_without_pre_vote"),

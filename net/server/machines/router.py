@@ -175,7 +175,7 @@ class Router:
         outcomes: list[Response | RpcError] = [rpc_errors.STOPPED] * len(batch)
         try:
             payload = msgspec.msgpack.encode([waiting[0] for waiting in batch])
-            data = await self._parts.peer_calls.call_member(
+            data = await self._parts.peer_calls.forward(
                 leader_id, _METHOD, payload, self._node.limits.request_timeout
             )
             outcomes = [response or _rpc_error(error) for response, error in _decode_responses(data)]

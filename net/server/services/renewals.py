@@ -93,8 +93,8 @@ class Renewals:
         self._queue = FairQueue[_Part]()  # authorized, but not forwarded yet
         self._singles = FairQueue[tuple[_Progress, int]]()  # to be repeated alone
         self._pending = Shares()  # renewals in either queue or in a call
-        # The calls in flight, by the leader at their start. Calls to a leader that has become unreachable
-        # take seconds to fail, and must not fill the window of its successor.
+        # The calls in flight, by the leader at their start. Calls to a former leader may wait for an
+        # election timeout, and must not fill the window of its successor.
         self._calls: Counter[int] = Counter()
         self._single_calls: Counter[int] = Counter()
         self._waker = Waker()

@@ -28,6 +28,8 @@ def enabled_events(scope: Scope, local: NodeModel) -> tuple[Kind, ...]:
         kinds.append(Kind.CAMPAIGN)
     if leads:
         kinds += [Kind.PROPOSE, Kind.BEAT, Kind.READ, Kind.CHANGE, Kind.TRANSFER]
+    elif state.leader_id:
+        kinds.append(Kind.READ)
     if local.pending:
         kinds.append(Kind.SYNC)
     if local.stalled:

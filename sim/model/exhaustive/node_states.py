@@ -18,6 +18,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from tercet.core.raft import ReadIndexRequest
+
 from .interning import Effect, Interner, ViolationInfo, is_echo
 from .scope import IoMode, Kind, budget_unit, full_budget
 
@@ -163,12 +165,14 @@ class NodeStates:
             if position and message == inbox[position - 1]:
                 continue
             label = interner.receivers[message] << 8 | message << 16
-            rest = inbox if lasting else inbox[:position] + inbox[position + 1 :]
+            # Each delivery of a forwarded read may start a round, so a lasting one has no bound.
+            stays = lasting and type(interner.messages[message]) is not ReadIndexRequest
+            rest = inbox if stays else inbox[:position] + inbox[position + 1 :]
             for effect in interner.effects(node, Kind.DELIVER, message):
                 if _is_noop(effect, node) or (lasting and is_echo(effect, node)):
                     continue
                 yield from self._step(label, budget, node, rest, effect, 0, 0)
-                if budget & 15 * _DUPLICATES and not lasting:
+                if budget & 15 * _DUPLICATES and not stays:
                     twice = label | 1 << 7
                     yield from self._step(twice, budget, node, inbox, effect, _DUPLICATES, 0)
 

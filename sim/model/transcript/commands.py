@@ -15,6 +15,7 @@ complete immediately except after ``disk hold``, and messages are delivered only
     compact NODE [KEEP]                      snapshot the applied state and retain KEEP entries
     report FROM->TO ok|failed                the result of the last snapshot transfer
     unreachable NODE MEMBER
+    down NODE MEMBER
     deliver [FROM->TO] | settle              one message; or all until none is in flight
                                              FROM->TO#2: the second oldest on that link
     go [STEPS]                               deliver the oldest message; if there is none, tick all nodes
@@ -52,6 +53,7 @@ from tercet.core.raft import (
     Entry,
     EntryKind,
     HardState,
+    MemberDown,
     Message,
     ProgressState,
     Propose,
@@ -297,6 +299,9 @@ class Transcript:
 
     def _do_unreachable(self, args: list[str]) -> None:
         self.env.step(self.env.node(args[0]), Unreachable(self.env.node(args[1])))
+
+    def _do_down(self, args: list[str]) -> None:
+        self.env.step(self.env.node(args[0]), MemberDown(self.env.number(args[1])))
 
     # --- messages -------------------------------------------------------------------------------------
 

@@ -49,6 +49,8 @@ command = explore_command(lambda name: resolve_mutation(name).apply())
         Scope(terms=1, entries=1, pre_vote=True),
         Scope(nodes=2, terms=2, entries=2, crashes=1),
         Scope(nodes=1, terms=2, entries=1, crashes=1, reads=1, slow_writes=1),
+        Scope(nodes=2, terms=2, entries=0, reads=1),
+        Scope(nodes=2, joining=1, terms=1, entries=0, reads=1, changes=(((ChangeKind.ADD_LEARNER, 3),),)),
     ],
 )
 def test_core_is_valid_in_every_interleaving(scope: Scope) -> None:
