@@ -211,6 +211,7 @@ MUTATIONS = (
         "A follower sends its read to every voter, and a leader confirms it without comparing their terms.",
         "a deposed leader that has not noticed, and a read at a follower of the new one",
         _follower_read_ignores_term,
+        nodes=3,
         scope=Scope(terms=2, entries=0, reads=1),
     ),
     Mutation(
