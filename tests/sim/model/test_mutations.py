@@ -25,9 +25,11 @@ NEAR: Final[Mapping[str, int]] = {
     "campaign-with-unapplied-conf": 500,
     "outgoing-voter-no-campaign": 550,
     "ack-from-old-session": 6100,
-    "heartbeat-commit-unchecked": 60,
+    "heartbeat-commit-unchecked": 2220,
     "leader-lease-too-long": 800,
-    "lease-from-own-timeout": 3450,
+    "lease-from-own-timeout": 9440,
+    "follower-read-ignores-term": 1350,
+    "follower-read-without-quorum": 230,
     "overlapping-snapshots": 820,
 }
 
