@@ -94,7 +94,7 @@ def _read_without_quorum() -> AbstractContextManager[None]:
     return replaced(read_index, "_add_read", _confirm_immediately)
 
 
-def _ask_all_voters(state: RaftState, event: ReadIndex, out: EffectsBuilder) -> RaftState:
+def _send_to_all_voters(state: RaftState, event: ReadIndex, out: EffectsBuilder) -> RaftState:
     if state.leadership is not None or not state.leader_id:
         return read_index.read_index(state, event, out)
     node_id = state.config.node_id
@@ -108,7 +108,7 @@ def _ask_all_voters(state: RaftState, event: ReadIndex, out: EffectsBuilder) -> 
 
 def reads_sent_to_all_voters() -> AbstractContextManager[None]:
     """Let a follower's read reach deposed leaders too. This alone is harmless: its term deposes them."""
-    return rerouted(_step._EVENTS, ReadIndex, _ask_all_voters)
+    return rerouted(_step._EVENTS, ReadIndex, _send_to_all_voters)
 
 
 def _keep_term_for_reads(state: RaftState, message: Message, out: EffectsBuilder) -> RaftState | None:
@@ -124,7 +124,7 @@ def _confirms_in_any_term(state: RaftState, request: ReadIndexRequest) -> bool:
 
 @contextmanager
 def request_term_ignored() -> Iterator[None]:
-    """Omit the leader's term checks. This alone is harmless: a follower asks only the leader of its term."""
+    """Omit the leader's term checks. This alone is harmless: a follower queries only its own leader."""
     with (
         replaced(_step, "_newer_term", _keep_term_for_reads),
         replaced(read_index, "confirms_leadership", _confirms_in_any_term),

@@ -4,7 +4,7 @@ Their outcome is unknown, and a proposal is never sent again: the former leader 
 still pass it on. A proposal ends once this member has applied an entry of the new term. By then it has
 applied all that the new leader has inherited, so a proposal that survived has its result.
 
-A leader that was heard from just before the term changed is probably transferring its leadership. It has one
+A leader that sent a message just before the term changed is probably transferring its leadership. It has one
 election timeout to respond to its calls, and to pass on the proposals that it holds.
 """
 
@@ -41,7 +41,7 @@ class LeaderChange:
         self._submitted = [sequence for sequence in self._pending if sequence not in queued]
         self._wait_until = now
         config = before.config
-        if before.leadership is not None or _hears_leader(before):
+        if before.leadership is not None or _has_live_leader(before):
             self._wait_until += config.election_ticks * config.tick_ms / 1000
         self._is_announced = False
         self.is_in_progress = True
@@ -62,5 +62,5 @@ class LeaderChange:
         return self._pending.fail(submitted, rpc_errors.TIMEOUT_LEADER_FAIL)
 
 
-def _hears_leader(state: RaftState) -> bool:
+def _has_live_leader(state: RaftState) -> bool:
     return state.leader_id != 0 and state.election_elapsed <= state.config.election_ticks // 2

@@ -69,7 +69,7 @@ def test_election_waits_for_the_timeout(fault: str, options: dict[str, Any]) -> 
 
 @pytest.mark.parametrize("members", [3, 5])
 def test_flapping_links_do_not_depose_a_leader(members: int) -> None:
-    """All of its connections are reset at once, and stay down for several heartbeats."""
+    """All of its connections are reset together, and stay down for several heartbeats."""
 
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader, followers = await settled(sim, cluster)
