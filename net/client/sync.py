@@ -91,6 +91,7 @@ class SyncClient:
                 raise AttributeError(f"'SyncClient' object has no attribute {name!r}", name=name, obj=self)
             method = partial(self._proxy._call, name)
             method.__doc__ = getattr(Client, name).__doc__
+            setattr(self, name, method)  # later lookups do not get here
             return method
 
         def __dir__(self) -> list[str]:

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from contextvars import ContextVar
@@ -25,10 +26,11 @@ from functools import partial
 from math import inf
 from types import TracebackType
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import trio
 
-from .bridge import BodyFailed, HeldScope, ItemBuffer, needs_proxy
+from .bridge import BodyFailed, HeldScope, ItemBuffer, are_plain, is_async_method, needs_proxy
 from .trio_thread import CannotWait, ClientClosed, Deadline, Notifier, Operation, Stalled, TrioThread
 
 __all__ = ["AsyncioScope"]
@@ -53,28 +55,104 @@ def _on_asyncio(loop: asyncio.AbstractEventLoop, function: Callable[..., object]
         loop.call_soon_threadsafe(function, *arguments)
 
 
+def _call_for(loop: asyncio.AbstractEventLoop, function: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
+    """On Trio: call an async function for a task of ``loop``."""
+    _CALLER_LOOP.set(loop)
+    return function()
+
+
 def _resolve(slot: asyncio.Future[bool], woken: bool) -> None:
     if not slot.done():
         slot.set_result(woken)
 
 
+class _Slots:
+    """The futures on which the tasks of one asyncio loop wait for Trio. They share wake-ups and a timer.
+
+    A slot's result is True if Trio has woken it, and False if its time has passed.
+    """
+
+    def __init__(self) -> None:
+        #: The open slots and the loop's time at which each expires, oldest first.
+        self._expiries: dict[asyncio.Future[bool], float] = {}
+        #: The time of the last timer that was set. It is not cancelled, so that later slots can use it.
+        self._timer_at = -inf
+        #: The slots that Trio has woken and the loop has not resolved yet.
+        self._woken: deque[asyncio.Future[bool]] = deque()
+        #: The loop is going to run ``_deliver``.
+        self._is_delivery_due = False
+
+    def open(self, loop: asyncio.AbstractEventLoop, seconds: float) -> asyncio.Future[bool]:
+        """Return a new slot that expires after ``seconds``."""
+        slot: asyncio.Future[bool] = loop.create_future()
+        now = loop.time()
+        self._expiries[slot] = now + seconds
+        if not now < self._timer_at <= now + seconds:
+            self._set_timer(loop, now + seconds)
+        return slot
+
+    def close(self, slot: asyncio.Future[bool]) -> None:
+        """Forget a slot. The garbage collector may call this in any thread."""
+        del self._expiries[slot]
+
+    def wake(self, slot: asyncio.Future[bool]) -> None:
+        """From another thread: resolve a slot."""
+        self._woken.append(slot)
+        if not self._is_delivery_due:
+            self._is_delivery_due = True
+            _on_asyncio(slot.get_loop(), self._deliver)
+
+    def _deliver(self) -> None:
+        self._is_delivery_due = False
+        while self._woken:
+            _resolve(self._woken.popleft(), True)
+
+    def _set_timer(self, loop: asyncio.AbstractEventLoop, time: float) -> None:
+        loop.call_at(time, self._expire, loop, time)
+        self._timer_at = time
+
+    def _expire(self, loop: asyncio.AbstractEventLoop, time: float) -> None:
+        self._deliver()  # a KeyboardInterrupt may have ended the last delivery
+        if time != self._timer_at:  # another timer has replaced this one
+            return
+        self._timer_at = -inf
+        now = max(time, loop.time())  # a timer can fire early by the resolution of the clock
+        next_expiry = inf
+        for slot, expiry in self._expiries.copy().items():
+            if expiry <= now:
+                _resolve(slot, False)
+            else:
+                next_expiry = min(next_expiry, expiry)
+        if next_expiry < inf:
+            self._set_timer(loop, next_expiry)
+
+
 class _BridgeThread(TrioThread):
     """A Trio loop in a thread, for asyncio callers."""
 
-    stopped_by: asyncio.Task[Any] | None = None
+    def __init__(self, timeout: float) -> None:
+        super().__init__(timeout)
+        #: The task that has called ``aclose``.
+        self.stopped_by: asyncio.Task[Any] | None = None
+        #: The slots of each loop that has waited for this thread.
+        self._slots: WeakKeyDictionary[asyncio.AbstractEventLoop, _Slots] = WeakKeyDictionary()
 
     async def until(self, condition: Callable[[], bool], source: Notifier) -> None:
         """Wait until ``source`` makes ``condition`` true, and yield at least once. See ``Deadline``."""
         loop, deadline = _running_loop(), Deadline(self)
+        slots = self._slots.get(loop)
+        if slots is None:
+            slots = self._slots[loop] = _Slots()
         while True:
-            slot: asyncio.Future[bool] = loop.create_future()
-            wake = partial(_on_asyncio, loop, _resolve, slot, True)
+            slot = slots.open(loop, deadline.interval)
+            wake = partial(slots.wake, slot)
             source.waiters.add(wake)
-            timer = loop.call_later(0 if condition() else deadline.interval, _resolve, slot, False)
+            if condition():
+                loop.call_soon(_resolve, slot, False)
             try:
                 woken = await slot
             finally:
-                timer.cancel()
+                slots.close(slot)
                 source.waiters.discard(wake)
             if condition():
                 return
@@ -99,12 +177,7 @@ class _BridgeThread(TrioThread):
     async def run(self, function: Callable[[], Awaitable[Any]]) -> Any:
         """Run an async function on Trio, and return its result."""
         loop = _running_loop()
-
-        async def run_for_caller() -> Any:
-            _CALLER_LOOP.set(loop)
-            return await function()
-
-        operation = Operation(self, run_for_caller)
+        operation = Operation(self, partial(_call_for, loop, function))
         operation.start()
         await self.wait_for(operation, operation.is_done)
         return operation.result()
@@ -172,13 +245,13 @@ class AsyncioProxy:
             return to_asyncio(self._thread, found)
 
         def call(*arguments: Any, **options: Any) -> Any:
-            given = {key: self._to_trio(value) for key, value in options.items()}
-            bound = partial(found, *map(self._to_trio, arguments), **given)
-            return (
-                self._await(bound)
-                if inspect.iscoroutinefunction(found)
-                else to_asyncio(self._thread, bound())
-            )
+            if not are_plain(arguments, options):
+                arguments = tuple(map(self._to_trio, arguments))
+                options = {key: self._to_trio(value) for key, value in options.items()}
+            bound = partial(found, *arguments, **options)
+            if is_async_method(found):
+                return self._await(bound)
+            return to_asyncio(self._thread, bound())
 
         return call
 

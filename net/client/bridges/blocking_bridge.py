@@ -31,7 +31,7 @@ from typing import Any
 import outcome
 import trio
 
-from .bridge import HeldScope, ItemBuffer, needs_proxy
+from .bridge import HeldScope, ItemBuffer, are_plain, is_async_method, needs_proxy
 from .trio_thread import (
     BlockingWait,
     CannotWait,
@@ -317,22 +317,38 @@ class BlockingProxy:
         return self._wrap(session, found)
 
     def _call(self, name: str, /, *arguments: Any, **options: Any) -> Any:
-        def bind(session: _Session, wait: BlockingWait | None = None) -> Callable[[], Any]:
-            method = getattr(self._target(session), name)
-
-            def convert(parameter: int | str, value: Any) -> Any:
-                if callable(value) and parameter in _async_callbacks(method.__func__):
-                    return self._to_async(session, wait, value)
-                return value._target(session) if isinstance(value, BlockingProxy) else value
-
-            given = {key: convert(key, value) for key, value in options.items()}
-            return partial(method, *starmap(convert, enumerate(arguments)), **given)
-
         session = self._connector.session()
-        if inspect.iscoroutinefunction(getattr(self._target(session), name)):
+        method = getattr(self._target(session), name)
+        if is_async_method(method):
             wait = BlockingWait(session)
-            return self._wrap(session, session.run(bind(session, wait), wait))
-        return self._wrap(session, bind(session)(), lambda session: bind(session)())
+            function = self._bind(session, wait, method, arguments, options)
+            return self._wrap(session, session.run(function, wait))
+
+        def build(session: _Session) -> Any:
+            method = getattr(self._target(session), name)
+            return self._bind(session, None, method, arguments, options)()
+
+        return self._wrap(session, build(session), build)
+
+    def _bind(
+        self,
+        session: _Session,
+        wait: BlockingWait | None,
+        method: Any,
+        arguments: tuple[Any, ...],
+        options: dict[str, Any],
+    ) -> Callable[[], Any]:
+        """Bind arguments to a method, for use on Trio: unwrap proxies and make callbacks async."""
+        if are_plain(arguments, options):
+            return partial(method, *arguments, **options)
+
+        def convert(parameter: int | str, value: Any) -> Any:
+            if callable(value) and parameter in _async_callbacks(method.__func__):
+                return self._to_async(session, wait, value)
+            return value._target(session) if isinstance(value, BlockingProxy) else value
+
+        given = {key: convert(key, value) for key, value in options.items()}
+        return partial(method, *starmap(convert, enumerate(arguments)), **given)
 
     def _to_async(self, session: _Session, wait: BlockingWait | None, value: Callable[..., Any]) -> Any:
         """Make a callback async. It runs in the thread of ``wait``; None: in a worker thread."""

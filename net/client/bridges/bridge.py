@@ -11,14 +11,17 @@ from __future__ import annotations
 import inspect
 from collections import deque
 from collections.abc import Callable
-from functools import cache, partial
-from typing import Any
+from functools import cache, lru_cache, partial
+from types import MethodType
+from typing import Any, Final
 
 import trio
 
 from .trio_thread import Operation, TrioThread
 
-__all__ = ["BodyFailed", "HeldScope", "ItemBuffer", "needs_proxy"]
+__all__ = ["BodyFailed", "HeldScope", "ItemBuffer", "are_plain", "is_async_method", "needs_proxy"]
+
+_PLAIN_TYPES: Final = frozenset({str, bytes, int, float, bool, type(None)})
 
 
 class BodyFailed(Exception):
@@ -31,6 +34,21 @@ def needs_proxy(kind: type) -> bool:
     if hasattr(kind, "__aenter__") or hasattr(kind, "__anext__"):
         return True
     return any(inspect.iscoroutinefunction(getattr(kind, name, None)) for name in dir(kind))
+
+
+def are_plain(arguments: tuple[Any, ...], options: dict[str, Any]) -> bool:
+    """Return whether a call's arguments are all strings, numbers or None, which need no conversion."""
+    return _PLAIN_TYPES.issuperset(map(type, (*arguments, *options.values())))
+
+
+def is_async_method(method: Any) -> bool:
+    """Like ``inspect.iscoroutinefunction``, but faster for bound methods."""
+    if type(method) is MethodType:
+        return _is_async_function(method.__func__)
+    return inspect.iscoroutinefunction(method)
+
+
+_is_async_function = lru_cache(maxsize=256)(inspect.iscoroutinefunction)
 
 
 class HeldScope(Operation):

@@ -151,6 +151,8 @@ class TrioThread(Notifier, Unpicklable):
         self._failure: BaseException | None = None
         self._jobs: deque[Callable[[], object]] = deque()
         self._sockets: _WakeupSockets | None = None
+        #: A value of ``responses`` after which a wake-up was sent. One is enough for all jobs until the next.
+        self._woken_after = -1
         self._nursery: trio.Nursery
         self._cancel_scope = trio.CancelScope()
         self._launched = threading.Lock()  # acquired once and never waited for
@@ -231,11 +233,15 @@ class TrioThread(Notifier, Unpicklable):
         if self.ended or self.guard.forked:  # a child process may have reused the socket's descriptor
             return
         self._jobs.append(function)
-        if (sockets := self._sockets) is not None:
-            try:  # noqa: SIM105 - ``suppress`` costs 0.3 us per call
-                sockets.writer.send(b"\0")
-            except BlockingIOError:
-                pass
+        responses = self.responses
+        sockets = self._sockets
+        if sockets is None or responses == self._woken_after:
+            return
+        try:  # noqa: SIM105 - ``suppress`` costs 0.3 us per call
+            sockets.writer.send(b"\0")
+        except BlockingIOError:
+            pass
+        self._woken_after = responses  # only now, because a signal handler may prevent the send
 
     def start_soon(self, function: Callable[[], Awaitable[object]]) -> None:
         """Start a background task, unless the loop is stopping. If the task raises, the loop fails."""
@@ -303,8 +309,10 @@ class TrioThread(Notifier, Unpicklable):
             for _ in range(len(self._jobs)):
                 self._jobs.popleft()()
             await trio.lowlevel.wait_readable(wakeups)
-            with suppress(BlockingIOError):
+            try:  # noqa: SIM105 - as in ``on_trio``
                 wakeups.recv(4096)
+            except BlockingIOError:
+                pass
 
     def _cancel(self) -> None:
         self.stopping = True
