@@ -11,7 +11,7 @@ from ..tls.settings import ClientTls
 from ..world import CURRENT_WORLD, World
 from .client import Client
 from .rpc.client import RpcClient
-from .rpc.connection import KeepaliveParams
+from .rpc.connection import PROBE_FRACTION, KeepaliveParams
 
 __all__ = ["connect"]
 
@@ -77,7 +77,8 @@ def connect(
     tls = _tls(environment, cacert, cert, key, insecure_skip_tls_verify)
     if tls is not None and any(read_url(url).secure is not False for url in urls):
         ClientCredentials(world, tls).context()  # report unusable files now instead of after the timeout
-    login, keepalive = _login(environment, user, password), KeepaliveParams(wait_for_settings=True)
+    login = _login(environment, user, password)
+    keepalive = KeepaliveParams(wait_for_settings=True, probe=timeout * PROBE_FRACTION)
     client = RpcClient(world, urls, request_timeout=timeout, tls=tls, login=login, keepalive=keepalive)
     return Client(client, auto_sync_interval)
 

@@ -7,6 +7,7 @@ response parsing and retry policy with the Trio client, which the streaming and 
 from __future__ import annotations
 
 import socket
+import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -90,6 +91,7 @@ class BlockingClient:
         self._next = 0
         self._unreachable: dict[str, str] = {}  # by endpoint, since the last successful dial
         self._connection: _Connection | None = None
+        self._resolver = _Resolver()
         self._metadata: tuple[tuple[str, str], ...] = (("token", settings.token),) if settings.token else ()
 
     def __enter__(self) -> BlockingClient:
@@ -180,7 +182,7 @@ class BlockingClient:
         while self._connection is None or not self._connection.usable:
             url = self._endpoints[self._next % len(self._endpoints)]
             try:
-                self._connection = _Connection.open(self._settings, url, deadline)
+                self._connection = _Connection.open(self._settings, self._resolver, url, deadline)
             except OSError as problem:
                 why = "invalid address" if url == NOWHERE else (problem.strerror or str(problem)).lower()
                 given = self._given[self._next % len(self._given)]
@@ -202,6 +204,62 @@ class BlockingClient:
             self._next += 1
 
 
+class _Lookup(threading.Thread):
+    """One call of ``getaddrinfo``, which has no timeout. The process can exit while it runs."""
+
+    def __init__(self, address: Address) -> None:
+        super().__init__(name="lookup", daemon=True)
+        self._address = address
+        #: The result or the error, once the thread has ended.
+        self.outcome: list[Any] | Exception = []
+
+    def run(self) -> None:
+        try:
+            self.outcome = _get_addresses(self._address)
+        except Exception as error:
+            self.outcome = error
+
+
+class _Resolver:
+    """Looks up host names with a timeout. A lookup outlives its timeout, and the next dial waits for it."""
+
+    def __init__(self) -> None:
+        #: The lookups whose outcome no dial has taken yet.
+        self._lookups: dict[Address, _Lookup] = {}
+
+    def resolve(self, address: Address, timeout: float) -> list[Any]:
+        """Return the rows of ``getaddrinfo``. Raise ``OSError`` on failure, or after ``timeout`` seconds."""
+        if _is_numeric(address.host):
+            return _get_addresses(address)
+        lookup = self._lookups.get(address)
+        if lookup is None:
+            lookup = _Lookup(address)
+            try:
+                lookup.start()
+            except RuntimeError:  # at the process's limit on threads, a lookup without a timeout still works
+                return _get_addresses(address)
+            self._lookups[address] = lookup
+        lookup.join(timeout)
+        if lookup.is_alive():
+            raise TimeoutError(f"lookup {address.host}: no name server has responded")
+        del self._lookups[address]
+        if isinstance(lookup.outcome, Exception):
+            raise lookup.outcome
+        return lookup.outcome
+
+
+def _get_addresses(address: Address) -> list[Any]:
+    return socket.getaddrinfo(_host(address.host), address.port, type=socket.SOCK_STREAM)
+
+
+def _is_numeric(host: str) -> bool:
+    try:
+        socket.inet_pton(socket.AF_INET6 if ":" in host else socket.AF_INET, host)
+    except OSError:
+        return False
+    return True
+
+
 class _Connection:
     """One HTTP/2 connection with one call at a time."""
 
@@ -214,13 +272,13 @@ class _Connection:
         self.usable = True
 
     @classmethod
-    def open(cls, settings: Settings, url: str, deadline: float) -> _Connection:
+    def open(cls, settings: Settings, resolver: _Resolver, url: str, deadline: float) -> _Connection:
         """Connect and wait for the server's SETTINGS frame. Raises ``OSError`` or ``_DeadlineExceeded``.
 
         With TLS 1.3, a server rejects a client certificate only after the client's handshake has finished.
         The wait makes that, or a wrong protocol, a dial error instead of a call with an unknown outcome.
         """
-        connection = cls(_dial(settings, url, deadline), read_url(url).authority, settings)
+        connection = cls(_dial(settings, resolver, url, deadline), read_url(url).authority, settings)
         try:
             connection._wait_for_settings(min(deadline, time.monotonic() + _dial_timeout(settings)))
         except OSError:
@@ -353,14 +411,15 @@ def _dial_timeout(settings: Settings) -> float:
     return max(settings.dial_timeout, SHORTEST_SECONDS)
 
 
-def _dial(settings: Settings, url: str, deadline: float) -> socket.socket:
+def _dial(settings: Settings, resolver: _Resolver, url: str, deadline: float) -> socket.socket:
     """Connect, with a TLS handshake if required. Raises ``OSError`` on failure or timeout."""
     address = read_url(url)
     timeout = min(_dial_timeout(settings), _remaining(deadline))
     if address.path:
         connection = _connect_socket(portable.unix_family(), address.path, timeout)
     else:
-        connection = _connect_host(address, timeout)
+        rows = resolver.resolve(address, timeout)
+        connection = _connect_host(address, rows, _dial_timeout(settings), deadline)
     secure = settings.tls is not None if address.secure is None else address.secure
     return _wrap_tls(settings, connection, address) if secure else connection
 
@@ -376,13 +435,13 @@ def _connect_socket(family: int, location: Any, timeout: float) -> socket.socket
     return connection
 
 
-def _connect_host(address: Address, timeout: float) -> socket.socket:
-    """Connect to the first of the host's addresses that accepts."""
+def _connect_host(address: Address, rows: list[Any], timeout: float, deadline: float) -> socket.socket:
+    """Connect to the first of the host's addresses that accepts within ``timeout`` and the deadline."""
     failure: OSError | None = None
-    host = _host(address.host)
-    for family, _, _, _, location in socket.getaddrinfo(host, address.port, type=socket.SOCK_STREAM):
+    for family, _, _, _, location in rows:
+        left = max(deadline - time.monotonic(), SHORTEST_SECONDS)
         try:
-            connection = _connect_socket(family, location, timeout)
+            connection = _connect_socket(family, location, min(timeout, left))
         except OSError as error:
             failure = error
             continue

@@ -9,7 +9,7 @@ import trio
 
 from tercet.core.errors import TercetError
 from tercet.net.client.rpc.client import RpcClient, open_client
-from tercet.net.client.rpc.connection import KeepaliveParams
+from tercet.net.client.rpc.connection import PROBE_FRACTION, KeepaliveParams
 from tercet.net.real.client_world import client_world
 from tercet.net.real.world import RealNetwork
 from tercet.net.world import World
@@ -35,10 +35,11 @@ async def connect(settings: Settings, endpoints: Sequence[str] = ()) -> AsyncIte
     Raises:
         Failure: Authentication failed.
     """
+    timeout = max(settings.command_timeout, settings.dial_timeout, 0.0)
     client = open_client(
         world(),
         dialable(endpoints or settings.endpoints),
-        request_timeout=max(settings.command_timeout, settings.dial_timeout, 0.0),
+        request_timeout=timeout,
         tls=settings.tls,
         login=settings.login,
         keepalive=KeepaliveParams(
@@ -46,6 +47,7 @@ async def connect(settings: Settings, endpoints: Sequence[str] = ()) -> AsyncIte
             max(settings.keepalive_time, 1e-3),
             max(settings.keepalive_timeout, 1e-3),
             wait_for_settings=True,
+            probe=max(timeout * PROBE_FRACTION, 1e-3),
         ),
     )
     client.on_unreachable = log_cause  # a watch or a lock waits for a connection indefinitely

@@ -159,14 +159,18 @@ class Registration:
         if self._lease is None:
             return False
         clock = self._client.world.clock
+        # The first attempt is short, so that the client leaves a silent member. Later ones have the client's
+        # timeout, so that they succeed on a slow link.
+        timeout: float | None = REVOKE_SECONDS
         with clock.timeout(self._lease.ttl) as expiry:
             while True:
                 try:
-                    await self._client.lease_revoke(self._lease.id, timeout=REVOKE_SECONDS)
+                    await self._client.lease_revoke(self._lease.id, timeout=timeout)
                     break
                 except TercetError as error:
                     if error == LEASE_NOT_FOUND:
                         break
+                timeout = None
                 await clock.sleep(PAUSE_SECONDS)
         if expiry.cancelled_caught:
             self._report("the cluster has not confirmed the removal; the entry expires with its lease")

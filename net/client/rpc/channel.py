@@ -6,6 +6,7 @@ import math
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
+from typing import Final
 
 import trio
 
@@ -15,8 +16,12 @@ from tercet.net.world import Clock
 from .batcher import CallBatcher
 from .errors import message_too_large, rpc_error
 from .response import Reply, framed
+from .retry import timeout_error
 
 __all__ = ["Call", "GrpcChannel"]
+
+#: The largest request whose server is probed. On a slow link, a PING would wait behind a larger one.
+PROBED_BYTES_MAX: Final = 16 << 10
 
 
 class Call(Reply):
@@ -74,6 +79,13 @@ class Call(Reply):
             raise message_too_large(len(message), self._channel.receive_limit)
         self._channel.replenish_window(self)
         return message
+
+    @trio.lowlevel.enable_ki_protection
+    async def wait_readable(self) -> None:
+        """Wait until ``receive`` would not block."""
+        while not (self.messages or self.ended):
+            self._wake = trio.Event()
+            await self._wake.wait()
 
     def cancel(self) -> None:
         """Cancel the call. Does nothing if it has ended."""
@@ -135,6 +147,13 @@ class GrpcChannel(ABC):
     def cancel(self, call: Call) -> None:
         """Cancel a call."""
 
+    async def probe_until_readable(self, call: Call) -> bool:
+        """Return False if the server falls silent before it responds to ``call``. Otherwise return True.
+
+        A channel that does not probe its server returns immediately.
+        """
+        return True
+
     async def unary(
         self,
         path: str,
@@ -142,13 +161,19 @@ class GrpcChannel(ABC):
         metadata: tuple[tuple[str, str], ...] = (),
         is_retryable: bool = False,
     ) -> bytes:
-        """Make a unary call. Raises ``RpcError``, ``ConnectionLost`` or ``NotProcessed``."""
+        """Make a unary call. Raises ``RpcError``, ``ConnectionLost`` or ``NotProcessed``.
+
+        A retryable call raises ``RequestTimedOut`` if a probe finds the server silent.
+        """
         call = self.start(path, metadata)
         call.is_retryable = is_retryable
         try:
             call.send(message, end=True)
             if call.ended:  # only an embedded member responds synchronously
                 await trio.lowlevel.checkpoint()
+            elif is_retryable and len(message) <= PROBED_BYTES_MAX:
+                if not await self.probe_until_readable(call):
+                    raise timeout_error(path)
             response = await call.receive()
             if response is None or await call.receive() is not None:
                 raise rpc_error(13, "a unary call must return exactly one message")
@@ -172,6 +197,8 @@ class GrpcChannel(ABC):
         parts: list[bytes] = []
         try:
             call.send(message, end=True)
+            if is_retryable and not await self.probe_until_readable(call):
+                raise timeout_error(path)
             while (part := await call.receive()) is not None:
                 parts.append(part)
             return b"".join(parts)

@@ -6,11 +6,13 @@ GOAWAY's last stream ID, was never processed; any other request that was sent ma
 
 The client retires a connection when a call fails or times out on it. Its open calls continue as long as the
 server responds to a PING. Otherwise the retryable ones, such as watches, end and move to the next endpoint.
+A retryable request does not wait for its timeout to find a silent server: see ``KeepaliveParams.probe``.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from math import inf
 from typing import Final, cast
 
 import trio
@@ -25,13 +27,15 @@ from .channel import Call, GrpcChannel
 from .errors import ConnectionLost, NotProcessed
 from .framing import ClientFraming, Event, FramingError
 
-__all__ = ["DEFAULT_KEEPALIVE", "GrpcConnection", "KeepaliveParams"]
+__all__ = ["DEFAULT_KEEPALIVE", "PROBE_FRACTION", "GrpcConnection", "KeepaliveParams"]
 
 PENDING_BYTES_MAX: Final = 64 << 20
 #: Seconds of silence after a PING, after which the retryable calls leave a retired connection.
 RETIRED_PING_TIMEOUT: Final = 1.0
 #: Seconds between that check and the next PING. Go servers allow one per 5 s.
 RETIRED_PING_PAUSE: Final = 5.0
+#: ``KeepaliveParams.probe`` as a fraction of the request timeout. It leaves half of the timeout for a retry.
+PROBE_FRACTION: Final = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,9 +49,13 @@ class KeepaliveParams:
     #: Send no request before the server's SETTINGS frame, as gRPC does. It costs one round trip, and makes a
     #: rejected client certificate (TLS 1.3) or a wrong protocol a dial error instead of an unknown outcome.
     wait_for_settings: bool = False
+    #: Silence during a retryable request before a PING. After as much silence again, the request fails, so
+    #: that the client can retry it on the next endpoint. None: the request waits until its timeout.
+    probe: float | None = None
 
     def __post_init__(self) -> None:
-        if min(self.dial, self.ping_after, self.ping_timeout) <= 0:
+        probe = inf if self.probe is None else self.probe
+        if min(self.dial, self.ping_after, self.ping_timeout, probe) <= 0:
             raise ValueError(f"all timeouts must be > 0, got {self}")
 
 
@@ -73,6 +81,7 @@ class GrpcConnection(GrpcChannel):
         self._calls: dict[int, Call] = {}
         self._keepalive = keepalive
         self._received_at = world.clock.monotonic()
+        self._probed_at = -inf  # the time of the last PING of ``probe_until_readable``
         self._greeted = trio.Event()  # the server's SETTINGS arrived, or the connection closed
         self._nursery: trio.Nursery | None = None  # of ``run``
         self._close_reason = ""
@@ -129,6 +138,25 @@ class GrpcConnection(GrpcChannel):
     def cancel(self, call: Call) -> None:
         """Reset a call's stream."""
         self._reset(call, "the call was cancelled")
+
+    async def probe_until_readable(self, call: Call) -> bool:
+        """See ``GrpcChannel`` and ``KeepaliveParams.probe``. Concurrent calls share one PING."""
+        clock = self._world.clock
+        while self._keepalive.probe is not None:
+            waiting_since = clock.monotonic()
+            with clock.timeout(self._keepalive.probe):
+                await call.wait_readable()
+            if call.messages or call.ended:
+                break
+            if self._received_at > waiting_since:
+                continue
+            if self._probed_at <= self._received_at:  # the server has responded to all earlier probes
+                self._probed_at = clock.monotonic()
+                self._framing.ping()
+                self._flush()
+            elif self._probed_at <= waiting_since:
+                return False
+        return True
 
     def _reset(self, call: Call, reason: str) -> None:
         if call.ended:

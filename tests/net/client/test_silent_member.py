@@ -10,6 +10,7 @@ import pytest
 import trio
 
 import tercet
+from tercet.net.client.recipes.registry import Registration
 from tercet.net.statemachine.definition import definition_of
 
 from .world import ClusterEnv, with_cluster
@@ -37,19 +38,24 @@ class Clients:
         for link in self.env.sim.network.links([self.first], ["app"]):
             link.cut += 1
 
+    def delay_responses(self, seconds: float) -> None:
+        for link in self.env.sim.network.links(self.env.cluster.names, ["app"]):
+            if link.target.name == "app":
+                link.extra_latency += round(seconds * 1e9)
+
     async def time_out(self, seconds: float = 0.5) -> None:
         """Make one call of ``db`` time out."""
         with pytest.raises(tercet.OutcomeUnknown):
             await self.db._client.put(b"unrelated", b"", timeout=seconds)
 
 
-def with_clients(test: Callable[[Clients], Awaitable[None]]) -> None:
+def with_clients(test: Callable[[Clients], Awaitable[None]], timeout: float = 30) -> None:
     async def main(env: ClusterEnv) -> None:
         leader = env.cluster.leader()
         assert leader is not None
         first = next(name for name in env.cluster.names if name != leader)
         urls = [env.cluster.client_url(name) for name in (first, leader)]
-        async with tercet.connect(urls, timeout=30) as db, tercet.connect(urls[1]) as other:
+        async with tercet.connect(urls, timeout=timeout) as db, tercet.connect(urls[1]) as other:
             await db.put("a", "0")
             await test(Clients(env, db, other, first))
 
@@ -143,5 +149,65 @@ def test_late_failures_on_the_old_connection_do_not_retire_the_new_one() -> None
                 connection = client.current_connection
             await anext(watch)
         assert client.current_connection is connection
+
+    with_clients(test)
+
+
+@pytest.mark.parametrize("prefix", [False, True])
+def test_read_leaves_a_silent_member_after_half_of_its_timeout(prefix: bool) -> None:
+    async def test(clients: Clients) -> None:
+        db = clients.db
+        clients.silence()
+        silent_since = clients.env.sim.now
+        rows = await (db.range(prefix="a") if prefix else db.range("a"))
+        assert rows.as_dict() == {"a": "0"}
+        assert clients.env.sim.now - silent_since == pytest.approx(2.5, abs=0.2)
+
+    with_clients(test, timeout=5)
+
+
+def test_slow_read_stays_on_a_member_that_responds_to_pings() -> None:
+    async def test(clients: Clients) -> None:
+        sim = clients.env.sim
+        connection = clients.db._client.current_connection
+        for link in sim.network.links([clients.first], clients.env.cluster.names):
+            link.cut += 1
+        cut_at = sim.now
+        with trio.move_on_after(4):
+            await clients.db.get("a")
+        assert sim.now - cut_at >= 4
+        assert clients.db._client.current_connection is connection
+
+    with_clients(test, timeout=5)
+
+
+def test_lock_is_confirmed_on_another_member_if_its_own_is_silent_at_exit() -> None:
+    async def test(clients: Clients) -> None:
+        async with clients.db.lock("m", ttl=60):
+            clients.silence()
+        assert not await clients.other.range(prefix="m")
+
+    with_clients(test, timeout=5)
+
+
+@pytest.mark.parametrize("fault", ["silent member", "slow lookup", "slow link"])
+def test_removal_of_a_registration_is_confirmed(fault: str) -> None:
+    async def test(clients: Clients) -> None:
+        client = clients.db._client
+        sim = clients.env.sim
+        reports: list[str] = []
+        registration = Registration(client, b"web/1", b"", 30, None, reports.append)
+        async with registration.hold():
+            if fault == "silent member":
+                clients.silence()
+            elif fault == "slow lookup":
+                sim.network.names.delay = 3.0
+                client.rotate()
+            else:
+                clients.delay_responses(1.5)
+        exited_at = sim.now
+        assert await registration.wait_removed()
+        assert reports == ["registered"]
+        assert sim.now - exited_at < 10
 
     with_clients(test)

@@ -210,6 +210,60 @@ def test_no_reachable_endpoint_reports_deadline() -> None:
         call_once(settings("127.0.0.1:1", "nonsense", seconds=0.2), PUT, rpc.PutRequest(), rpc.PutResponse)
 
 
+@pytest.fixture
+def resolve(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
+    """Make the lookup of ``slow.test`` wait for the yielded event, and then return the loopback address."""
+    event = threading.Event()
+    getaddrinfo = socket.getaddrinfo
+
+    def look_up(host: str | bytes, *arguments: Any, **options: Any) -> Any:
+        if host == b"slow.test":
+            assert event.wait(10), "the command has waited for the lookup"
+            host = "127.0.0.1"
+        return getaddrinfo(host, *arguments, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    yield event
+    event.set()
+
+
+@pytest.mark.usefixtures("resolve")
+def test_slow_lookup_ends_with_the_command_timeout() -> None:
+    with pytest.raises(RequestTimedOut, match="deadline") as raised:
+        call_once(settings("slow.test:1", seconds=0.2), PUT, rpc.PutRequest(), rpc.PutResponse)
+    assert "no name server has responded" in str(raised.value.__cause__)
+
+
+@pytest.mark.usefixtures("resolve")
+def test_endpoint_with_a_slow_lookup_is_skipped() -> None:
+    with serving(echo_count) as endpoint:
+        call_once(settings("slow.test:1", endpoint, dial_timeout=0.3), PUT, rpc.PutRequest(), rpc.PutResponse)
+
+
+def test_lookup_continues_after_the_dial_timeout(resolve: threading.Event) -> None:
+    lookups: list[object] = []
+    look_up = socket.getaddrinfo
+
+    def count(host: str | bytes, *arguments: Any, **options: Any) -> Any:
+        if host == b"slow.test":
+            lookups.append(host)
+        return look_up(host, *arguments, **options)
+
+    def end_lookup(connection: socket.socket) -> None:
+        connection.close()
+        resolve.set()
+
+    with (
+        serving(echo_count) as endpoint,
+        accepting(end_lookup) as broken,
+        pytest.MonkeyPatch.context() as patch,
+    ):
+        patch.setattr(socket, "getaddrinfo", count)
+        slow = endpoint.replace("127.0.0.1", "slow.test")
+        call_once(settings(slow, broken, dial_timeout=1.0), PUT, rpc.PutRequest(), rpc.PutResponse)
+    assert len(lookups) == 1
+
+
 def test_server_error_is_raised() -> None:
     def reject(method: str, message: bytes, context: grpc.ServicerContext) -> bytes:
         context.abort(grpc.StatusCode.PERMISSION_DENIED, "etcdserver: permission denied")
