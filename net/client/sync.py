@@ -95,7 +95,7 @@ class SyncClient:
             return method
 
         def __dir__(self) -> list[str]:
-            return [*super().__dir__(), *(name for name in dir(Client) if not name.startswith("_"))]
+            return list({*super().__dir__(), *(name for name in dir(Client) if not name.startswith("_"))})
 
     else:
         # fmt: off

@@ -26,7 +26,7 @@ from functools import partial
 from math import inf
 from types import TracebackType
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -72,7 +72,8 @@ class _Slots:
     A slot's result is True if Trio has woken it, and False if its time has passed.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
         #: The open slots and the loop's time at which each expires, oldest first.
         self._expiries: dict[asyncio.Future[bool], float] = {}
         #: The time of the last timer that was set. It is not cancelled, so that later slots can use it.
@@ -82,13 +83,13 @@ class _Slots:
         #: The loop is going to run ``_deliver``.
         self._is_delivery_due = False
 
-    def open(self, loop: asyncio.AbstractEventLoop, seconds: float) -> asyncio.Future[bool]:
+    def open(self, seconds: float) -> asyncio.Future[bool]:
         """Return a new slot that expires after ``seconds``."""
-        slot: asyncio.Future[bool] = loop.create_future()
-        now = loop.time()
+        slot: asyncio.Future[bool] = self._loop.create_future()
+        now = self._loop.time()
         self._expiries[slot] = now + seconds
         if not now < self._timer_at <= now + seconds:
-            self._set_timer(loop, now + seconds)
+            self._set_timer(now + seconds)
         return slot
 
     def close(self, slot: asyncio.Future[bool]) -> None:
@@ -100,23 +101,23 @@ class _Slots:
         self._woken.append(slot)
         if not self._is_delivery_due:
             self._is_delivery_due = True
-            _on_asyncio(slot.get_loop(), self._deliver)
+            _on_asyncio(self._loop, self._deliver)
 
     def _deliver(self) -> None:
         self._is_delivery_due = False
         while self._woken:
             _resolve(self._woken.popleft(), True)
 
-    def _set_timer(self, loop: asyncio.AbstractEventLoop, time: float) -> None:
-        loop.call_at(time, self._expire, loop, time)
+    def _set_timer(self, time: float) -> None:
+        self._loop.call_at(time, self._expire, time)
         self._timer_at = time
 
-    def _expire(self, loop: asyncio.AbstractEventLoop, time: float) -> None:
+    def _expire(self, time: float) -> None:
         self._deliver()  # a KeyboardInterrupt may have ended the last delivery
         if time != self._timer_at:  # another timer has replaced this one
             return
         self._timer_at = -inf
-        now = max(time, loop.time())  # a timer can fire early by the resolution of the clock
+        now = max(time, self._loop.time())  # a timer can fire early by the resolution of the clock
         next_expiry = inf
         for slot, expiry in self._expiries.copy().items():
             if expiry <= now:
@@ -124,7 +125,7 @@ class _Slots:
             else:
                 next_expiry = min(next_expiry, expiry)
         if next_expiry < inf:
-            self._set_timer(loop, next_expiry)
+            self._set_timer(next_expiry)
 
 
 class _BridgeThread(TrioThread):
@@ -134,22 +135,22 @@ class _BridgeThread(TrioThread):
         super().__init__(timeout)
         #: The task that has called ``aclose``.
         self.stopped_by: asyncio.Task[Any] | None = None
-        #: The slots of each loop that has waited for this thread.
-        self._slots: WeakKeyDictionary[asyncio.AbstractEventLoop, _Slots] = WeakKeyDictionary()
+        #: By the ID of their loop. Waits and timers keep them alive, so that a closed loop can be collected.
+        self._slots: WeakValueDictionary[int, _Slots] = WeakValueDictionary()
 
     async def until(self, condition: Callable[[], bool], source: Notifier) -> None:
         """Wait until ``source`` makes ``condition`` true, and yield at least once. See ``Deadline``."""
         loop, deadline = _running_loop(), Deadline(self)
-        slots = self._slots.get(loop)
+        slots = self._slots.get(id(loop))
         if slots is None:
-            slots = self._slots[loop] = _Slots()
+            slots = self._slots[id(loop)] = _Slots(loop)
         while True:
-            slot = slots.open(loop, deadline.interval)
+            slot = slots.open(deadline.interval)
             wake = partial(slots.wake, slot)
-            source.waiters.add(wake)
-            if condition():
-                loop.call_soon(_resolve, slot, False)
             try:
+                source.waiters.add(wake)
+                if condition():
+                    loop.call_soon(_resolve, slot, False)
                 woken = await slot
             finally:
                 slots.close(slot)

@@ -6,15 +6,17 @@ Each race is forced: the test blocks the asyncio loop until the Trio thread has 
 from __future__ import annotations
 
 import asyncio
+import gc
 import threading
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from typing import Any
 
 import pytest
 import trio
 
-from tercet.net.client.bridges.asyncio_bridge import AsyncioScope
+from tercet.net.client.bridges.asyncio_bridge import AsyncioScope, _Slots
 
 TIMEOUT = 20.0  # seconds; only a failing test waits so long
 
@@ -259,3 +261,54 @@ async def test_scope_that_is_lost_during_a_cancellation_does_not_swallow_it(
                 await asyncio.Event().wait()
             finally:
                 service.lose()
+
+
+class ManualLoop(asyncio.SelectorEventLoop):
+    """A loop whose clock only the test advances."""
+
+    now = 0.0
+
+    def time(self) -> float:
+        return self.now
+
+    def run_at(self, now: float) -> None:
+        self.now = now
+        self.run_until_complete(asyncio.sleep(0))
+
+
+def test_slots_that_share_a_timer_expire_at_their_own_times() -> None:
+    with closing(ManualLoop()) as loop:
+        slots = _Slots(loop)
+        slots.close(slots.open(1))
+        loop.run_at(0.5)
+        late = slots.open(1)
+        early = slots.open(0.25)
+        for now, expired in [(0.7, []), (0.75, [early]), (1.4, [early]), (1.5, [early, late])]:
+            loop.run_at(now)
+            assert [slot for slot in (early, late) if slot.done()] == expired
+
+
+def test_slots_are_woken_again_after_an_interrupted_delivery(monkeypatch: pytest.MonkeyPatch) -> None:
+    with closing(ManualLoop()) as loop:
+        slots = _Slots(loop)
+        first = slots.open(1)
+        with monkeypatch.context() as patch:
+            patch.setattr(slots, "_deliver", lambda: None)
+            slots.wake(first)
+        loop.run_at(1)
+        second = slots.open(1)
+        slots.wake(second)
+        loop.run_at(1)
+        assert first.result() and second.result()
+
+
+@bridged
+async def test_client_does_not_keep_a_closed_loop_alive(service: Service, proxy: Any) -> None:
+    async def use() -> weakref.ref[Any]:
+        await anext(proxy)
+        return weakref.ref(asyncio.get_running_loop())
+
+    other_loop = await asyncio.to_thread(asyncio.run, use())
+    await anext(proxy)  # the Trio thread has then finished the first operation
+    gc.collect()
+    assert other_loop() is None
