@@ -16,7 +16,6 @@ from tercet.net.world import Clock
 from .batcher import CallBatcher
 from .errors import message_too_large, rpc_error
 from .response import Reply, framed
-from .retry import timeout_error
 
 __all__ = ["Call", "GrpcChannel"]
 
@@ -80,13 +79,6 @@ class Call(Reply):
         self._channel.replenish_window(self)
         return message
 
-    @trio.lowlevel.enable_ki_protection
-    async def wait_readable(self) -> None:
-        """Wait until ``receive`` would not block."""
-        while not (self.messages or self.ended):
-            self._wake = trio.Event()
-            await self._wake.wait()
-
     def cancel(self) -> None:
         """Cancel the call. Does nothing if it has ended."""
         self._channel.cancel(self)
@@ -147,12 +139,8 @@ class GrpcChannel(ABC):
     def cancel(self, call: Call) -> None:
         """Cancel a call."""
 
-    async def probe_until_readable(self, call: Call) -> bool:
-        """Return False if the server falls silent before it responds to ``call``. Otherwise return True.
-
-        A channel that does not probe its server returns immediately.
-        """
-        return True
+    def probe_during(self, call: Call, path: str) -> None:  # noqa: B027 - an embedded member needs no probe
+        """Fail a retryable call of the method ``path`` with ``RequestTimedOut`` if the server is silent."""
 
     async def unary(
         self,
@@ -167,13 +155,12 @@ class GrpcChannel(ABC):
         """
         call = self.start(path, metadata)
         call.is_retryable = is_retryable
+        if is_retryable and len(message) <= PROBED_BYTES_MAX:
+            self.probe_during(call, path)
         try:
             call.send(message, end=True)
             if call.ended:  # only an embedded member responds synchronously
                 await trio.lowlevel.checkpoint()
-            elif is_retryable and len(message) <= PROBED_BYTES_MAX:
-                if not await self.probe_until_readable(call):
-                    raise timeout_error(path)
             response = await call.receive()
             if response is None or await call.receive() is not None:
                 raise rpc_error(13, "a unary call must return exactly one message")
@@ -194,11 +181,11 @@ class GrpcChannel(ABC):
         """
         call = self.start(path, metadata)
         call.is_retryable = is_retryable
+        if is_retryable:
+            self.probe_during(call, path)
         parts: list[bytes] = []
         try:
             call.send(message, end=True)
-            if is_retryable and not await self.probe_until_readable(call):
-                raise timeout_error(path)
             while (part := await call.receive()) is not None:
                 parts.append(part)
             return b"".join(parts)

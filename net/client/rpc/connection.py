@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from math import inf
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 
 import trio
 
@@ -26,6 +26,7 @@ from tercet.net.world import Connection, World
 from .channel import Call, GrpcChannel
 from .errors import ConnectionLost, NotProcessed
 from .framing import ClientFraming, Event, FramingError
+from .retry import timeout_error
 
 __all__ = ["DEFAULT_KEEPALIVE", "PROBE_FRACTION", "GrpcConnection", "KeepaliveParams"]
 
@@ -62,6 +63,13 @@ class KeepaliveParams:
 DEFAULT_KEEPALIVE: Final = KeepaliveParams()
 
 
+class _Request(NamedTuple):
+    """The gRPC method of a call, and the monotonic time of its start."""
+
+    path: str
+    started_at: float
+
+
 class GrpcConnection(GrpcChannel):
     """An HTTP/2 connection and its calls. Responses arrive only while ``run`` is running."""
 
@@ -79,11 +87,12 @@ class GrpcConnection(GrpcChannel):
         self._channel = Channel(connection, PENDING_BYTES_MAX)
         self._framing = framing(authority)
         self._calls: dict[int, Call] = {}
+        self._probed: dict[Call, _Request] = {}  # the open calls of ``probe_during``, oldest first
+        self._is_probing = False  # ``_probe`` is running
         self._keepalive = keepalive
         self._received_at = world.clock.monotonic()
-        self._probed_at = -inf  # the time of the last PING of ``probe_until_readable``
         self._greeted = trio.Event()  # the server's SETTINGS arrived, or the connection closed
-        self._nursery: trio.Nursery | None = None  # of ``run``
+        self._nursery: trio.Nursery | None = None  # of ``run``, while it accepts tasks
         self._close_reason = ""
         self._flush()
 
@@ -137,32 +146,22 @@ class GrpcConnection(GrpcChannel):
 
     def cancel(self, call: Call) -> None:
         """Reset a call's stream."""
-        self._reset(call, "the call was cancelled")
+        self._reset(call, ConnectionLost("the call was cancelled"))
 
-    async def probe_until_readable(self, call: Call) -> bool:
-        """See ``GrpcChannel`` and ``KeepaliveParams.probe``. Concurrent calls share one PING."""
-        clock = self._world.clock
-        while self._keepalive.probe is not None:
-            waiting_since = clock.monotonic()
-            with clock.timeout(self._keepalive.probe):
-                await call.wait_readable()
-            if call.messages or call.ended:
-                break
-            if self._received_at > waiting_since:
-                continue
-            if self._probed_at <= self._received_at:  # the server has responded to all earlier probes
-                self._probed_at = clock.monotonic()
-                self._framing.ping()
-                self._flush()
-            elif self._probed_at <= waiting_since:
-                return False
-        return True
+    def probe_during(self, call: Call, path: str) -> None:
+        """See ``GrpcChannel``. One task serves all calls, because a timer for each would be expensive."""
+        if self._keepalive.probe is None or self._nursery is None:
+            return
+        self._probed[call] = _Request(path, self._world.clock.monotonic())
+        if not self._is_probing:
+            self._is_probing = True
+            self._nursery.start_soon(self._probe, self._keepalive.probe)
 
-    def _reset(self, call: Call, reason: str) -> None:
+    def _reset(self, call: Call, error: TercetError) -> None:
         if call.ended:
             return
         self._framing.reset(call.stream_id, ErrorCode.CANCEL)
-        self._drop(call, ConnectionLost(reason))
+        self._drop(call, error)
         self._flush()
 
     async def run(self) -> None:
@@ -177,6 +176,8 @@ class GrpcConnection(GrpcChannel):
                     await self._connection.receive_each(self._on_data)
                 except (trio.BrokenResourceError, trio.ClosedResourceError, FramingError) as error:
                     reason = str(error) or type(error).__name__
+                finally:
+                    self._nursery = None  # it closes before this task runs again to close the connection
                 nursery.cancel_scope.cancel()
         finally:
             self.close(reason)
@@ -211,6 +212,7 @@ class GrpcConnection(GrpcChannel):
         self._close_reason = self._close_reason or reason
         self._greeted.set()
         self._connection.close()
+        self._probed.clear()
         calls, self._calls = self._calls, {}
         for call in calls.values():
             call.finish(ConnectionLost(reason))
@@ -258,6 +260,7 @@ class GrpcConnection(GrpcChannel):
 
     def _drop(self, call: Call, error: TercetError | None) -> None:
         self._calls.pop(call.stream_id, None)
+        self._probed.pop(call, None)
         call.finish(error)
         if not self.usable and not self._calls:
             self._connection.close()
@@ -289,6 +292,24 @@ class GrpcConnection(GrpcChannel):
             self._framing.ping()
             self._flush()
 
+    async def _probe(self, seconds: float) -> None:
+        """Fail the probed calls once the server is silent; see ``KeepaliveParams.probe``."""
+        clock = self._world.clock
+        while self._probed:
+            oldest = next(iter(self._probed))
+            silent_since = max(self._probed[oldest].started_at, self._received_at)
+            await clock.sleep(max(0.0, silent_since + seconds - clock.monotonic()))
+            if oldest.ended or self._received_at > silent_since:
+                continue
+            pinged_at = clock.monotonic()
+            self._framing.ping()
+            self._flush()
+            await clock.sleep(seconds)
+            if self._received_at < pinged_at:
+                for call, request in list(self._probed.items()):
+                    self._reset(call, timeout_error(request.path))
+        self._is_probing = False
+
     async def _monitor_retired(self) -> None:
         """End the retryable calls of a retired connection once its server is silent.
 
@@ -303,6 +324,6 @@ class GrpcConnection(GrpcChannel):
             await clock.sleep(RETIRED_PING_TIMEOUT)
             if self._received_at < pinged_at:
                 for call in self._retryable_calls():
-                    self._reset(call, "the member does not respond")
+                    self._reset(call, ConnectionLost("the member does not respond"))
                 return
             await clock.sleep(RETIRED_PING_PAUSE)
