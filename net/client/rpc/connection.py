@@ -308,6 +308,8 @@ class GrpcConnection(GrpcChannel):
             if self._received_at < pinged_at:
                 for call, request in list(self._probed.items()):
                     self._reset(call, timeout_error(request.path))
+            else:  # a Go server closes the connection at the fourth early PING without a response in between
+                await clock.sleep(seconds)
         self._is_probing = False
 
     async def _monitor_retired(self) -> None:
