@@ -34,6 +34,8 @@ ETCD_35 := 3.5.36
 ETCD_36 := 3.6.17
 ETCD_37 := 3.7.4
 KUBERNETES := 1.34.3
+# The formatter and linter of the pages' scripts.
+BIOME := 2.6.12
 # The tests that run published packages in the simulator.
 PUBLISHED := tests/sim/host_os/published
 SERVER_TESTS := tests/sim/host_os/servers
@@ -45,7 +47,7 @@ QUICK_TESTS ?= tests/core tests/net
 CLUSTER_TESTS ?= tests/e2e/test_crash.py
 NIGHTLY_MINUTES ?= 30
 
-.PHONY: help install cluster fast test test-ecosystem simulate-packages simulate-applications simulate-servers simulate-current-servers basic-tests quiet-checks bytecode seeds lab-matrix lab-mutants lab-grading site dist test-wheel test-pythons nightly new-seeds campaign-coverage pins docs check lint types unit client-matrix discovery-acceptance fuzz-cost debian-basic debian tools etcd-tools bench zoo hypothesis-zoo simulate-zoo upstream kubernetes statefulset soak proto clean
+.PHONY: help install cluster fast test test-ecosystem simulate-packages simulate-applications simulate-servers simulate-current-servers basic-tests quiet-checks bytecode seeds lab-matrix lab-mutants lab-grading site dist test-wheel test-pythons nightly new-seeds campaign-coverage pins docs check lint lint-scripts format-scripts types unit client-matrix discovery-acceptance fuzz-cost debian-basic debian tools etcd-tools bench zoo hypothesis-zoo simulate-zoo upstream kubernetes statefulset soak proto clean
 
 help:
 	@echo "make install        install into .venv; then run: . .venv/bin/activate"
@@ -64,6 +66,7 @@ help:
 	@echo "make test-wheel     run the tests against that wheel instead of the checkout"
 	@echo "make pins           update constraints.txt to the newest versions that pyproject.toml allows"
 	@echo "make check          lint and type-check only"
+	@echo "make lint-scripts   check the pages' JavaScript with Biome; make format-scripts formats it; both need npm"
 	@echo "make unit           run tests only; select with PYTEST_ARGS='-k wal' or PYTEST_ARGS='-m sim'"
 	@echo "make docs           build the documentation site into build/site"
 	@echo "make site           the same, with what-if branches in the lessons; downloads Pyodide with npm"
@@ -103,6 +106,7 @@ quiet-checks: $(VENV)/.dev-installed
 test-ecosystem:
 	@$(MAKE) --no-print-directory -j 3 bytecode debian etcd-tools
 	@$(MAKE) --no-print-directory -j 3 tools
+	@$(MAKE) --no-print-directory lint-scripts
 	$(BIN)/pytest -q $(PYTEST_OPTIONS) -m ecosystem $(PYTEST_ARGS)
 	@$(MAKE) --no-print-directory simulate-packages PACKAGE_TESTS='servers clusters' PYTEST_ARGS=
 	@$(MAKE) --no-print-directory simulate-servers PYTEST_ARGS=
@@ -216,6 +220,14 @@ lint: $(VENV)/.dev-installed
 	$(BIN)/ruff format --check .
 	$(BIN)/lint-imports
 
+# Without npm, Biome is missing. As for a test, that is an error only in CI.
+lint-scripts: $(TOOLS)/biome/.installed
+	@if [ -e $< ] || [ "$$CI" = true ]; then $(TOOLS)/biome/node_modules/.bin/biome ci --error-on-warnings; \
+	else echo "no npm: the pages' scripts are not checked"; fi
+
+format-scripts: $(TOOLS)/biome/.installed
+	$(TOOLS)/biome/node_modules/.bin/biome check --write
+
 types: $(VENV)/.dev-installed
 	$(BIN)/mypy
 	MYPYPATH=src:examples $(BIN)/mypy examples/*.py
@@ -328,6 +340,12 @@ $(TOOLS)/patroni/.installed:
 $(TOOLS)/node/.installed:
 	@if command -v npm >/dev/null; then \
 		mkdir -p $(TOOLS)/node && npm install --silent --no-audit --no-fund --prefix $(TOOLS)/node etcd3@1.1.2 && touch $@; \
+	fi
+
+$(TOOLS)/biome/.installed:
+	@if command -v npm >/dev/null; then \
+		mkdir -p $(@D) && npm install --silent --no-audit --no-fund --ignore-scripts --save-exact --prefix $(@D) \
+			@biomejs/biome@$(BIOME) && touch $@; \
 	fi
 
 # The package includes its native module prebuilt, so its install scripts are not needed.

@@ -1,7 +1,10 @@
 // Live Raft view: the trace player in an iframe, updated with new steps. At the last step, it follows the tail.
 
 async function recording(kind, mark) {
-  const response = await fetch(`/ui/raft/${kind}${mark ? `?since=${encodeURIComponent(mark)}` : ""}`, { headers: headers(), cache: "no-store" });
+  const response = await fetch(`/ui/raft/${kind}${mark ? `?since=${encodeURIComponent(mark)}` : ""}`, {
+    headers: headers(),
+    cache: "no-store",
+  });
   if (response.status === 204) return null;
   if (!response.ok) {
     const text = await response.text();
@@ -14,7 +17,9 @@ async function recording(kind, mark) {
 async function framed(blob) {
   const document_ = new DOMParser().parseFromString(await blob.text(), "text/html");
   for (const script of document_.querySelectorAll("script")) script.setAttribute("nonce", NONCE);
-  const address = URL.createObjectURL(new Blob(["<!doctype html>", document_.documentElement.outerHTML], { type: "text/html" }));
+  const address = URL.createObjectURL(
+    new Blob(["<!doctype html>", document_.documentElement.outerHTML], { type: "text/html" }),
+  );
   return `${address}#999999999`; // open at the last step
 }
 
@@ -34,9 +39,21 @@ function matchTheme() {
 async function showRaft(place, signal) {
   let { mark, blob } = await recording("page");
   if (signal.aborted) return;
-  const address = await framed(blob), frame = h("iframe", { src: address, title: "Recent Raft activity", id: "player" });
-  place.replaceChildren(h("section", { class: "raft" }, frame,
-    h("p", { class: "row between quiet" }, "Live Raft activity of all members over the last few minutes. Step back with the arrows, for example to see why a vote was rejected.", h("button", { onclick: saveTrace }, "Save the trace"))));
+  const address = await framed(blob),
+    frame = h("iframe", { src: address, title: "Recent Raft activity", id: "player" });
+  place.replaceChildren(
+    h(
+      "section",
+      { class: "raft" },
+      frame,
+      h(
+        "p",
+        { class: "row between quiet" },
+        "Live Raft activity of all members over the last few minutes. Step back with the arrows, for example to see why a vote was rejected.",
+        h("button", { onclick: saveTrace }, "Save the trace"),
+      ),
+    ),
+  );
   await new Promise((resolve) => frame.addEventListener("load", resolve, { once: true }));
   URL.revokeObjectURL(address.split("#")[0]);
   matchTheme();

@@ -10,7 +10,8 @@ function h(tag, properties = {}, ...children) {
     if (value === undefined || value === false || value === null) continue;
     if (name.startsWith("on")) made.addEventListener(name.slice(2), value);
     else if (name === "class") made.className = value;
-    else if (name === "style") Object.entries(value).forEach(([key, text]) => made.style.setProperty(key, text));
+    else if (name === "style")
+      Object.entries(value).forEach(([key, text]) => made.style.setProperty(key, text));
     else made.setAttribute(name, value === true ? "" : value);
   }
   made.append(...children.flat().filter((child) => child !== null && child !== undefined && child !== false));
@@ -21,17 +22,33 @@ function h(tag, properties = {}, ...children) {
 
 /** An error response with its gRPC status code. */
 class RpcError extends Error {
-  constructor(code, message) { super(message.replace(/^etcdserver: /, "")); this.code = code; }
+  constructor(code, message) {
+    super(message.replace(/^etcdserver: /, ""));
+    this.code = code;
+  }
 }
-const INVALID_ARGUMENT = 3, UNAUTHENTICATED = 16, DENIED = 7, UNAVAILABLE = 14;
+const INVALID_ARGUMENT = 3,
+  UNAUTHENTICATED = 16,
+  DENIED = 7,
+  UNAVAILABLE = 14;
 const session = { token: sessionStorage.getItem("token") || "", user: sessionStorage.getItem("user") || "" };
 
 function headers() {
-  return { "Content-Type": "application/json", "X-Tercet-Console": "1", ...(session.token ? { Authorization: session.token } : {}) };
+  return {
+    "Content-Type": "application/json",
+    "X-Tercet-Console": "1",
+    ...(session.token ? { Authorization: session.token } : {}),
+  };
 }
 
 async function fetchJson(path, body, method = "POST") {
-  const response = await fetch(path, { method, headers: headers(), body, cache: "no-store", signal: AbortSignal.timeout(15000) });
+  const response = await fetch(path, {
+    method,
+    headers: headers(),
+    body,
+    cache: "no-store",
+    signal: AbortSignal.timeout(15000),
+  });
   const found = await response.json();
   if (!response.ok) throw new RpcError(found.code, found.message || found.error || response.statusText);
   return found;
@@ -42,7 +59,12 @@ const call = (path, request = {}) => fetchJson(`/v3/${path}`, JSON.stringify(req
 
 /** Yield the results of a streaming call until `signal` aborts it. */
 async function* stream(path, request, signal) {
-  const response = await fetch(`/v3/${path}`, { method: "POST", headers: headers(), body: JSON.stringify(request), signal });
+  const response = await fetch(`/v3/${path}`, {
+    method: "POST",
+    headers: headers(),
+    body: JSON.stringify(request),
+    signal,
+  });
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   const parts = []; // a large line arrives in many chunks; join them only once
   for (;;) {
@@ -55,7 +77,11 @@ async function* stream(path, request, signal) {
       parts.push(next);
       if (!line) continue;
       const found = JSON.parse(line);
-      if (!found.result) throw new RpcError(found.error?.grpc_code ?? found.error?.code ?? found.code, found.error?.message || found.message);
+      if (!found.result)
+        throw new RpcError(
+          found.error?.grpc_code ?? found.error?.code ?? found.code,
+          found.error?.message || found.message,
+        );
       yield found.result;
     }
   }
@@ -68,7 +94,8 @@ const base64Of = (bytes) => btoa(bytes);
 const arrayOf = (bytes) => Uint8Array.from(bytes, (one) => one.charCodeAt(0));
 function binaryOf(array) {
   const parts = [];
-  for (let at = 0; at < array.length; at += 0x8000) parts.push(String.fromCharCode(...array.subarray(at, at + 0x8000)));
+  for (let at = 0; at < array.length; at += 0x8000)
+    parts.push(String.fromCharCode(...array.subarray(at, at + 0x8000)));
   return parts.join("");
 }
 const encodeText = (text) => binaryOf(new TextEncoder().encode(text));
@@ -78,13 +105,19 @@ function textOf(bytes) {
   try {
     const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(arrayOf(bytes));
     return /[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]/.test(text) ? null : text;
-  } catch { return null; }
+  } catch {
+    return null;
+  }
 }
 /** Format a key for display. Unprintable bytes are escaped as \x. */
 function nameOf(bytes) {
   const text = textOf(bytes);
-  const plain = text ?? bytes.replace(/[^\x20-\x7e]/g, (one) => `\\x${one.charCodeAt(0).toString(16).padStart(2, "0")}`);
-  return plain.replace(/[\n\r\t\u200e\u200f\u202a-\u202e\u2066-\u2069]/g, (one) => `\\u${one.charCodeAt(0).toString(16).padStart(4, "0")}`);
+  const plain =
+    text ?? bytes.replace(/[^\x20-\x7e]/g, (one) => `\\x${one.charCodeAt(0).toString(16).padStart(2, "0")}`);
+  return plain.replace(
+    /[\n\r\t\u200e\u200f\u202a-\u202e\u2066-\u2069]/g,
+    (one) => `\\u${one.charCodeAt(0).toString(16).padStart(4, "0")}`,
+  );
 }
 /** Return the range end for a prefix; "\0" means unbounded. */
 function endOfPrefix(prefix) {
@@ -102,8 +135,12 @@ const hexadecimal = (id) => BigInt.asUintN(64, BigInt(id)).toString(16);
 const count = (number) => Number(number).toLocaleString("en");
 function size(bytes) {
   const units = ["B", "kB", "MB", "GB", "TB"];
-  let value = Number(bytes), unit = 0;
-  while (value >= 1000 && unit < units.length - 1) { value /= 1000; unit++; }
+  let value = Number(bytes),
+    unit = 0;
+  while (value >= 1000 && unit < units.length - 1) {
+    value /= 1000;
+    unit++;
+  }
   return `${unit && value < 10 ? value.toFixed(1) : Math.round(value)} ${units[unit]}`;
 }
 function duration(seconds) {
@@ -119,15 +156,46 @@ const plural = (number, one, many = `${one}s`) => `${count(number)} ${Number(num
 /** Show a form dialog. Resolve to its values by name, or to null if it is cancelled. */
 function dialog(title, content, accept, { typed = "", danger = false } = {}) {
   const box = $("dialog");
-  const go = h("button", { type: "submit", class: danger ? "danger" : "main", disabled: Boolean(typed) }, accept);
+  const go = h(
+    "button",
+    { type: "submit", class: danger ? "danger" : "main", disabled: Boolean(typed) },
+    accept,
+  );
   const proof = typed && [
-    h("label", {}, "This cannot be undone. Type ", h("b", { class: "mono" }, typed), " to confirm:",
-      h("input", { name: "typed", autocomplete: "off", spellcheck: "false", oninput: (event) => { go.disabled = event.target.value !== typed; } })),
+    h(
+      "label",
+      {},
+      "This cannot be undone. Type ",
+      h("b", { class: "mono" }, typed),
+      " to confirm:",
+      h("input", {
+        name: "typed",
+        autocomplete: "off",
+        spellcheck: "false",
+        oninput: (event) => {
+          go.disabled = event.target.value !== typed;
+        },
+      }),
+    ),
   ];
-  const form = h("form", { method: "dialog" }, h("h2", {}, title), ...[content].flat(), proof || null,
-    h("div", { class: "row end" }, h("button", { type: "button", onclick: () => box.close("") }, "Cancel"), go));
+  const form = h(
+    "form",
+    { method: "dialog" },
+    h("h2", {}, title),
+    ...[content].flat(),
+    proof || null,
+    h(
+      "div",
+      { class: "row end" },
+      h("button", { type: "button", onclick: () => box.close("") }, "Cancel"),
+      go,
+    ),
+  );
   return new Promise((resolve) => {
-    form.addEventListener("submit", (event) => { event.preventDefault(); box.close("yes"); });
+    form.addEventListener("submit", (event) => {
+      event.preventDefault();
+      box.close("yes");
+    });
     box.replaceChildren(form);
     box.returnValue = "";
     box.onclose = () => resolve(box.returnValue === "yes" ? Object.fromEntries(new FormData(form)) : null);

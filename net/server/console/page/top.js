@@ -46,7 +46,13 @@ function rankedBars(bars, measure) {
 function barRow(bar, measure, total, kind) {
   const value = measure.valueOf(bar.amount);
   const percent = Math.min(100, (100 * value) / total);
-  const name = h("span", { title: `${bar.label}: ${bar.detail}` }, h("b", { class: "mono" }, bar.label), " ", h("small", {}, bar.detail));
+  const name = h(
+    "span",
+    { title: `${bar.label}: ${bar.detail}` },
+    h("b", { class: "mono" }, bar.label),
+    " ",
+    h("small", {}, bar.detail),
+  );
   const figure = h("span", {}, `${measure.format(value)} `, h("small", {}, `${Math.round(percent)}%`));
   const meter = h("div", { class: "meter" }, h("i", { style: { width: `${percent}%` } }));
   return h("li", { class: kind }, name, figure, meter);
@@ -65,23 +71,39 @@ function barChart(subject, bars, measure, totalAmount) {
   const title = `${subject} by ${measure.name}`;
   let content = h("ol", {}, rows);
   if (!rows.length) content = h("p", { class: "quiet" }, "None in the last minute.");
-  return h("figure", { class: "card bars", "data-chart": title }, h("figcaption", {}, h("b", {}, title)), content);
+  return h(
+    "figure",
+    { class: "card bars", "data-chart": title },
+    h("figcaption", {}, h("b", {}, title)),
+    content,
+  );
 }
 
 function callRow(request) {
   const duration = elapsed(Number(request.duration_us ?? 0) / 1e6);
-  return h("tr", {},
+  return h(
+    "tr",
+    {},
     h("td", {}, request.method),
     h("td", { class: "mono" }, request.key ?? ""),
     h("td", {}, size(trafficBytesOf(request))),
     h("td", {}, duration),
     h("td", { class: "mono" }, clientLabel(request)),
-    h("td", {}, `${request.member}, ${request.age_seconds ?? 0} s ago`));
+    h("td", {}, `${request.member}, ${request.age_seconds ?? 0} s ago`),
+  );
 }
 
 function callTable(title, requests = []) {
   const columns = ["Method", "Key", "Bytes", "Duration", "Client", "Served by"];
-  const head = h("thead", {}, h("tr", {}, columns.map((name) => h("th", {}, name))));
+  const head = h(
+    "thead",
+    {},
+    h(
+      "tr",
+      {},
+      columns.map((name) => h("th", {}, name)),
+    ),
+  );
   let content = h("table", {}, head, h("tbody", {}, requests.map(callRow)));
   if (!requests.length) content = h("p", { class: "quiet" }, "None in the last minute.");
   return h("section", { class: "panel calls", "data-calls": title }, h("h2", {}, title), content);
@@ -94,7 +116,14 @@ function coverageNotes(members) {
   for (const member of members) {
     const seconds = member.seconds ?? 0;
     if (member.error) {
-      notes.push(h("p", { class: "alarm" }, h("b", {}, "Incomplete: "), `${member.name} ${member.error}, so its clients are missing.`));
+      notes.push(
+        h(
+          "p",
+          { class: "alarm" },
+          h("b", {}, "Incomplete: "),
+          `${member.name} ${member.error}, so its clients are missing.`,
+        ),
+      );
     } else if (seconds < 60) {
       recent.push(`${member.name} covers only the last ${seconds} s.`);
     }
@@ -111,20 +140,35 @@ function drawTop(place, response, requestedAt) {
   const clients = (response.clients ?? []).map(clientBar);
   const prefixes = (response.prefixes ?? []).map(prefixBar);
   place.replaceChildren(
-    h("header", { class: "top-summary" },
-      h("div", { class: "row between" }, h("h1", {}, "Busiest clients and prefixes"), h("p", { class: "quiet" }, summary)),
-      coverageNotes(response.members)),
-    h("section", { class: "bar-charts" },
+    h(
+      "header",
+      { class: "top-summary" },
+      h(
+        "div",
+        { class: "row between" },
+        h("h1", {}, "Busiest clients and prefixes"),
+        h("p", { class: "quiet" }, summary),
+      ),
+      coverageNotes(response.members),
+    ),
+    h(
+      "section",
+      { class: "bar-charts" },
       barChart("Clients", clients, BY_REQUESTS, response.total),
       barChart("Clients", clients, BY_BYTES, response.total),
       barChart("Prefixes", prefixes, BY_REQUESTS, response.total),
-      barChart("Prefixes", prefixes, BY_BYTES, response.total)),
+      barChart("Prefixes", prefixes, BY_BYTES, response.total),
+    ),
     callTable("Largest requests", response.largest),
-    callTable("Slowest requests", response.slowest));
+    callTable("Slowest requests", response.slowest),
+  );
 }
 
 function drawNoTop(place, reason) {
-  place.replaceChildren(h("h1", {}, "Busiest clients and prefixes"), h("p", { class: "alarm" }, `No current data: ${reason}`));
+  place.replaceChildren(
+    h("h1", {}, "Busiest clients and prefixes"),
+    h("p", { class: "alarm" }, `No current data: ${reason}`),
+  );
 }
 
 async function showTop(place, signal) {
