@@ -48,6 +48,8 @@ PENDING_WORK: Final[Mapping[str, str]] = MappingProxyType({
     "Applier": "_queue _remaining_steps _published rejected",
     "CommitNotifier": "_held",
     "ForwardedProposals": "proposals changes",
+    "LeaderChange": "is_in_progress _submitted",
+    "PeerCalls": "_forwarded",
     "PendingProposals": "_proposals total_bytes",
     "ProposalQueue": "entries changes held",
     "ReadIndexQueue": "_waiting _rounds _confirmed _unconfirmed _held",

@@ -26,6 +26,7 @@ NOT_PENDING_WORK = {
     "Committer": "_progress",
     "FlightRecorder": "_budget_left _cost _gap _recorded",
     "KeysHandler": "_files _reads",
+    "LeaderChange": "_is_announced",
     "PeerServer": "_accepted",
     "Peers": "peers",
     "Rollout": "_classes _has_polled _offsets _problems _warnings",
@@ -45,7 +46,7 @@ NOT_PENDING_WORK = {
     "ConnectionLimiter": "_by_host _warned active",
     "LogRetention": "_tracked",
     "Node": "_proposal_limit",
-    "Peer": "_attempt calls openings reverse_connections reverse_dials unknown",
+    "Peer": "_attempt calls openings reverse_connections reverse_dials unknown was_listening",
     "_Total": "size",
 }  # fmt: skip
 
