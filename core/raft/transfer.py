@@ -13,6 +13,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from . import leader_lease
+from .progress import Progress, ProgressState
 from .state import EffectsBuilder, Leadership, RaftState
 from .types import TimeoutNow, TransferLeader, TransferRequest
 
@@ -67,14 +68,21 @@ def _start(state: RaftState, leadership: Leadership, target: int, out: EffectsBu
 
 
 def _most_up_to_date(state: RaftState, leadership: Leadership) -> int:
-    """Return the other voter with the highest matchIndex, preferring active ones; 0 if there is none."""
+    """Return the other voter with the highest matchIndex, preferring reachable ones; 0 if there is none."""
     others = [
         peer
         for peer in leadership.progress
         if peer.node_id in state.configuration.voters and peer.node_id != state.config.node_id
     ]
-    best = max(others, key=lambda peer: (peer.active, peer.match_index), default=None)
+    best = max(others, key=_fitness, default=None)
     return 0 if best is None else best.node_id
+
+
+def _fitness(peer: Progress) -> tuple[bool, bool, int]:
+    # In a rolling restart, the previous leader has just exited. It has the whole log and counts as active for
+    # up to an election timeout, but its lost connection has ended the state REPLICATE.
+    is_replicating = peer.state == ProgressState.REPLICATE
+    return peer.active, is_replicating, peer.match_index
 
 
 def maybe_send_timeout_now(state: RaftState, out: EffectsBuilder) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tercet.core.raft import (
     Change,
     ChangeKind,
@@ -14,6 +16,7 @@ from tercet.core.raft import (
     Tick,
     TimeoutNow,
     TransferLeader,
+    Unreachable,
     restart,
 )
 
@@ -58,6 +61,14 @@ def test_automatic_target_is_a_voter() -> None:
     node.receive(node.ack(4, 2))
     node.do(TransferLeader(0))
     assert target_of(node) in (2, 3)
+
+
+@pytest.mark.parametrize(("exited", "running"), [(2, 3), (3, 2)])
+def test_automatic_target_is_not_a_voter_that_has_just_exited(exited: int, running: int) -> None:
+    node = leader_of_three()
+    node.receive(node.ack(3, 1))
+    node.do(Unreachable(exited), TransferLeader(0))
+    assert target_of(node) == running
 
 
 def test_removing_the_target_aborts_the_transfer() -> None:
