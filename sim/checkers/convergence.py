@@ -33,6 +33,9 @@ class ConvergenceChecker:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
+        #: By member: how its disk differed from its memory, or "". Each is compared at its own time, because
+        #: backend commits can stay out of phase while a timer keeps proposing.
+        self._disk_differences: dict[str, str] = {}
 
     def violation(self) -> Violation | None:
         """Return what has not converged yet, or None."""
@@ -46,7 +49,10 @@ class ConvergenceChecker:
         if len(dict.fromkeys(indexes.values())) > 1:
             listed = ", ".join(f"{name} {index}" for name, index in indexes.items())
             return Violation(Checker.DIVERGENCE, "convergence", f"the applied indexes are {listed}")
-        late = [name for name in nodes if _unwritten(self._cluster.parts[name])]
+        for name, node in nodes.items():
+            if self._disk_differences.get(name) != "" and not _unwritten(self._cluster.parts[name]):
+                self._disk_differences[name] = self._disk_difference(name, node)
+        late = [name for name in nodes if name not in self._disk_differences or nodes[name].applies_in_steps]
         if late:
             return Violation(
                 Checker.LIVENESS, "backend commit", "its applied state is not persisted", late[0]
@@ -55,18 +61,22 @@ class ConvergenceChecker:
             return Violation(Checker.DIVERGENCE, "convergence", found)
         if found := describe_rows({name: self._metrics(name) for name in nodes}):
             return Violation(Checker.DIVERGENCE, "convergence", found)
-        for name, node in nodes.items():
-            try:
-                with recovered_copy(self._cluster, name, None) as recovered:
-                    found = _difference({name: node.machine, "its disk": recovered.committer.machine})
-                    committer = self._cluster.parts[name].committer
-                    if not found and not committer._busy.locked():
-                        found = chunk_difference(name, committer, recovered.committer)
-            except RECOVERY_ERRORS as error:
-                found = f"it could not restart: {type(error).__name__}: {error}"
-            if found:
-                return Violation(Checker.DIVERGENCE, "memory equals disk", found, name)
+        for name in nodes:
+            if difference := self._disk_differences[name]:
+                return Violation(Checker.DIVERGENCE, "memory equals disk", difference, name)
         return None
+
+    def _disk_difference(self, name: str, node: Node) -> str:
+        """Return how the state that a member would recover differs from its memory, or ""."""
+        committer = self._cluster.parts[name].committer
+        try:
+            with recovered_copy(self._cluster, name, None) as recovered:
+                difference = _difference({name: node.machine, "its disk": recovered.committer.machine})
+                if not difference and not committer._busy.locked():
+                    return chunk_difference(name, committer, recovered.committer)
+                return difference
+        except RECOVERY_ERRORS as error:
+            return f"it could not restart: {type(error).__name__}: {error}"
 
     def _metrics(self, name: str) -> dict[str, str]:
         """Collect all metrics of a member, and return those that describe the replicated state."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tercet.net.storage.committer import COMMIT_SECONDS, QUIET_COMMIT_SECONDS
+from tercet.sim.checkers.convergence import ConvergenceChecker
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
@@ -46,3 +47,23 @@ def test_awaited_entry_is_committed_at_the_usual_interval() -> None:
             assert sim.now - started < 2 * COMMIT_SECONDS
 
     in_cluster(test, members=1, snapshot_count=10_000)
+
+
+def test_members_whose_commits_are_out_of_phase_converge() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        checker = ConvergenceChecker(cluster)
+        async with cluster.client("c1") as client:
+            for number in range(20):
+                await client.put(b"key", b"value")
+                await sim.sleep(0.15)
+                if number == 3:
+                    await cluster.parts["n2"].committer.wait_saved(cluster.nodes["n2"].applied_index)
+            violations = []
+            for _ in range(20):
+                await client.put(b"key", b"value")
+                for _ in range(3):
+                    await sim.sleep(0.05)
+                    violations.append(checker.violation())
+        assert None in violations
+
+    in_cluster(test, members=3, snapshot_count=10_000)
