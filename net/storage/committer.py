@@ -109,6 +109,7 @@ class Committer:
         self._limits = limits
         self._node: Node | None = None
         self._waker = Waker()  # wakes ``run`` when it is idle
+        self._quiet_waker = Waker()  # wakes ``run`` while it collects a few small entries
         self._busy = trio.Lock()  # held during a commit, defragmentation or installation
         self._staging = trio.Lock()  # the file for a received snapshot is being created or deleted
         self._failure: Exception | None = None  # of a commit or a copy, after which changes are lost
@@ -139,7 +140,7 @@ class Committer:
     def attach(self, node: Node) -> None:
         """Set the node whose state is committed. Call this before ``run``."""
         self._node = node
-        node.on_applied.append(self._waker.wake)
+        node.on_applied.append(self._wake)
 
     def unsaved_bytes(self) -> int:
         """Estimate the bytes that were applied but not committed. Unless it is 0, a commit will follow."""
@@ -164,6 +165,7 @@ class Committer:
     async def wait_saved(self, index: int) -> None:
         """Wait until the backend durably holds the state after the entry at ``index``, or a later state."""
         self._awaited_index = max(self._awaited_index, index)
+        self._wake()
         while self.meta.index < index:
             await self._world.clock.sleep(_POLL_SECONDS)
 
@@ -181,13 +183,14 @@ class Committer:
         """Commit periodically until cancelled. A disk error is raised and must stop the node."""
         clock, node = self._world.clock, self._node
         assert node is not None
-        collecting_since = clock.monotonic()
-        due = collecting_since + COMMIT_SECONDS
+        due = clock.monotonic() + COMMIT_SECONDS
         while True:
             if self._is_idle(node.machine):
                 await self._waker.sleep()
-                collecting_since = clock.monotonic()
                 due = clock.monotonic() + self._interval()
+            if self._is_quiet():
+                with clock.timeout(QUIET_COMMIT_SECONDS):
+                    await self._quiet_waker.sleep()
             if self._discarded:
                 await self._delete_discarded()
             pause = max(0.0, due - clock.monotonic())
@@ -199,21 +202,26 @@ class Committer:
                 for done in waiting:
                     done(None)
             await clock.sleep(pause)
-            if clock.monotonic() < due:
-                continue
-            if clock.monotonic() >= collecting_since + QUIET_COMMIT_SECONDS or not self._is_quiet(node):
+            if clock.monotonic() >= due:
                 await self.commit()
-                collecting_since = clock.monotonic()
-            due = clock.monotonic() + self._interval()
+                due = clock.monotonic() + self._interval()
 
-    def _is_quiet(self, node: Node) -> bool:
-        """Return whether only a few small entries are unsaved, and nothing waits for their commit."""
+    def _wake(self) -> None:
+        """Let ``run`` continue after a change to its work, unless that work can still wait."""
+        self._waker.wake()
+        if self._quiet_waker.task is not None and not self._is_quiet():
+            self._quiet_waker.wake()
+
+    def _is_quiet(self) -> bool:
+        """Return whether only a few small entries are unsaved, and no other work waits for ``run``."""
+        node = self._node
+        assert node is not None
         machine = node.machine
         # A removed member exits only when a voter has saved the removal, and a new one needs a snapshot.
         awaited_index = max(self._awaited_index, node.members_index)
         if self.is_urgent or awaited_index > self.meta.index:
             return False
-        if machine.purging or self._has_storage_work(machine):
+        if machine.purging or self._compaction_waiters or self._discarded or self._has_storage_work(machine):
             return False
         entries = machine.applied_index - self.meta.index
         entries_max = self._limits.snapshot_count // _QUIET_ENTRIES_DIVISOR
@@ -332,7 +340,7 @@ class Committer:
             done(None)
         else:
             self._compaction_waiters.append(done)
-            self._waker.wake()
+            self._wake()
 
     def _has_compacted(self, machine: Machine) -> bool:
         if machine.purging:
@@ -369,7 +377,7 @@ class Committer:
         """Close a backend from ``receive``; ``run`` deletes its file in the background."""
         received.close()
         self._discarded = True
-        self._waker.wake()
+        self._wake()
 
     async def _delete_discarded(self) -> None:
         async with self._staging:
@@ -414,7 +422,7 @@ class Committer:
             await self._storage.restart_at(meta.index, meta.term, hard_state)
             await stall(self._world, self._world.probe.point("committer.install.done"))
             old.close()
-        self._waker.wake()
+        self._wake()
         return loaded.machine
 
     def close(self) -> None:
