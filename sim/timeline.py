@@ -378,6 +378,7 @@ class Timeline:
         self.events.clear()
         self._explained = 0
         self._origin = self._clock()
+        self._to_trace("origin", "the test starts")
 
     def add(self, event: E) -> E:
         """Append an event, and return it."""

@@ -29,6 +29,7 @@ class Recording:
         self._sim = sim
         self._ids: dict[str, int] = {}  # the latest member ID of each host
         self._processes: dict[int, Process] = {}  # the process in which each member last started
+        self._final: Conditions | None = None  # set by ``freeze_conditions``
 
     def begin(self, cluster: Cluster) -> None:
         """Write the header. Call this before the members start."""
@@ -59,7 +60,16 @@ class Recording:
         text, arguments = ("healed: {0}", (text,)) if kind == "heal" else (text, ())
         self._sink(self._encoder.encode(Note(0, self._engine.now, kind, text, arguments, self._conditions())))
 
+    def freeze_conditions(self) -> None:
+        """Keep the current faults for all later notes, such as the verdict.
+
+        Call this before the simulation shuts down, which resumes and stops the members without being a fault.
+        """
+        self._final = self._conditions()
+
     def _conditions(self) -> Conditions:
+        if self._final is not None:
+            return self._final
         ids, processes = self._ids, sorted(self._processes.items())
         blocked = self._sim.network.blocked_links()
         return Conditions(

@@ -18,6 +18,7 @@ import zlib
 from collections.abc import Sequence
 from functools import cache
 from importlib import resources
+from urllib.parse import quote
 
 import msgspec
 
@@ -43,10 +44,7 @@ __all__ = [
 #: A plain string, or a mapping from language to string: ``{"en": ..., "zh": ...}``.
 LocalizedText = str | dict[str, str]
 
-_SCRIPTS = (
-    "i18n", "timeline", "ring", "messages", "logs", "board", "lanes", "story", "failure", "course",
-    "what_if", "core", "main",
-)  # fmt: skip
+_RELATIVE_IMPORT = re.compile(r'(?<= from ")\./')
 
 
 class Choice(msgspec.Struct, frozen=True):
@@ -157,7 +155,7 @@ def render_page(
     data = msgspec.json.encode(page).decode().replace("<", "\\u003c")
     parts = {
         "STYLE": _asset("style.css"),
-        "SCRIPT": "\n".join(_asset(f"{name}.js") for name in _SCRIPTS),
+        "MODULES": _import_map(),
         "TITLE": html.escape(render_phrase(heading)),
         "DATA": data,
         "CORE": f'<script type="text/plain" id="core">{inside}</script>\n' if inside else "",
@@ -167,6 +165,21 @@ def render_page(
 
 def _first(text: LocalizedText) -> str:
     return text if isinstance(text, str) else next(iter(text.values()), "")
+
+
+@cache
+def _import_map() -> str:
+    """Return an import map, as JSON, that has each script in ``static/`` as a ``data:`` URL.
+
+    Such a URL cannot be the base of a relative one, so ``./name.js`` becomes ``player/name.js``.
+    """
+    files = (resources.files(__package__) / "static").iterdir()
+    imports = {}
+    for name in sorted(file.name for file in files if file.name.endswith(".js")):
+        source = _RELATIVE_IMPORT.sub("player/", _asset(name))
+        source += f"\n//# sourceURL=player/{name}"  # names the module in stack traces
+        imports[f"player/{name}"] = "data:text/javascript;charset=utf-8," + quote(source, safe=" (),;:=*{}[]")
+    return msgspec.json.encode({"imports": imports}).decode()
 
 
 @cache

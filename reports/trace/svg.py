@@ -124,7 +124,7 @@ class _Diagram:
         return _TOP + _LANE * (node + 0.5)
 
     def _grid(self) -> None:
-        start = self.view.steps[0].time_ns if self.view.steps else 0
+        start = self.view.origin_ns
         for column, index in enumerate(self.columns):
             if column % 6 == 0:
                 x = _LEFT + _STEP * (column + 0.5)

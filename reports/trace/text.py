@@ -25,7 +25,6 @@ def lines_of(
     """
     view = view_of(trace)
     width = max((len(name) for name, _ in view.nodes), default=0)
-    start = view.steps[0].time_ns if view.steps else 0
     for position, step in enumerate(view.steps):
         if position < first or (step.weight < 2 and not everything and not step.mismatch):
             continue
@@ -37,5 +36,5 @@ def lines_of(
             for sentence, source in step.rejections
         ]
         text = " · ".join((render_phrase(step.title), *map(render_phrase, step.details), *reasons))
-        line = f"{position:6d} {(step.time_ns - start) / 1e6:12.3f} ms  {name:{width}}  {text}"
+        line = f"{position:6d} {(step.time_ns - view.origin_ns) / 1e9:11.6f} s  {name:{width}}  {text}"
         yield f"{line}  ! {step.mismatch}" if step.mismatch else line

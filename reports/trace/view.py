@@ -65,7 +65,7 @@ class InFlightMessage(msgspec.Struct, frozen=True):
     kind: str  # vote, append, beat, read, propose, own (a student's class); replies end with "+"
     text: Phrase
     lost: int = -1  # the step that reports its loss; -1 if none
-    pending: bool = False  # known to be in flight when the trace ends
+    pending: bool = False  # counts as in flight when the trace ends
 
 
 class CutLink(NamedTuple):
@@ -92,6 +92,7 @@ class StepView(msgspec.Struct, frozen=True, omit_defaults=True):
     downs: tuple[int, ...] = ()  # nodes that crashed
     cuts: tuple[CutLink, ...] | None = None  # the cut links after this step; None if unchanged
     stalls: tuple[tuple[int, str], ...] | None = None  # likewise, nodes with "process" or a held component
+    queue: tuple[int, ...] = ()  # the messages in flight in delivery order, if this step reorders them
     differences: tuple[str, ...] = ()  # from the Raft paper
 
 
@@ -103,6 +104,7 @@ class View(msgspec.Struct, frozen=True):
     nodes: tuple[tuple[str, str], ...]  # name and hexadecimal ID
     steps: tuple[StepView, ...]
     flights: tuple[InFlightMessage, ...]
+    origin_ns: int = 0  # the time that is shown as 0
 
 
 class _Node:
@@ -185,18 +187,27 @@ class _ViewBuilder:
             for position, record in enumerate(self.trace.records):
                 self.steps.append(self._record(position, record))
         names = tuple((self.name_of(node), f"{node:x}") for node in self.ids)
-        flights = tuple(map(self._flight, self.drawn))
-        return View(title or self._title(), self._facts(), names, tuple(self.steps), flights)
+        pending = self.messages.pending(self.conditions)
+        flights = tuple(self._flight(number, number in pending) for number in self.drawn)
+        return View(title or self._title(), self._facts(), names, tuple(self.steps), flights, self._origin())
 
-    def _flight(self, number: int) -> InFlightMessage:
+    def _origin(self) -> int:
+        """Return the time from which the timeline of the test or the campaign counts, in ns."""
+        for step in self.steps:
+            if step.kind == "origin":
+                return step.time_ns
+        if self.trace.header.world == "simulated" or not self.steps:
+            return 0
+        return self.steps[0].time_ns
+
+    def _flight(self, number: int, is_pending: bool) -> InFlightMessage:
         sent = self.messages.sent[number]
         message = sent.message
         kind = "own" if is_own_message(message) else _KINDS[type(message).__name__]
         text = lab_message_text(message) if self.is_lab else message_text(message)
         return InFlightMessage(
             self._index_of(message.sender), self._index_of(message.to), sent.left, sent.arrived,
-            kind, text, sent.lost,
-            pending=self.messages.complete and number in self.messages.in_flight,
+            kind, text, sent.lost, is_pending,
         )  # fmt: skip
 
     def _record(self, position: int, record: Record) -> StepView:
@@ -226,10 +237,9 @@ class _ViewBuilder:
         rows: list[tuple[str, Phrase]] = [("world", header.world)]
         if header.seed is not None:
             rows.append(("seed", str(header.seed)))
-        rows += [("steps", str(sum(isinstance(record, Step) for record in self.trace.records)))]
         if self.verdict:
             rows.append(("verdict", self.verdict))
-        replay: Phrase = ("all {0} steps match", self.replayed) if self.replayed else "nothing to replay"
+        replay: Phrase = "matches the production core" if self.replayed else "nothing to replay"
         if self.mismatches:
             replay = "differs from the production core at {0} step(s)", self.mismatches
         # Omit a successful replay for a failed run, where it could be mistaken for a pass.
@@ -269,7 +279,11 @@ class _ViewBuilder:
             downs=downs,
             cuts=None if now.cut == before.cut else self._cuts(),
             stalls=None if (now.paused, now.held) == (before.paused, before.held) else self._stalls(),
+            queue=() if record.in_flight is None else self._queue(),
         )
+
+    def _queue(self) -> tuple[int, ...]:
+        return tuple(self.drawn[number] for number in self.messages.in_flight if number in self.drawn)
 
     def _cuts(self) -> tuple[CutLink, ...]:
         cut = {(self._index_of(sender), self._index_of(to)) for sender, to in self.conditions.cut}

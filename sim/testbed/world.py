@@ -509,6 +509,8 @@ class SimulatedWorld:
                 result.append(await self._run_test(test))
         finally:
             self._on_test_end()
+            if self._simulation.recording is not None:
+                self._simulation.recording.freeze_conditions()
             self._nemesis.stop()
         if self._error is not None:
             raise self._error

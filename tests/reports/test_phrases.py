@@ -64,7 +64,7 @@ def test_rejection_reasons_and_rule_names_are_translated() -> None:
 
 def test_script_strings_are_translated() -> None:
     text = "".join(script.read_text() for script in (ROOT / "reports/player/static").glob("*.js"))
-    literals = re.findall(r'\btranslate\(\[?"([^"]+)"', text)
+    literals = re.findall(r'\btranslate\(\[?\s*"([^"]+)"', text)
     choices = re.findall(r'\["((?:it|its|a|this|all) [^"]+)"', text)
     assert len(literals) > 20 < len(choices) + 15
     assert untranslated({*literals, *choices}) == set()

@@ -53,7 +53,7 @@ def test_exported_lesson_runs_what_if_offline(tmp_path: Path) -> None:
     local = what_if(played.trace, (Branch(12, ("crash n1", "go 20")),))
     assert verify(local.records).verdict == "valid"
     with Browser(tmp_path / "profile") as page:
-        page.open(f"{file.as_uri()}#election/?12:crash%20n1,go%2020")
+        page.open(f"{file.as_uri()}#election/2?12:crash%20n1,go%2020")
         page.wait("document.querySelectorAll('.board').length === 2 || !!document.querySelector('.problem')")
         assert page.evaluate("document.querySelector('.problem')?.textContent") is None
         saved = page.evaluate("document.querySelector('a[download]').href").partition(",")[2]

@@ -28,8 +28,7 @@ def test_view_has_one_step_per_record(trace: Trace) -> None:
     view = view_of(trace)
     assert len(view.steps) == len(trace.records)
     assert [name for name, _ in view.nodes] == ["n1", "n2", "n3"]
-    steps = sum(isinstance(record, Step) for record in trace.records)
-    assert render_phrase(dict(view.facts)["replay"]) == f"all {steps} steps match"
+    assert render_phrase(dict(view.facts)["replay"]) == "matches the production core"
 
 
 def test_messages_depart_before_arrival_and_some_are_lost(trace: Trace) -> None:
@@ -82,7 +81,7 @@ def test_page_is_self_contained_and_embeds_trace(trace: Trace) -> None:
 def test_trace_text_cannot_close_script_element(trace: Trace) -> None:
     note = Note(0, 0, "other", "</script><script>alert(1)</script>")
     page = render_player(replace(trace, records=(*trace.records, note)))
-    assert page.count("</script>") == 2
+    assert page.count("</script>") == 3
 
 
 def test_rendering_is_deterministic(trace: Trace) -> None:
@@ -104,7 +103,8 @@ def test_svg_is_well_formed_and_shows_election(trace: Trace) -> None:
 def test_empty_trace_renders(trace: Trace) -> None:
     nothing = replace(trace, records=())
     ElementTree.fromstring(render_still(nothing))
-    assert "all 0 steps" not in render_player(nothing)
+    assert dict(view_of(nothing).facts)["replay"] == "nothing to replay"
+    assert render_player(nothing)
 
 
 # -- in a browser ---------------------------------------------------------------------------------

@@ -1,29 +1,34 @@
-/* One branch of a run: the ring and its logs. A what-if branch shows two boards side by side. */
-class Board {
-  constructor(parent, view, act) {
+/** The picture of one run: the ring and the logs. A what-if branch shows two boards side by side. */
+
+import { element } from "./dom.js";
+import { drawLogs } from "./logs.js";
+import { Ring } from "./ring.js";
+import { Timeline } from "./timeline.js";
+
+export class Board {
+  /**
+   * @param {Element} parent
+   * @param {View} view
+   * @param {(selection: Selection, event: Event) => void} onSelect
+   */
+  constructor(parent, view, onSelect) {
+    const section = element(parent, "section", { class: "board" });
     this.timeline = new Timeline(view);
-    this.box = element(parent, "section", { class: "board" });
-    this.heading = element(this.box, "h2", { hidden: "" });
-    const diagram = element(this.box, "div", { class: "diagram" });
-    const svg = document.createElementNS("http://www.w3.org/2000/svg", "svg");
-    svg.setAttribute("class", "ring");
-    diagram.appendChild(svg);
-    this.logs = element(this.box, "div", { class: "logs" });
-    this.ring = new Ring(svg, this.timeline, act);
-    this.messages = new Messages(this.ring, this.timeline);
+    this.heading = element(section, "h2", { hidden: "" });
+    this.ring = new Ring(element(section, "div", { class: "diagram" }), this.timeline, onSelect);
+    this.logs = element(section, "div", { class: "logs" });
   }
 
-  name(text) {
-    this.heading.hidden = !text;
+  setHeading(text) {
+    this.heading.hidden = false;
     this.heading.textContent = text;
   }
 
-  draw(index) {
-    const state = this.timeline.stateAt(index);
-    drawLogs(this.logs, this.timeline, state, index);
-    this.ring.draw(state, this.timeline.steps[index] || { node: -1 }, index);
-    this.move(index, this.timeline.times[index] ?? 0, true);
+  /** Draw the state after a step. */
+  draw(step) {
+    const states = this.timeline.statesAt(step);
+    // The logs come first, because the ring gets the height that they leave.
+    drawLogs(this.logs, this.timeline, states, step);
+    this.ring.draw(states, step);
   }
-
-  move(index, moment, resting = false) { this.messages.draw(index, moment, resting); }
 }

@@ -1,36 +1,44 @@
-/* The lesson list and the chapter bar. */
-function drawCourse(open) {
-  const box = $("course");
+/** The list of lessons, and the chapter bar of a lesson. */
+
+import { button, byId, classes, element } from "./dom.js";
+import { clamp } from "./geometry.js";
+import { localize, translate } from "./i18n.js";
+import { page } from "./page.js";
+
+/** @param {(play: Play) => void} onSelect */
+export function drawCourse(onSelect) {
+  const box = byId("course");
   box.replaceChildren();
   element(box, "h2", {}, localize(page.title) || translate("Lessons"));
   const list = element(box, "ol");
-  page.plays.forEach((play, place) => {
-    const item = element(list, "li"), card = button(item, "", () => open(place), { class: "card" });
+  for (const play of page.plays) {
+    const card = button(element(list, "li"), "", () => onSelect(play), { class: "card" });
     element(card, "b", {}, localize(play.title));
     element(card, "span", {}, localize(play.about));
-    if (play.source) element(card, "cite", {}, play.source);
-  });
+    if (play.source) {
+      element(card, "cite", {}, play.source);
+    }
+  }
 }
 
-function drawChapters(play, stops, cursor, go) {
-  const box = $("chapters");
+/** Draw a button for each chapter, which also shows the progress in it. `onSelect` gets its first stop. */
+export function drawChapters(play, stops, cursor, onSelect) {
+  const box = byId("chapters");
   box.replaceChildren();
-  const starts = stops.map((stop, at) => (play.stages[stop.stage]?.chapter && (!at || stops[at - 1].stage !== stop.stage) ? at : -1)).filter((at) => at >= 0);
-  if (starts[0] !== 0) starts.unshift(0);
-  starts.forEach((start, place) => {
-    const end = starts[place + 1] ?? stops.length, done = Math.max(0, Math.min(1, (cursor - start + 1) / (end - start)));
-    const name = localize(play.stages[stops[start].stage]?.chapter);
-    const part = button(box, name, () => go(start), { class: `chapter${cursor >= start && cursor < end ? " current" : ""}`, style: `flex-grow:${end - start};--done:${done * 100}%`, title: name });
-    part.setAttribute("aria-label", name);
+  const chapterOf = (position) => play.stages[stops[position].stage].chapter;
+  const startsStage = (position) => stops[position].stage !== stops[position - 1].stage;
+  const starts = [...stops.keys()].filter(
+    (position) => position === 0 || (startsStage(position) && chapterOf(position)),
+  );
+  starts.forEach((start, number) => {
+    const end = starts[number + 1] ?? stops.length;
+    const progress = clamp((cursor - start + 1) / (end - start), 0, 1);
+    const name = localize(chapterOf(start));
+    button(box, name, () => onSelect(start), {
+      class: classes("chapter", { current: start <= cursor && cursor < end }),
+      style: `flex-grow:${end - start};--done:${progress * 100}%`,
+      title: name,
+      "aria-label": name,
+    });
   });
-}
-
-/* Return a lesson's stops: one for each question, before its stage, and one for each visible step. */
-function stopsOf(play) {
-  const stops = [];
-  play.stages.forEach((stage, place) => {
-    if (stage.choices.length) stops.push({ step: stage.first - 1, stage: place, question: true });
-    for (const step of stage.stops) stops.push({ step, stage: place });
-  });
-  return stops;
 }

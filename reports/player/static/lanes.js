@@ -1,64 +1,110 @@
-/* The overview strip: one lane per member with its role and term, plus faults and the cursor. */
-const LANE = 20;
+/** The overview strip: one lane per member with its role and term at each stop, the faults, and the cursor. */
 
-class Lanes {
-  constructor(timeline) { this.timeline = timeline; }
+import { byId, themeColor } from "./dom.js";
+import { language, translate } from "./i18n.js";
+import { applyStep } from "./timeline.js";
 
-  prepare(stops) {
-    const { timeline } = this, state = timeline.blank();
-    let at = 0;
-    this.rows = stops.map(({ step }) => {
-      for (; at <= step; at++) timeline.change(state, timeline.steps[at]);
-      return state.map((node) => [node.up ? node.role : 4, node.started ? node.term : -1]);
+const LANE_HEIGHT = 20;
+/** The theme's color for each role. */
+const ROLE_COLORS = ["follower", "pre", "candidate", "leader"];
+/** The vertical line that marks a step, by the step's kind. */
+const MARKS = {
+  fault: { color: "bad", width: 1.5 },
+  crash: { color: "bad", width: 1.5 },
+  heal: { color: "good", width: 1.5 },
+  broken: { color: "bad", width: 4 },
+  verdict: { color: "bad", width: 4 },
+};
+
+export class Lanes {
+  /**
+   * @param {Timeline} timeline
+   * @param {Stop[]} stops In the order of their steps. Each one gets a column.
+   */
+  constructor(timeline, stops) {
+    /** By member: the spans of stops with the same role and term, as {first, length, color, term}. */
+    this.lanes = timeline.nodes.map(() => []);
+    /** By stop: its entry in `MARKS`, or undefined. */
+    this.marks = stops.map(({ step }) => MARKS[timeline.steps[step]?.kind]);
+    /** A text that changes when the strip must be painted again. */
+    this.paintKey = "";
+    /** In pixels, as of the last painting: the left edge of the strip, and the width of a stop. */
+    this.left = 0;
+    this.columnWidth = 0;
+
+    const states = timeline.initialStates();
+    let next = 0;
+    stops.forEach(({ step }, column) => {
+      for (; next <= step; next++) {
+        applyStep(states, timeline.steps[next]);
+      }
+      states.forEach((state, member) => {
+        this.extendLane(member, column, state);
+      });
     });
-    this.kinds = stops.map(({ step }) => timeline.steps[step]?.kind);
-    this.key = "";
   }
 
-  /* The strip is painted once; the cursor is an overlay. */
+  extendLane(member, column, state) {
+    const color = state.up ? ROLE_COLORS[state.role] : "down";
+    const term = state.started ? state.term : null;
+    const last = this.lanes[member].at(-1);
+    if (last?.color === color && last.term === term) {
+      last.length++;
+    } else {
+      this.lanes[member].push({ first: column, length: 1, color, term });
+    }
+  }
+
+  /** Move the cursor, which is an overlay, to a stop. Paint the strip only if its look has changed. */
   draw(cursor) {
-    const key = [innerWidth, devicePixelRatio, i18n.language, document.documentElement.dataset.theme].join();
-    if (this.key !== key) this.paint($("overview"), devicePixelRatio || 1);
-    this.key = key;
-    const column = this.width / Math.max(1, this.rows.length);
-    Object.assign($("here").style, { left: `${this.left + cursor * column - 1}px`, width: `${Math.max(5, column + 1)}px` });
+    const key = [innerWidth, devicePixelRatio, language, document.documentElement.dataset.theme].join();
+    if (key !== this.paintKey) {
+      this.paintKey = key;
+      this.paint(byId("overview"));
+    }
+    const { style } = byId("here");
+    style.left = `${this.left + cursor * this.columnWidth - 1}px`;
+    style.width = `${Math.max(5, this.columnWidth + 1)}px`;
   }
 
-  paint(canvas, ratio) {
-    const height = LANE * this.timeline.nodes.length + 2, width = canvas.clientWidth || 800;
-    this.width = width;
+  paint(canvas) {
+    const width = canvas.clientWidth || 800;
+    const height = LANE_HEIGHT * this.lanes.length + 2;
     this.left = canvas.offsetLeft;
-    canvas.style.height = $("here").style.height = `${height}px`;
-    canvas.width = width * ratio;
-    canvas.height = height * ratio;
-    const pen = canvas.getContext("2d");
-    pen.scale(ratio, ratio);
-    const names = ["follower", "pre", "candidate", "leader", "down"];
-    const lines = names.map((name) => css(`--${name}`)), fills = names.map((name) => css(`--${name}-fill`));
-    const column = width / Math.max(1, this.rows.length);
-    this.timeline.nodes.forEach((_, node) => this.lane(pen, node, column, lines, fills));
-    const marks = { fault: css("--bad"), crash: css("--bad"), broken: css("--bad"), verdict: css("--bad"), heal: css("--good") };
-    this.kinds.forEach((kind, at) => {
-      if (!marks[kind]) return;
-      pen.fillStyle = marks[kind];
-      pen.fillRect(at * column - 0.5, 0, kind === "broken" || kind === "verdict" ? 4 : 1.5, height);
+    this.columnWidth = width / Math.max(1, this.marks.length);
+    byId("here").style.height = `${height}px`;
+    canvas.style.height = `${height}px`;
+    canvas.width = width * devicePixelRatio;
+    canvas.height = height * devicePixelRatio;
+    const context = canvas.getContext("2d");
+    context.scale(devicePixelRatio, devicePixelRatio);
+    context.font = "600 11px sans-serif";
+    this.lanes.forEach((spans, member) => {
+      for (const span of spans) {
+        this.paintSpan(context, span, member * LANE_HEIGHT + 1);
+      }
+    });
+    this.marks.forEach((mark, column) => {
+      if (mark) {
+        context.fillStyle = themeColor(mark.color);
+        context.fillRect(column * this.columnWidth - 0.5, 0, mark.width, height);
+      }
     });
   }
 
-  lane(pen, node, column, lines, fills) {
-    const { rows } = this;
-    for (let start = 0; start < rows.length; ) {
-      const [role, term] = rows[start][node];
-      let end = start;
-      while (end < rows.length && rows[end][node][0] === role && rows[end][node][1] === term) end++;
-      const x = start * column, y = node * LANE + 1, wide = (end - start) * column;
-      pen.fillStyle = fills[role]; pen.fillRect(x, y, wide, LANE - 3);
-      pen.fillStyle = lines[role]; pen.fillRect(x, y + LANE - 6, wide, 3);
-      if (role === 3) pen.fillRect(x, y, wide, 3);
-      pen.font = "600 11px sans-serif";
-      const label = term < 0 ? "" : translate(role === 4 ? "down" : ["term {0}", term]);
-      if (wide > pen.measureText(label).width + 8) pen.fillText(label, x + 4, y + 12);
-      start = end;
+  paintSpan(context, { first, length, color, term }, top) {
+    const left = first * this.columnWidth;
+    const width = length * this.columnWidth;
+    context.fillStyle = themeColor(`${color}-fill`);
+    context.fillRect(left, top, width, LANE_HEIGHT - 3);
+    context.fillStyle = themeColor(color);
+    context.fillRect(left, top + LANE_HEIGHT - 6, width, 3);
+    if (color === "leader") {
+      context.fillRect(left, top, width, 3);
+    }
+    const label = translate(color === "down" ? "down" : ["term {0}", term]);
+    if (term !== null && width > context.measureText(label).width + 8) {
+      context.fillText(label, left + 4, top + 12);
     }
   }
 }

@@ -1,48 +1,117 @@
-/* The members' logs, aligned by index so that conflicts are visible. */
-function drawLogs(box, timeline, state, index) {
-  const current = timeline.steps[index] || { node: -1 };
-  box.replaceChildren();
-  const shown = state.map((node, place) => (node.started ? place : -1)).filter((place) => place >= 0);
-  const longest = Math.max(0, ...state.map((node) => node.last));
-  const narrow = box.clientWidth < 560, least = box.clientWidth < 420 || shown.length > 5 ? 40 : 58, nameWidth = narrow ? 44 : 118;
-  const inner = box.clientWidth - 2 * Number.parseFloat(getComputedStyle(box).paddingLeft) - nameWidth - 18;
-  const room = Math.max(3, Math.floor(inner / (least + 4)));
-  const compacted = Math.min(longest, ...shown.map((place) => state[place].base)); // two cells suffice for what every member has compacted
-  const first = Math.max(0, longest - room, compacted - 2);
-  const wide = Math.max(least, Math.min(player.play.failure ? 150 : 104, Math.floor(inner / Math.max(1, longest - first)) - 4));
-  box.style.setProperty("--member-width", `${nameWidth - 4}px`);
-  box.classList.toggle("narrow", narrow);
-  box.style.setProperty("--cell", `${wide}px`);
-  box.classList.toggle("small", wide < (shown.length > 3 ? 92 : 54));
-  box.classList.toggle("many", shown.length > 3);
-  const termAt = (place, entry) => (entry < state[place].last && entry >= state[place].base ? timeline.entryAt(place, entry, index)[0] : 0);
-  const differs = (entry) => new Set(shown.map((place) => termAt(place, entry)).filter(Boolean)).size > 1;
-  const conflicting = new Set();
-  for (let entry = first; entry < longest; entry++) if (differs(entry)) conflicting.add(entry);
-  for (const place of shown) {
-    const node = state[place], row = element(box, "div", { class: `log${current.node === place ? " current" : ""}${node.up ? "" : " off"}` });
-    const name = element(row, "div", { class: "member" });
-    element(name, "b", {}, timeline.nodes[place][0]);
-    element(name, "span", {}, translate(node.last ? ["commit {0}", node.commit] : "empty log"));
-    if (first > 0) element(row, "span", { class: "rest" }, "…");
-    if (node.base > first) {
-      const cells = node.base - first;
-      element(row, "div", { class: "cell snapshot", style: `width:${cells * (wide + 4) - 4}px`, title: translate(["a snapshot replaces the entries up to index {0}", node.base]) }, cells > 1 ? translate(["snapshot up to {0}", node.base]) : `… ${node.base}`);
+/** The members' logs, aligned by index so that conflicts are visible. A position is an index minus 1. */
+
+import { classes, element } from "./dom.js";
+import { clamp } from "./geometry.js";
+import { translate } from "./i18n.js";
+
+const TERM_HUES = [212, 28, 145, 282, 350, 182, 58, 320];
+/** In pixels: the gap between cells, and the ellipsis before the first one. Both are also in style.css. */
+const GAP = 4;
+const ELLIPSIS_WIDTH = 18;
+
+/** Return the style attribute that gives a cell the colors of its term. */
+function termStyle(term) {
+  const hue = TERM_HUES[(term + TERM_HUES.length - 1) % TERM_HUES.length];
+  if (document.documentElement.dataset.theme === "dark") {
+    return `--t-line:hsl(${hue} 70% 70%);--t-fill:hsl(${hue} 38% 25%)`;
+  }
+  return `--t-line:hsl(${hue} 60% 36%);--t-fill:hsl(${hue} 72% 90%)`;
+}
+
+/** Size the cells so that the ends of the logs fit. Return the first position and the cell width. */
+function fitCells(box, states) {
+  const boxWidth = box.clientWidth;
+  const isNarrow = boxWidth < 560;
+  const hasManyRows = states.length > 3;
+  const nameWidth = isNarrow ? 44 : 118;
+  const minWidth = boxWidth < 420 || states.length > 5 ? 40 : 58;
+  const maxWidth = document.body.classList.contains("failed") ? 150 : 104; // the lab has longer labels
+  const padding = Number.parseFloat(getComputedStyle(box).paddingLeft);
+  const available = boxWidth - 2 * padding - nameWidth - ELLIPSIS_WIDTH;
+  const maxCells = Math.max(3, Math.floor(available / (minWidth + GAP)));
+
+  const end = Math.max(0, ...states.map((state) => state.last));
+  const compacted = Math.min(end, ...states.map((state) => state.base));
+  // Two cells suffice for the entries that every member has compacted.
+  const first = Math.max(0, end - maxCells, compacted - 2);
+  const cellWidth = clamp(Math.floor(available / Math.max(1, end - first)) - GAP, minWidth, maxWidth);
+
+  box.style.setProperty("--member-width", `${nameWidth - GAP}px`);
+  box.style.setProperty("--cell", `${cellWidth}px`);
+  box.classList.toggle("narrow", isNarrow);
+  box.classList.toggle("small", cellWidth < (hasManyRows ? 92 : 54));
+  box.classList.toggle("many", hasManyRows);
+  return { first, cellWidth };
+}
+
+/** Return whether the logs have entries of different terms at a position. */
+function hasConflict(timeline, states, position, step) {
+  const terms = new Set();
+  states.forEach((state, member) => {
+    if (state.base <= position && position < state.last) {
+      terms.add(timeline.entryAt(member, position, step).term);
     }
-    const added = current.node === place && current.change && current.change.add ? current.change.cut : Infinity;
-    for (let entry = Math.max(first, node.base); entry < node.last; entry++) drawEntry(row, timeline.entryAt(place, entry, index), entry, node, entry >= added, conflicting.has(entry));
+  });
+  terms.delete(0); // the trace does not include this entry
+  return terms.size > 1;
+}
+
+/** Replace the contents of `box` with the logs of the members that have started, after a step. */
+export function drawLogs(box, timeline, states, step) {
+  box.replaceChildren();
+  const started = states.filter((state) => state.started);
+  const { first, cellWidth } = fitCells(box, started);
+  const current = timeline.steps[step];
+  for (const [member, state] of states.entries()) {
+    if (!state.started) {
+      continue;
+    }
+    const isActive = current.node === member;
+    const row = element(box, "div", { class: classes("log", { current: isActive, off: !state.up }) });
+    const heading = element(row, "div", { class: "member" });
+    element(heading, "b", {}, timeline.nameOf(member));
+    element(heading, "span", {}, translate(state.last ? ["commit {0}", state.commit] : "empty log"));
+    if (first > 0) {
+      element(row, "span", { class: "rest" }, "…");
+    }
+    if (state.base > first) {
+      drawSnapshot(row, state.base, state.base - first, cellWidth);
+    }
+    const firstNew = isActive && current.change?.add ? current.change.cut : Infinity;
+    for (let position = Math.max(first, state.base); position < state.last; position++) {
+      drawEntry(row, {
+        ...timeline.entryAt(member, position, step),
+        index: position + 1,
+        isCommitted: position < state.commit,
+        isApplied: position < state.applied,
+        isNew: position >= firstNew,
+        isInConflict: hasConflict(timeline, states, position, step),
+      });
+    }
   }
 }
 
-function drawEntry(row, [term, label], entry, node, fresh, conflicting) {
-  const [line, fill] = termColors(term), committed = entry < node.commit, applied = entry < node.applied;
-  const cell = element(row, "div", {
-    class: `cell${committed ? " committed" : ""}${fresh ? " new" : ""}${conflicting ? " differs" : ""}${label === "no-op" ? " empty" : ""}`,
-    style: `--t-line:${line};--t-fill:${fill}`,
-    title: translate([committed ? "entry {0} of term {1}: {2}, committed" : "entry {0} of term {1}: {2}, not known to be committed", entry + 1, term, label]),
-  });
-  element(cell, "span", { class: "at" }, entry + 1);
+/** Append a cell for a snapshot up to index `base`, which spans `cells` entries. */
+export function drawSnapshot(row, base, cells, cellWidth) {
+  const attributes = {
+    class: "cell snapshot",
+    style: `width:${cells * (cellWidth + GAP) - GAP}px`,
+    title: translate(["a snapshot replaces the entries up to index {0}", base]),
+  };
+  element(row, "div", attributes, cells > 1 ? translate(["snapshot up to {0}", base]) : `… ${base}`);
+}
+
+/** Append the cell of a log entry. */
+export function drawEntry(row, { index, term, label, isCommitted, isApplied, isNew, isInConflict }) {
+  const title = isCommitted
+    ? translate(["entry {0} of term {1}: {2}, committed", index, term, label])
+    : translate(["entry {0} of term {1}: {2}, not known to be committed", index, term, label]);
+  const looks = { committed: isCommitted, new: isNew, differs: isInConflict, empty: label === "no-op" };
+  const cell = element(row, "div", { class: classes("cell", looks), style: termStyle(term), title });
+  element(cell, "span", { class: "at" }, index);
   element(cell, "span", { class: "of" }, `t${term}`);
   element(cell, "span", { class: "what" }, translate(label));
-  if (applied) element(cell, "span", { class: "mark" }, "✓");
+  if (isApplied) {
+    element(cell, "span", { class: "mark" }, "✓");
+  }
 }

@@ -1,74 +1,175 @@
-/* Messages in flight: a trail, an arrowhead, and a label if there is space. */
-const SHORT = { "append+": "ack", beat: "♥", "beat+": "♥", propose: "propose", snapshot: "snapshot", transfer: "transfer", read: "ReadIndex", "read+": "read ok" };
+/** The messages in the ring. Each has a trail, an arrowhead or a cross, and a label if there is space. */
 
-function shortText({ kind, text }) {
+import { classes, element } from "./dom.js";
+import { boxesMeet, clamp, coordinates, direction, textWidth } from "./geometry.js";
+import { translate } from "./i18n.js";
+
+export const ARROWHEAD = "M10 0L-8 -8L-4 0L-8 8Z";
+export const CROSS = "M-7 -7L7 7M-7 7L7 -7";
+/** As a fraction of the curve. */
+const TRAIL_LENGTH = 0.34;
+const TRAIL_SEGMENTS = 8;
+/** The positions to try for a label, as fractions of the curve behind the arrowhead. */
+const LABEL_OFFSETS = [0, 0.1, 0.2, 0.32, -0.12, 0.45];
+const LABELS = { beat: "♥", "beat+": "♥", read: "ReadIndex", "read+": "read ok" };
+
+/**
+ * Return a short label, which is derived from the phrases of `reports/trace/describe.py`.
+ * @param {InFlightMessage} flight
+ * @returns {Phrase}
+ */
+export function shortLabel({ kind, text }) {
   const [template, ...values] = Array.isArray(text) ? text : [text];
-  if (template === "{0}, round={1}") return shortText({ kind, text: values[0] });
-  if (kind === "own") return values[0].split("(")[0];
-  if (kind === "vote") return template.startsWith("PreVote") ? "PreVote" : "RequestVote";
-  if (kind === "vote+") return template.endsWith("granted") ? (template.startsWith("PreVote") ? "pre-granted" : "granted") : "rejected";
-  if (kind === "append") return template.startsWith("AppendEntries") ? ["append {0}", values[0].slice(1).join("-")] : player.play.failure ? SHORT.beat : "probe";
-  if (kind === "append+") return template.startsWith("AppendEntries accepted") ? ["ack {0}", values[0]] : "rejected";
-  return SHORT[kind] || kind;
+  if (template === "{0}, round={1}") {
+    return shortLabel({ kind, text: values[0] });
+  }
+  const isPreVote = template.startsWith("PreVote");
+  switch (kind) {
+    case "own":
+      return values[0].split("(")[0];
+    case "vote":
+      return isPreVote ? "PreVote" : "RequestVote";
+    case "vote+":
+      if (!template.endsWith("granted")) {
+        return "rejected";
+      }
+      return isPreVote ? "pre-granted" : "granted";
+    case "append":
+      if (template.startsWith("AppendEntries")) {
+        return ["append {0}", values[0].slice(1).join("-")];
+      }
+      // In the lab, as in figure 2 of the paper, an empty AppendEntries is a heartbeat.
+      return document.body.classList.contains("failed") ? LABELS.beat : "probe";
+    case "append+":
+      return template.startsWith("AppendEntries accepted") ? ["ack {0}", values[0]] : "rejected";
+    default:
+      return LABELS[kind] ?? kind;
+  }
 }
 
-/* Return the curve between two members, parameterized by progress from 0 to 1. */
-function curve([x1, y1], [x2, y2], radius) {
-  const length = Math.hypot(x2 - x1, y2 - y1) || 1, near = (1.36 * radius) / length;
-  const [nx, ny] = [-(y2 - y1) / length, (x2 - x1) / length], bend = Math.min(0.9 * radius, length / 5);
-  const [cx, cy] = [(x1 + x2) / 2 + nx * bend, (y1 + y2) / 2 + ny * bend];
-  const at = (part) => near + (1 - 2 * near) * part;
-  const point = (part) => { const t = at(part); return [(1 - t) ** 2 * x1 + 2 * t * (1 - t) * cx + t * t * x2, (1 - t) ** 2 * y1 + 2 * t * (1 - t) * cy + t * t * y2]; };
-  return { point, nx, ny };
+/** Return the class attribute of a message of this kind and `DrawnMessage.status`. */
+export function messageClasses(kind, status) {
+  return classes(`flight ${kind.replace("+", "")} ${status}`, { reply: kind.endsWith("+") });
 }
 
-class Messages {
-  constructor(ring, timeline) { Object.assign(this, { ring, timeline }); }
-
-  draw(index, moment, resting) {
-    const { ring, timeline } = this;
-    ring.trails.replaceChildren();
-    ring.heads.replaceChildren();
-    this.taken = (ring.places || []).filter(Boolean).flatMap((place) => ring.boxes(place));
-    const active = timeline.inFlight(index, moment, resting).filter(([flight]) => ring.places && ring.places[flight.sender] && ring.places[flight.to]);
-    const shown = active.map((row) => this.head(row));
-    for (const row of shown) this.label(row);
+/** A quadratic Bézier curve between two members. It bends sideways, so that the two directions differ. */
+class Curve {
+  constructor(from, to, radius) {
+    const length = Math.hypot(to.x - from.x, to.y - from.y) || 1;
+    const bend = Math.min(0.9 * radius, length / 5);
+    this.from = from;
+    this.to = to;
+    /** The unit vector at a right angle to the link. */
+    this.normal = { x: (from.y - to.y) / length, y: (to.x - from.x) / length };
+    this.control = {
+      x: (from.x + to.x) / 2 + this.normal.x * bend,
+      y: (from.y + to.y) / 2 + this.normal.y * bend,
+    };
+    /** The fraction of the curve that the shape at each end covers. */
+    this.covered = (1.36 * radius) / length;
   }
 
-  head([flight, part, lost, number, held]) {
-    const { ring } = this, way = curve(ring.places[flight.sender], ring.places[flight.to], ring.radius);
-    const reply = flight.kind.endsWith("+"), kind = `flight ${flight.kind.replace("+", "")}${reply ? " reply" : ""}${lost ? " lost" : held ? " held" : ""}`;
-    const here = Math.max(0.06, Math.min(0.97, part)), from = Math.max(0, here - 0.34), points = [];
-    for (let step = 0; step <= 8; step++) points.push(way.point(from + ((here - from) * step) / 8).map((value) => value.toFixed(1)).join(" "));
-    element(element(ring.trails, "g", { class: kind }), "path", { class: "path", d: `M${points.join("L")}` });
-    const group = element(ring.heads, "g", { class: kind, "data-flight": number });
-    const [x, y] = way.point(here), [px, py] = way.point(here - 0.03), scale = Math.max(0.75, ring.radius / 46);
-    const turn = (Math.atan2(y - py, x - px) * 180) / Math.PI;
-    const shape = lost ? ["cross", "M-7 -7L7 7M-7 7L7 -7", 0] : ["head", "M10 0L-8 -8L-4 0L-8 8Z", turn];
-    element(group, "circle", { class: "grip", cx: x, cy: y, r: 16 });
-    element(group, "path", { class: shape[0], d: shape[1], transform: `translate(${x.toFixed(1)} ${y.toFixed(1)}) rotate(${shape[2].toFixed(0)}) scale(${scale.toFixed(2)})` });
-    element(group, "title", {}, `${this.timeline.nodes[flight.sender][0]} → ${this.timeline.nodes[flight.to][0]}: ${translate(flight.text)}`);
-    if (!lost) group.addEventListener("click", (event) => ring.act({ flight }, event));
-    this.taken.push({ x: x - 8, y: y - 8, w: 16, h: 16 });
-    return { flight, lost, here, way, group };
+  /** Return the point at `progress`, from 0 at the edge of the sender to 1 at that of the receiver. */
+  pointAt(progress) {
+    const t = this.covered + (1 - 2 * this.covered) * progress;
+    const along = (axis) =>
+      (1 - t) ** 2 * this.from[axis] + 2 * t * (1 - t) * this.control[axis] + t ** 2 * this.to[axis];
+    return { x: along("x"), y: along("y") };
   }
 
-  /* Put the label at the first free position, on either side of the arrowhead or the trail. Omit it if none is free. */
-  label({ flight, lost, here, way, group }) {
-    const size = Math.max(11, this.ring.size * 0.95), text = lost ? translate(["{0} lost", shortText(flight)]) : translate(shortText(flight));
-    const wide = measure(text, size, 650) + 4, high = size * 1.15;
-    const { width, height } = this.ring.svg.viewBox.baseVal;
-    for (const back of [0, 0.1, 0.2, 0.32, -0.12, 0.45]) {
+  /** Return the SVG path of the trail that ends at `progress`. */
+  trailPath(progress) {
+    const start = Math.max(0, progress - TRAIL_LENGTH);
+    const points = [];
+    for (let segment = 0; segment <= TRAIL_SEGMENTS; segment++) {
+      points.push(this.pointAt(start + ((progress - start) * segment) / TRAIL_SEGMENTS));
+    }
+    return `M${points.map(coordinates).join("L")}`;
+  }
+}
+
+export class Messages {
+  /**
+   * @param {SVGElement} trails The group for the trails.
+   * @param {SVGElement} heads The group for the arrowheads and labels.
+   * @param {Timeline} timeline
+   * @param {(message: DrawnMessage, event: Event) => void} onSelect Not called for a lost message.
+   */
+  constructor(trails, heads, timeline, onSelect) {
+    this.trails = trails;
+    this.heads = heads;
+    this.timeline = timeline;
+    this.onSelect = onSelect;
+    /** The boxes that a further label must not cover. */
+    this.occupied = [];
+  }
+
+  /** Replace the drawn messages. */
+  draw(messages, layout) {
+    this.trails.replaceChildren();
+    this.heads.replaceChildren();
+    this.occupied = layout.occupiedBoxes();
+    const visible = messages.filter(({ flight }) => layout.places[flight.sender] && layout.places[flight.to]);
+    // All arrows come first, so that no label covers an arrowhead.
+    const arrows = visible.map((message) => this.drawArrow(message, layout));
+    for (const arrow of arrows) {
+      this.drawLabel(arrow, layout);
+    }
+  }
+
+  drawArrow(message, { places, radius }) {
+    const { flight, number, status } = message;
+    const curve = new Curve(places[flight.sender], places[flight.to], radius);
+    const progress = clamp(message.progress, 0.06, 0.97);
+    const look = messageClasses(flight.kind, status);
+    const trail = element(this.trails, "g", { class: look });
+    element(trail, "path", { class: "path", d: curve.trailPath(progress) });
+
+    const group = element(this.heads, "g", { class: look, "data-flight": number });
+    const tip = curve.pointAt(progress);
+    const transform = `translate(${coordinates(tip)}) scale(${Math.max(0.75, radius / 46).toFixed(2)})`;
+    element(group, "circle", { class: "grip", cx: tip.x, cy: tip.y, r: 16 });
+    if (status === "lost") {
+      element(group, "path", { class: "cross", d: CROSS, transform });
+    } else {
+      const angle = direction(curve.pointAt(progress - 0.03), tip).toFixed(0);
+      element(group, "path", { class: "head", d: ARROWHEAD, transform: `${transform} rotate(${angle})` });
+      group.addEventListener("click", (event) => this.onSelect(message, event));
+    }
+    const link = `${this.timeline.nameOf(flight.sender)} → ${this.timeline.nameOf(flight.to)}`;
+    element(group, "title", {}, `${link}: ${translate(flight.text)}`);
+    this.occupied.push({ x: tip.x - 8, y: tip.y - 8, width: 16, height: 16 });
+    return { message, curve, progress, group };
+  }
+
+  /** Put the label at the first free position beside the arrow. Omit it if there is none. */
+  drawLabel({ message, curve, progress, group }, layout) {
+    const label = shortLabel(message.flight);
+    const text = translate(message.status === "lost" ? ["{0} lost", label] : label);
+    const fontSize = Math.max(11, layout.fontSize * 0.95);
+    const width = textWidth(text, fontSize, 650) + 4;
+    const height = fontSize * 1.15;
+    const { normal } = curve;
+    const distance = 12 + (Math.abs(normal.x) * width + Math.abs(normal.y) * height) / 2;
+    for (const offset of LABEL_OFFSETS) {
+      const anchor = curve.pointAt(clamp(progress - offset, 0, 1));
       for (const side of [1, -1]) {
-        const [x, y] = way.point(Math.max(0, Math.min(1, here - back)));
-        const away = 12 + (Math.abs(way.nx) * wide + Math.abs(way.ny) * high) / 2;
-        const box = { x: x + side * way.nx * away - wide / 2, y: y + side * way.ny * away - high / 2, w: wide, h: high };
-        const inside = box.x > 0 && box.y > 0 && box.x + wide < width && box.y + high < height;
-        if (!inside || this.taken.some((other) => boxesMeet(box, other, 1))) continue;
-        this.taken.push(box);
-        element(group, "text", { x: box.x + wide / 2, y: box.y + high * 0.82, style: `font-size:${size}px` }, text);
-        return;
+        const x = anchor.x + side * normal.x * distance - width / 2;
+        const y = anchor.y + side * normal.y * distance - height / 2;
+        const box = { x, y, width, height };
+        if (this.isFree(box, layout)) {
+          this.occupied.push(box);
+          const style = `font-size:${fontSize}px`;
+          element(group, "text", { x: x + width / 2, y: y + height * 0.82, style }, text);
+          return;
+        }
       }
     }
+  }
+
+  isFree(box, layout) {
+    const fitsInX = box.x > 0 && box.x + box.width < layout.width;
+    const fitsInY = box.y > 0 && box.y + box.height < layout.height;
+    return fitsInX && fitsInY && !this.occupied.some((other) => boxesMeet(box, other, 1));
   }
 }

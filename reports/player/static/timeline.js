@@ -1,100 +1,258 @@
-/* The cluster state at any step. Each step holds a delta for one member. A keyframe every 500 steps and a write history
-   per log index give fast random access to long traces. */
-const ROLES = ["follower", "pre-candidate", "candidate", "leader"];
-const MEMBERSHIP = ["voter", "learner", "outside"];
-const KEYFRAME = 500;
+/**
+ * The state of the cluster at any step. Step -1 is the moment before the first step.
+ *
+ * Each step holds a delta for one member. Keyframes, and a history of the writes to each log index, give
+ * fast random access to long traces.
+ *
+ * @typedef {Object} DrawnMessage
+ * @property {InFlightMessage} flight
+ * @property {number} number Its index in `View.flights`.
+ * @property {number} step The last step that has happened in the picture.
+ * @property {number} progress From 0 at the sender to 1 at the receiver.
+ * @property {"flying" | "held" | "arrived" | "lost"} status A held message is in flight for unusually long.
+ */
 
-class Timeline {
-  constructor(view) {
-    Object.assign(this, view);
-    this.times = this.steps.map((step) => step.time_ns);
-    for (const step of this.steps) step.title ??= "tick";
-    this.keyframes = [];
-    this.written = this.nodes.map(() => []); // member -> entry (from 0) -> [[step, term, label], ...]
-    this.cuts = []; // [step, [[sender, receiver, both ways], ...]]
-    const state = this.blank();
-    this.steps.forEach((step, at) => {
-      if (at % KEYFRAME === 0) this.keyframes.push(state.map((node) => ({ ...node })));
-      if (step.cuts) this.cuts.push([at, step.cuts]);
-      this.change(state, step);
-      if (step.change && step.change.add) this.write(step.node, step.change, at);
+export const ROLES = ["follower", "pre-candidate", "candidate", "leader"];
+export const FOLLOWER = 0;
+export const LEADER = 3;
+export const MEMBERSHIP = ["voter", "learner", "outside"];
+/** The lowest `StepView.weight` of a step that changes the state. */
+export const STATE_CHANGE = 2;
+
+const KEYFRAME_STEPS = 500;
+/** Limits on the messages that one picture shows, and on those that are examined for it. */
+const MAX_DRAWN = 60;
+const MAX_EXAMINED = 600;
+/** In multiples of the usual latency: when a message counts as held, and how long a lost one is shown. */
+const HELD_LATENCIES = 6;
+const LOST_LATENCIES = 2.5;
+
+/** Return the state of a member that has not started. */
+export function initialMemberState() {
+  return {
+    up: false,
+    started: false, // it has been up
+    crashed: false, // it has gone down
+    role: FOLLOWER,
+    term: 0,
+    vote: -1, // a member, or -1 for none
+    leader: -1,
+    commit: 0,
+    applied: 0,
+    base: 0, // the last index that its snapshot covers
+    last: 0, // the last index of its log
+    seat: 0, // an index in MEMBERSHIP
+    joint: 0, // 1 in a joint configuration
+    clock: [0, 0], // the elapsed ticks and the election timeout
+    stalls: [], // "process", or the components that are held
+  };
+}
+
+/** Change the states of the members to those after `step`. */
+export function applyStep(states, step) {
+  for (const member of step.downs ?? []) {
+    states[member].up = false;
+    states[member].crashed = true;
+  }
+  if (step.stalls) {
+    states.forEach((state, member) => {
+      const own = step.stalls.filter(([stalled]) => stalled === member);
+      state.stalls = own.map(([, component]) => component);
     });
-    const crossing = this.flights.filter((flight) => flight.arrived >= 0).map((flight) => this.times[flight.arrived] - this.times[flight.left]).sort((a, b) => a - b);
-    this.usual = crossing.length ? Math.max(1, crossing[crossing.length >> 1]) : 1e6;
+  }
+  if (step.node < 0 || !step.change) {
+    return;
+  }
+  const state = states[step.node];
+  const { cut, add = [], ...fields } = step.change;
+  Object.assign(state, fields);
+  state.started ||= state.up;
+  if (cut !== undefined) {
+    state.last = cut + add.length;
+  }
+}
+
+function copyStates(states) {
+  return states.map((state) => ({ ...state }));
+}
+
+/** Return the step at which a message arrives or is reported lost, or -1 if there is none. */
+function endOf(flight) {
+  return flight.arrived >= 0 ? flight.arrived : flight.lost;
+}
+
+export class Timeline {
+  /** @param {View} view */
+  constructor(view) {
+    this.nodes = view.nodes;
+    this.steps = view.steps;
+    this.flights = view.flights;
+    /** The time of each step, in ns since the view's origin. */
+    this.times = view.steps.map((step) => step.time_ns - view.origin_ns);
+    /** The members' states before every `KEYFRAME_STEPS`-th step. */
+    this.keyframes = [];
+    /** By member and 0-based log position: each write, as {step, term, label}. */
+    this.writes = view.nodes.map(() => []);
+    /** Each change of the cut links, as {step, links}. */
+    this.cutChanges = [];
+    /** The median time that a message takes, in ns. */
+    this.usualLatency = this.medianLatency();
+
+    const states = this.initialStates();
+    view.steps.forEach((step, index) => {
+      step.title ??= "tick";
+      if (index % KEYFRAME_STEPS === 0) {
+        this.keyframes.push(copyStates(states));
+      }
+      if (step.cuts) {
+        this.cutChanges.push({ step: index, links: step.cuts });
+      }
+      applyStep(states, step);
+      this.recordWrites(step, index);
+    });
   }
 
-  blank() {
-    return this.nodes.map(() => ({ up: false, started: false, crashed: false, role: 0, term: 0, vote: -1, leader: -1, commit: 0, applied: 0, base: 0, seat: 0, joint: 0, clock: [0, 0], last: 0, stalls: [] }));
+  medianLatency() {
+    const arrived = this.flights.filter((flight) => flight.arrived >= 0);
+    const latencies = arrived.map((flight) => this.times[flight.arrived] - this.times[flight.left]);
+    latencies.sort((first, second) => first - second);
+    return latencies.length ? Math.max(1, latencies[Math.floor(latencies.length / 2)]) : 1e6;
   }
 
-  change(state, step) {
-    for (const place of step.downs || []) Object.assign(state[place], { up: false, crashed: true });
-    if (step.stalls) state.forEach((node, place) => { node.stalls = step.stalls.filter(([stalled]) => stalled === place).map(([, part]) => part); });
-    if (step.node < 0 || !step.change) return;
-    const node = state[step.node], { cut, add, ...facts } = step.change;
-    Object.assign(node, facts);
-    node.started ||= node.up;
-    if (cut !== undefined) node.last = cut + (add ? add.length : 0);
+  recordWrites({ node, change }, step) {
+    change?.add?.forEach(([term, label], offset) => {
+      const position = change.cut + offset;
+      this.writes[node][position] ??= [];
+      this.writes[node][position].push({ step, term, label });
+    });
   }
 
-  write(node, { cut, add }, at) {
-    const rows = this.written[node];
-    add.forEach(([term, label], place) => (rows[cut + place] ||= []).push([at, term, label]));
+  nameOf(member) {
+    return this.nodes[member][0];
   }
 
-  /* Return the state of all members after a step; -1 means before the first step. */
-  stateAt(index) {
-    if (index < 0 || !this.steps.length) return this.blank();
-    const frame = Math.floor(index / KEYFRAME);
-    const state = this.keyframes[frame].map((node) => ({ ...node }));
-    for (let at = frame * KEYFRAME; at <= index; at++) this.change(state, this.steps[at]);
-    return state;
+  initialStates() {
+    return this.nodes.map(initialMemberState);
   }
 
-  /* Return the term and label of a member's entry (0-based) after a step. */
-  entryAt(node, entry, index) {
-    const rows = this.written[node][entry] || [];
-    let at = rows.length - 1;
-    while (at >= 0 && rows[at][0] > index) at--;
-    return at < 0 ? [0, ""] : rows[at].slice(1);
+  /** Return the states of all members after a step. */
+  statesAt(step) {
+    if (step < 0 || !this.steps.length) {
+      return this.initialStates();
+    }
+    const keyframe = Math.floor(step / KEYFRAME_STEPS);
+    const states = copyStates(this.keyframes[keyframe]);
+    for (let index = keyframe * KEYFRAME_STEPS; index <= step; index++) {
+      applyStep(states, this.steps[index]);
+    }
+    return states;
   }
 
-  cutAt(index) {
-    let found = [];
-    for (const [at, pairs] of this.cuts) if (at <= index) found = pairs;
-    return found;
+  /** Return the {term, label} at a 0-based position of a member's log, after a step. */
+  entryAt(member, position, step) {
+    const writes = this.writes[member][position] ?? [];
+    return writes.findLast((write) => write.step <= step) ?? { term: 0, label: "" };
   }
 
-  /* Return whether messages from one member to another are dropped after a step. */
-  isCut(index, from, to) {
-    return this.cutAt(index).some(([sender, receiver, both]) => (sender === from && receiver === to) || (both && sender === to && receiver === from));
+  /** Return the links that are cut after a step, as [sender, receiver, both ways]. */
+  cutLinksAt(step) {
+    return this.cutChanges.findLast((change) => change.step <= step)?.links ?? [];
   }
 
-  /* Return the first step of a run of consecutive message losses, which are shown together. */
-  lostSince(index) {
-    while (index > 0 && this.steps[index].kind === "lost" && this.steps[index - 1].kind === "lost") index--;
-    return index;
+  /** Return whether messages from one member to another are dropped after a step. */
+  isCut(step, from, to) {
+    return this.cutLinksAt(step).some(([sender, receiver, isBothWays]) => {
+      const isForward = sender === from && receiver === to;
+      const isBackward = sender === to && receiver === from;
+      return isForward || (isBothWays && isBackward);
+    });
   }
 
-  /* Return the messages in flight at a time after a step, as [flight, progress, lost, index, delayed]. */
-  inFlight(index, moment, resting) {
-    const { flights, times } = this;
-    let low = 0, high = flights.length;
-    while (low < high) { const middle = (low + high) >> 1; if (flights[middle].left <= index) low = middle + 1; else high = middle; }
-    const found = [], since = resting && index >= 0 ? this.lostSince(index) : index;
-    for (let at = low - 1; at >= 0 && found.length < 60 && low - at < 600; at--) {
-      const flight = flights[at], start = times[flight.left], held = moment - start > 6 * this.usual, end = flight.arrived >= 0 ? flight.arrived : flight.lost;
-      if (end >= 0) {
-        const lost = flight.arrived < 0;
-        if (end < (lost ? since : index) || (end === index && !resting)) continue;
-        const whole = times[end] - start;
-        const part = end <= index ? 1 : whole ? Math.min(1, (moment - start) / whole) : 0;
-        found.push([flight, lost ? part / 2 : part, lost && end <= index, at, held && !lost]);
+  /** Return the first of the consecutive message losses that end at `step`. They are shown together. */
+  firstLossBefore(step) {
+    let first = step;
+    while (first > 0 && this.steps[first].kind === "lost" && this.steps[first - 1].kind === "lost") {
+      first--;
+    }
+    return first;
+  }
+
+  /** Return how many messages have been sent up to and including a step. */
+  sentCount(step) {
+    let low = 0;
+    let high = this.flights.length;
+    while (low < high) {
+      const middle = Math.floor((low + high) / 2);
+      if (this.flights[middle].left <= step) {
+        low = middle + 1;
       } else {
-        const part = (moment - start) / this.usual, open = flight.pending || times.at(-1) - start <= 2.5 * this.usual; // may still be delivered
-        if (open || part < 2.5) found.push([flight, Math.min(part, 0.5), !open && part >= 0.5, at, held && flight.pending]);
+        high = middle;
       }
     }
-    return found.reverse();
+    return low;
+  }
+
+  /**
+   * Return the messages to draw, oldest first.
+   * @param {number} step The last step that has happened.
+   * @param {number} time The moment to show, from the time of that step to that of the next stop.
+   * @param {boolean} isResting The picture shows the step itself, including what it delivered or lost.
+   * @returns {DrawnMessage[]}
+   */
+  messagesAt(step, time, isResting) {
+    const count = this.sentCount(step);
+    const oldest = Math.max(0, count - MAX_EXAMINED);
+    const firstLoss = this.firstLossBefore(step);
+    const drawn = [];
+    for (let number = count - 1; number >= oldest && drawn.length < MAX_DRAWN; number--) {
+      const flight = this.flights[number];
+      const end = endOf(flight);
+      if (end < 0 || end > step) {
+        const motion = this.motionOf(flight, time);
+        if (motion) {
+          drawn.push({ flight, number, step, ...motion });
+        }
+      } else if (isResting && flight.arrived === step) {
+        drawn.push({ flight, number, step, progress: 1, status: "arrived" });
+      } else if (isResting && flight.lost >= firstLoss) {
+        drawn.push({ flight, number, step, progress: 0.5, status: "lost" });
+      }
+    }
+    return drawn.reverse();
+  }
+
+  /** Return the {progress, status} of a message that no step has ended yet, or null to omit it. */
+  motionOf(flight, time) {
+    const age = time - this.times[flight.left];
+    const latencies = age / this.usualLatency;
+    const status = latencies > HELD_LATENCIES ? "held" : "flying";
+    const end = endOf(flight);
+    if (end >= 0) {
+      const duration = this.times[end] - this.times[flight.left];
+      const fraction = duration ? Math.min(1, age / duration) : 0;
+      return { progress: flight.arrived >= 0 ? fraction : fraction / 2, status };
+    }
+    if (flight.pending) {
+      return { progress: Math.min(latencies, 0.5), status };
+    }
+    // The message never arrives, and the trace does not report its loss. A branch starts without it.
+    return latencies < LOST_LATENCIES ? { progress: 0.5, status: "lost" } : null;
+  }
+
+  /** Return the 1-based position of a message among those that are in flight on its link after a step. */
+  positionOnLink(number, step) {
+    // A command such as `late` reorders the queue. Later messages follow in the order of their sending.
+    const reordering = this.steps.findLast((other, index) => index <= step && other.queue);
+    const queue = new Set(reordering?.queue);
+    const count = this.sentCount(step);
+    for (let other = 0; other < count; other++) {
+      queue.add(other);
+    }
+    const { sender, to } = this.flights[number];
+    const onLink = [...queue].filter((other) => {
+      const flight = this.flights[other];
+      return flight.sender === sender && flight.to === to && (flight.pending || endOf(flight) > step);
+    });
+    return onLink.indexOf(number) + 1;
   }
 }

@@ -1,27 +1,38 @@
-/* The player is embedded in deflated form and unpacked on the first click on a step. */
-const packed = document.getElementById("deflated").textContent, dialog = document.getElementById("player");
-const frame = dialog.querySelector("iframe");
-let address = "";
+/** Opens the trace player at the step of a clicked row or bar. The report embeds the player deflated. */
 
-async function unpack() {
-  const bytes = Uint8Array.from(atob(packed), (one) => one.charCodeAt(0));
+/** The player's page, deflated and in base64. It is empty if the run has no trace. */
+const packedPlayer = document.getElementById("deflated").textContent;
+
+/** The promise of the unpacked player's URL, or null before the first click. */
+let playerAddress = null;
+
+async function unpackPlayer() {
+  const bytes = Uint8Array.from(atob(packedPlayer), (character) => character.charCodeAt(0));
   const stream = new Blob([bytes]).stream().pipeThrough(new DecompressionStream("deflate"));
-  return URL.createObjectURL(new Blob([await new Response(stream).arrayBuffer()], { type: "text/html" }));
+  const html = await new Response(stream).arrayBuffer();
+  return URL.createObjectURL(new Blob([html], { type: "text/html" }));
 }
 
-async function show(step) {
-  if (!dialog.open) dialog.showModal();
-  address ||= await unpack();
-  frame.src = `${address}#${step}`;
+/** @param {string} step The number of a step in the trace. */
+async function showStep(step) {
+  const dialog = document.getElementById("player");
+  if (!dialog.open) {
+    dialog.showModal();
+  }
+  playerAddress ??= unpackPlayer();
+  dialog.querySelector("iframe").src = `${await playerAddress}#${step}`;
 }
 
-if (packed) {
+function onClick(event) {
+  const link = event.target.closest("[data-step]");
+  if (link) {
+    event.preventDefault();
+    showStep(link.dataset.step);
+  }
+}
+
+if (packedPlayer) {
   document.getElementById("hint").hidden = false;
   document.body.classList.add("playable");
-  document.addEventListener("click", (event) => {
-    const place = event.target.closest("[data-step]");
-    if (!place) return;
-    event.preventDefault();
-    show(place.dataset.step);
-  });
+  document.addEventListener("click", onClick);
 }

@@ -5,7 +5,7 @@ their disks, the messages in flight and the trace's ``Conditions``. Pending writ
 immediately unless they are held.
 
 A trace that no transcript wrote does not report lost messages or lost writes. Its fork starts with the
-messages that arrive later in the trace, and a crashed node has kept all its writes.
+messages that arrive later in the trace or are pending at its end, and a crashed node has kept all its writes.
 """
 
 from __future__ import annotations
@@ -127,7 +127,7 @@ class _Replay:
         if self._messages.complete:
             env.in_flight = list(self._messages.in_flight.values())
         else:
-            env.in_flight = self._arriving_in(future)
+            env.in_flight = self._not_lost_yet(future)
             env.note("branch", "the branch starts", with_in_flight=True)
             # The checks also fail if real members start from a snapshot, whose entries are unknown.
             if env.violation and not is_unreported:
@@ -139,10 +139,15 @@ class _Replay:
             if peer.is_active:
                 env.complete_pending(node)
 
-    def _arriving_in(self, future: tuple[Record, ...]) -> list[Message]:
-        """Return the messages in flight that ``future`` delivers. This advances the tracker."""
-        candidates = [self._messages.sent[number] for number in self._messages.in_flight]
+    def _not_lost_yet(self, future: tuple[Record, ...]) -> list[Message]:
+        """Return the messages that ``future`` delivers, loses or leaves pending. Advance the tracker."""
+        candidates = {number: self._messages.sent[number] for number in self._messages.in_flight}
         for record in future:
             self._conditions = self._conditions.after(record)
             self._messages.add(record, self._conditions)
-        return [sent.message for sent in candidates if sent.arrived >= 0]
+        pending = self._messages.pending(self._conditions)
+        return [
+            sent.message
+            for number, sent in candidates.items()
+            if sent.arrived >= 0 or sent.lost >= 0 or number in pending
+        ]

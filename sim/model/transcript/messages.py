@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass
+from statistics import median_high
 
 import msgspec
 
@@ -19,6 +20,9 @@ __all__ = ["TRANSCRIPT_WORLD", "MessageTracker", "SentMessage"]
 
 #: The ``Header.world`` of traces produced by transcripts, which record every lost message.
 TRANSCRIPT_WORLD = "transcript"
+
+#: If a trace does not report losses, a message that is this many median latencies old counts as lost.
+_LOST_LATENCIES = 2.5
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -51,6 +55,7 @@ class MessageTracker:
         self._numbers: defaultdict[bytes, deque[int]] = defaultdict(deque)  # of ``in_flight``, by value
         self._terms: dict[int, int] = {}
         self._position = -1
+        self._times: list[int] = []  # of the records so far, in ns
 
     def add(self, record: Record, conditions: Conditions) -> int:
         """Process the next record, after which ``conditions`` are in effect.
@@ -58,11 +63,28 @@ class MessageTracker:
         Return the number of the message that the record delivers or loses, or -1.
         """
         self._position += 1
+        self._times.append(record.time_ns)
         if isinstance(record, Start):
             self.writes.pop(record.node, None)
             self._terms[record.node] = record.hard_state.current_term
             return -1
         return self._note(record, conditions) if isinstance(record, Note) else self._step(record, conditions)
+
+    def pending(self, conditions: Conditions) -> set[int]:
+        """Return the numbers of the messages that count as in flight if the trace ends in ``conditions``.
+
+        If the trace does not report losses, these are the recent messages and those for paused nodes.
+        """
+        if self.complete or not self.in_flight:
+            return set(self.in_flight)
+        times = self._times
+        latencies = [times[sent.arrived] - times[sent.left] for sent in self.sent if sent.arrived >= 0]
+        oldest = times[-1] - _LOST_LATENCIES * median_high(latencies) if latencies else times[0]
+        return {
+            number
+            for number, message in self.in_flight.items()
+            if times[self.sent[number].left] >= oldest or message.to in conditions.paused
+        }
 
     def _note(self, note: Note, conditions: Conditions) -> int:
         for node in conditions.down:

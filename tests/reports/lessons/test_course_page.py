@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,11 +12,9 @@ from tercet.reports.lessons.runner import play_lesson, play_view
 from tercet.reports.player.page import Play, render_page
 
 from ..browser import Browser, needs_browser
+from ..player_page import PAGE_CHECKS
 
 pytestmark = needs_browser
-_SCRIPTS = Path(__file__).parents[1]
-_FIND_OVERLAPS = (_SCRIPTS / "overlap.js").read_text().partition("*/")[2].strip()
-_WALK = (_SCRIPTS / "walk.js").read_text().partition("*/")[2].strip()
 
 
 @pytest.fixture(scope="module")
@@ -31,6 +28,7 @@ def page(tmp_path_factory: pytest.TempPathFactory, plays: list[Play]) -> Iterato
     (directory / "course.html").write_text(render_page(plays, title="Raft"), encoding="utf-8")
     with Browser(directory / "profile") as browser:
         browser.open((directory / "course.html").as_uri())
+        browser.evaluate(PAGE_CHECKS)
         yield browser
 
 
@@ -46,7 +44,7 @@ def test_no_label_overlaps_or_is_clipped(
 ) -> None:
     page.emulate(*size)
     set_language(page, language)
-    stops, unreadable = page.evaluate(f"{_WALK}(() => {_FIND_OVERLAPS})")
+    stops, unreadable = page.evaluate("checks.walkLessons(checks.findOverlaps)")
     assert stops == sum(len(stage.stops) + bool(stage.question) for play in plays for stage in play.stages)
     assert unreadable == []
     assert page.evaluate("problems") == []
@@ -56,7 +54,7 @@ def test_overlap_check_detects_oversized_label(page: Browser) -> None:
     page.evaluate("tercet.go('#majority/3')")
     style = "<style id=spoiled>.node .role { font-size: 60px !important }</style>"
     page.evaluate(f"document.head.insertAdjacentHTML('beforeend', {style!r})")
-    found: list[Any] = page.evaluate(_FIND_OVERLAPS)
+    found: list[Any] = page.evaluate("checks.findOverlaps()")
     page.evaluate("document.getElementById('spoiled').remove()")
     assert any("covers" in each for each in found)
 

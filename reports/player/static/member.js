@@ -1,0 +1,177 @@
+/** One member in the ring: a shape for its role, its election timer, its labels and a badge. */
+
+import { classes, element, setAttributes, setVisible } from "./dom.js";
+import { circlePath, coordinates, polygonPath, textWidth } from "./geometry.js";
+import { translate } from "./i18n.js";
+import { FOLLOWER, LEADER, MEMBERSHIP, ROLES } from "./timeline.js";
+
+const CROWN = "M-11 0L-13 -11L-6 -5L0 -14L6 -5L13 -11L11 0Z";
+/** In multiples of the shape's radius. */
+const TIMER_RADIUS = 1.25;
+const HALO_RADIUS = 1.37;
+
+/** For each kind of stall: its badge, and the menu text and the command that end it. */
+export const STALLS = {
+  process: { badge: "paused", ending: ["it resumes", "resume {0}"] },
+  disk: { badge: "slow disk", ending: ["its disk writes complete", "disk release {0}"] },
+  apply: { badge: "slow apply", ending: ["it applies its entries", "apply release {0}"] },
+  install: { badge: "slow install", ending: ["it installs its snapshot", "install release {0}"] },
+};
+
+function shapePath(state, radius) {
+  if (!state.up || state.role === FOLLOWER) {
+    return circlePath(radius);
+  }
+  if (state.role === LEADER) {
+    return polygonPath(6, radius * 1.12, Math.PI / 6);
+  }
+  return polygonPath(4, radius * 1.16, 0);
+}
+
+function roleText(state) {
+  if (state.up) {
+    return ROLES[state.role];
+  }
+  return state.started || state.crashed ? "✕ down" : "not started";
+}
+
+/** Return a stall, or the status of a member that is not a plain voter, or else "". */
+function badgeText(state) {
+  if (!state.up) {
+    return "";
+  }
+  if (state.stalls.length) {
+    return STALLS[state.stalls[0]].badge;
+  }
+  switch (MEMBERSHIP[state.seat]) {
+    case "voter":
+      return state.joint ? "joint" : "";
+    case "learner":
+      return state.joint ? "learner, joint" : "learner";
+    default:
+      return "non-member";
+  }
+}
+
+/** The graphical parts of a member, without any text. The legend also uses them. */
+export class MemberShape {
+  /** @param {SVGElement} group An empty group, whose origin is the center of the shape. */
+  constructor(group) {
+    this.group = group;
+    this.halo = element(group, "circle", { class: "halo" });
+    this.timerTrack = element(group, "circle", { class: "clock-back" });
+    this.timer = element(group, "circle", { class: "clock", transform: "rotate(-90)" });
+    this.outline = element(group, "path", { class: "shape" });
+    this.crown = element(group, "path", { class: "crown" });
+  }
+
+  /** `isActive` marks the member that takes the current step. */
+  draw(state, radius, isActive) {
+    const look = state.up ? `role-${state.role} seat-${state.seat}` : "down";
+    this.group.setAttribute("class", classes(`node ${look}`, { active: isActive }));
+    this.halo.setAttribute("r", radius * HALO_RADIUS);
+    this.outline.setAttribute("d", shapePath(state, radius));
+    setAttributes(this.crown, {
+      d: state.up && state.role === LEADER ? CROWN : "",
+      transform: `translate(0 ${-0.42 * radius}) scale(${radius / 62})`,
+    });
+    for (const circle of [this.timerTrack, this.timer]) {
+      circle.setAttribute("r", radius * TIMER_RADIUS);
+      circle.style.strokeWidth = Math.max(2.5, radius * 0.075);
+    }
+    const [elapsed, timeout] = state.clock;
+    const fraction = timeout ? Math.min(1, elapsed / timeout) : 0;
+    const circumference = 2 * Math.PI * TIMER_RADIUS * radius;
+    setVisible(this.timer, elapsed > 0);
+    this.timer.setAttribute("stroke-dasharray", `${fraction * circumference} ${circumference}`);
+  }
+}
+
+export class Member {
+  /**
+   * @param {SVGElement} parent
+   * @param {Timeline} timeline
+   * @param {number} index
+   * @param {(event: Event) => void} onSelect Called for a click or the Enter key.
+   */
+  constructor(parent, timeline, index, onSelect) {
+    const [name, id] = timeline.nodes[index];
+    this.timeline = timeline;
+    this.index = index;
+    this.group = element(parent, "g", { class: "node", "data-node": name, tabindex: 0, role: "button" });
+    this.shape = new MemberShape(this.group);
+    this.name = element(this.group, "text", { class: "name" }, name);
+    this.term = element(this.group, "text", { class: "term" });
+    this.role = element(this.group, "text", { class: "role" });
+    /** The second label: the vote, or the term if the shape has no room for it. */
+    this.detail = element(this.group, "text", { class: "more" });
+    this.badge = element(this.group, "g", { class: "badge" });
+    this.badgeFrame = element(this.badge, "rect");
+    this.badgeLabel = element(this.badge, "text");
+    element(this.group, "title", {}, `${name} (${id})`);
+    this.group.addEventListener("click", onSelect);
+    this.group.addEventListener("keydown", (event) => {
+      if (event.key === "Enter") {
+        event.preventDefault(); // or the key would also press the first button of the menu that opens
+        onSelect(event);
+      }
+    });
+  }
+
+  /** Move the member to its place in a new layout, and size its texts. */
+  arrange(layout) {
+    const place = layout.places[this.index];
+    setVisible(this.group, Boolean(place));
+    if (!place) {
+      return;
+    }
+    const { radius, fontSize, isSlim } = layout;
+    this.group.setAttribute("transform", `translate(${coordinates(place)})`);
+    const fittingSize = (1.7 * radius) / Math.max(1, textWidth(this.timeline.nameOf(0), 1, 700));
+    const nameSize = Math.min(radius * (isSlim ? 0.8 : 0.52), fittingSize);
+    placeText(this.name, isSlim ? nameSize * 0.36 : radius * 0.06, nameSize);
+    setVisible(this.term, !isSlim);
+    placeText(this.term, radius * 0.44, Math.max(8.5, radius * 0.27));
+    const labelsTop = layout.labelsBox(place).y - place.y;
+    placeText(this.role, labelsTop + 1.2 * fontSize, fontSize * 1.08);
+    placeText(this.detail, labelsTop + 2.45 * fontSize, fontSize * 0.9);
+  }
+
+  draw(state, layout, isActive) {
+    this.shape.draw(state, layout.radius, isActive);
+    Object.assign(this.group.dataset, {
+      role: state.up ? ROLES[state.role] : "down",
+      term: state.term,
+      commit: state.commit,
+      last: state.last,
+      seat: MEMBERSHIP[state.seat],
+      joint: state.joint,
+    });
+    const term = translate(["term {0}", state.term]);
+    const vote = translate(state.vote >= 0 ? ["voted {0}", this.timeline.nameOf(state.vote)] : "no vote");
+    const detail = layout.isSlim ? term : vote;
+    this.term.textContent = state.crashed && !state.started ? "" : term;
+    this.role.textContent = translate(roleText(state));
+    this.detail.textContent = state.started ? detail : "";
+    this.drawBadge(state, layout);
+  }
+
+  drawBadge(state, layout) {
+    const text = translate(badgeText(state));
+    setVisible(this.badge, text !== "");
+    this.badge.setAttribute("class", `badge ${state.joint ? "joint" : MEMBERSHIP[state.seat]}`);
+    this.badgeLabel.textContent = text;
+    const fontSize = layout.fontSize * 0.82;
+    const width = textWidth(text, fontSize) + fontSize * 1.2;
+    const height = 1.6 * fontSize;
+    const side = layout.places[this.index]?.hasLabelsAbove ? 1 : -1;
+    const centerY = side * 1.16 * layout.radius;
+    setAttributes(this.badgeFrame, { x: -width / 2, y: centerY - height / 2, width, height, rx: height / 2 });
+    placeText(this.badgeLabel, centerY + fontSize * 0.36, fontSize);
+  }
+}
+
+function placeText(text, baseline, fontSize) {
+  text.setAttribute("y", baseline);
+  text.style.fontSize = `${fontSize}px`;
+}
