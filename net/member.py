@@ -70,6 +70,7 @@ __all__ = ["RunningMember", "run_member"]
 
 DRAIN_SECONDS: Final = 0.5
 REMOVED_STOP_SECONDS: Final = 1.0  # delay after removal; peers may still need responses
+SAVE_SECONDS: Final = 1.0  # maximum wait for the last backend commit at shutdown
 TRANSFER_SECONDS: Final = 1.0  # maximum wait for a leadership transfer at shutdown
 TRANSFER_POLL_SECONDS: Final = 0.01
 
@@ -433,6 +434,20 @@ class _Member:
         self._services.shutdown()
         self._v2.shut()
         await self._client_server.drain(DRAIN_SECONDS)
+        await self._save_backend()
+
+    async def _save_backend(self) -> None:
+        """Wait until the backend has all applied entries, because ``tercetutl`` does not read the WAL."""
+        index = self.node.machine.applied_index
+        if self.node.removed.is_set():  # its data directory is obsolete
+            return
+        with self._world.clock.timeout(SAVE_SECONDS) as scope:
+            await self._committer.wait_saved(index)
+        if scope.cancelled_caught:
+            self._world.probe.log(
+                "warn", "stopping before the last backend commit; a restart replays the rest from the WAL",
+                saved_index=self._committer.meta.index, applied_index=index,
+            )  # fmt: skip
 
     async def _transfer_leadership(self) -> None:
         """If this member is the leader, transfer leadership to another voter before stopping."""

@@ -1,8 +1,8 @@
 """Generate ready-to-run recovery steps for a member that cannot start or continue.
 
 If other members hold the data, a member with a corrupt WAL or database is replaced. A single-member cluster
-is restored from its database, which lags the WAL by at most 100 ms. If the database is also corrupt, it is
-restored from a snapshot or from the rows that are still readable.
+is restored from its database, which usually lags the WAL by at most a second. If the database is also
+corrupt, it is restored from a snapshot or from the rows that are still readable.
 """
 
 from __future__ import annotations

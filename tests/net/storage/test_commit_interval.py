@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tercet.net.member import DRAIN_SECONDS, SAVE_SECONDS
 from tercet.net.storage.committer import COMMIT_SECONDS, QUIET_COMMIT_SECONDS
 from tercet.sim.checkers.convergence import ConvergenceChecker
 from tercet.sim.cluster import Cluster
@@ -67,3 +68,36 @@ def test_members_whose_commits_are_out_of_phase_converge() -> None:
         assert None in violations
 
     in_cluster(test, members=3, snapshot_count=10_000)
+
+
+@pytest.mark.parametrize("members", [1, 3])
+def test_graceful_shutdown_commits_the_last_writes(members: int) -> None:
+    """``tercetutl`` reads only the backend of a stopped member."""
+
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        await sim.sleep(2)
+        leader = cluster.leader()
+        assert leader is not None
+        committer = cluster.parts[leader].committer
+        async with cluster.client("c1") as client:
+            await client.put(b"key", b"value")
+        revision = cluster.nodes[leader].machine.revision
+        assert committer.meta.revision < revision
+        cluster.shut_down(leader)
+        await sim.sleep(0.5)
+        assert not sim.running(leader)
+        assert committer.meta.revision == revision
+
+    in_cluster(test, members=members, snapshot_count=10_000)
+
+
+def test_graceful_shutdown_does_not_wait_for_a_long_defragmentation() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        await sim.sleep(2)
+        async with cluster.client("c1") as client, cluster.parts["n1"].committer._busy:
+            await client.put(b"key", b"value")
+            cluster.shut_down("n1")
+            await sim.sleep(SAVE_SECONDS + DRAIN_SECONDS + 0.1)
+            assert not sim.running("n1")
+
+    in_cluster(test, members=1, snapshot_count=10_000)
