@@ -340,7 +340,7 @@ def _run_seeds(
                     echo_json(outcome)
             elif outcome.plan.is_real:
                 bar.on_message(valid_line(outcome))
-            if run_options.should_stop(outcome, bar.elapsed):
+            if run_options.should_stop(outcome, bar.elapsed - bar.search_seconds):
                 break
     except (NoWorkers, NeverStarted) as error:
         if summary.runs and not run_options.as_json:

@@ -20,6 +20,7 @@ import trio
 
 from tercet.core.errors import TercetError
 from tercet.core.mvcc.record import Record
+from tercet.core.raft.state import RaftState
 from tercet.net.client.rpc import RpcClient, open_client
 from tercet.net.node.node import Node
 from tercet.net.world import World
@@ -27,6 +28,7 @@ from tercet.net.world import World
 from .checkers.change_log import ChangeLog
 from .checkers.convergence import ConvergenceChecker
 from .checkers.quiescence import QuiescenceChecker
+from .checkers.raft_probes import ProbeStep
 from .cluster import Cluster, StepListener
 from .engine.engine import Livelock, SimulationStuck, seconds_to_ns
 from .engine.escape_guard import Escape
@@ -190,6 +192,7 @@ class Result(msgspec.Struct, kw_only=True):
     rounds: list[tuple[int, int]] | None = None  # ReadIndex: (requested, confirmed) in ns; None: not observed
     changes: list[Record] = []  # of all keys, as the members applied them; empty if not observed
     logs: dict[str, list[LogLine]] = {}  # the most recent log lines of each member
+    failed_probe: tuple[RaftState, list[ProbeStep]] | None = None  # see ``RuleChecker``
 
     @property
     def elections(self) -> list[int]:
@@ -216,6 +219,7 @@ def run_simulation(
     drill: bool = False,
     until: float | None = None,
     has_failed: Callable[[], bool] | None = None,
+    hypothetical: bool = True,
 ) -> Result:
     """Run one deterministic simulation, checking the properties of the Raft paper's figure 3 at every step.
 
@@ -236,6 +240,7 @@ def run_simulation(
         until: Stop at this virtual time in seconds, and skip the remaining phases. None runs them all.
         has_failed: Returns whether a client has seen an anomaly. With it, the run stops soon after its first
             anomaly or violation. With None, the faults continue, so that clients can see the consequences.
+        hypothetical: Also check events that the run does not have (``Violation.is_hypothetical``).
     """
     knobs = generate_knobs(seed) if knobs is None else knobs
     changes = ChangeLog(lambda name: simulation.cluster.nodes.get(name))
@@ -247,6 +252,7 @@ def run_simulation(
         listeners=(changes, *listeners),
         trace=trace,
         full_log=full_log,
+        hypothetical=hypothetical,
     )
     if mixed_settings:
         simulation.cluster.vary = partial(generate_settings, fixed=options or {})
@@ -333,6 +339,7 @@ class _Run:
             rounds=self.checkers.rounds,
             changes=changes.records(),
             logs=self._logs_before_drill or _logs(self.cluster),
+            failed_probe=self.checkers.rules.failed_probe,
         )
 
     async def main(self, drill: bool, until: float | None, has_failed: Callable[[], bool] | None) -> None:

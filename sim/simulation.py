@@ -72,6 +72,7 @@ class Simulation:
         file_system: The crash model of all disks (``sim.world.journal``). None: the seed chooses.
         make_nemesis: Creates the nemesis.
         probes: Also check the Raft core on steps that the run does not take (``checkers.raft_probes``).
+        hypothetical: See ``Checkers``.
     """
 
     def __init__(
@@ -88,13 +89,14 @@ class Simulation:
         file_system: Model | None = None,
         make_nemesis: NemesisFactory = SimNemesis,
         probes: bool = True,
+        hypothetical: bool = True,
     ) -> None:
         #: The hosts, the network and the virtual clock.
         self.sim = SimWorld(seed, full_log=full_log, scheduler_hook=scheduler_hook, file_system=file_system)
         #: Writes the trace, or is None.
         self.recording = Recording(self.sim, trace) if trace is not None and members else None
         #: Observe every step of the members, and the calls of their clients.
-        self.checkers: Checkers = Checkers(self.sim, lambda: self.cluster, probes=probes)
+        self.checkers: Checkers = Checkers(self.sim, lambda: self.cluster, probes=probes, hypothetical=hypothetical)
         marks = Marks(lambda name, mark: self.sim.hosts[name].count(mark))
         #: The events of the run.
         self.timeline = Timeline(lambda: self.sim.now, self.add_to_trace)

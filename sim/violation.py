@@ -34,6 +34,7 @@ class Violation(msgspec.Struct, frozen=True):
         host: The member or client on which it happened, or "" if there is no single one.
         seconds: When it became visible, in seconds since the start of the run. None if the checks at the end
             of the run found it.
+        is_hypothetical: It follows from events that the run did not have, such as a power cut at that time.
     """
 
     checker: str
@@ -41,6 +42,7 @@ class Violation(msgspec.Struct, frozen=True):
     detail: str
     host: str = ""
     seconds: float | None = None
+    is_hypothetical: bool = False
 
     def cause(self) -> tuple[str, str]:
         """Return the checker and the property."""

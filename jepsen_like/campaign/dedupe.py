@@ -19,16 +19,16 @@ class Cause(msgspec.Struct, frozen=True):
 
 
 def group_by_cause(outcomes: Iterable[RunResult]) -> list[Cause]:
-    """Return the causes of the failed runs, most frequent first."""
-    found: dict[tuple[str, str], list[RunResult]] = {}
+    """Return the causes of the failed runs, most frequent first. Hypothetical ones come last."""
+    found: dict[tuple[tuple[str, str], bool], list[RunResult]] = {}
     for outcome in outcomes:
         if outcome.verdict != "valid":
             cause = outcome.violations[0].cause() if outcome.violations else (outcome.checker, "")
-            found.setdefault(cause, []).append(outcome)
+            found.setdefault((cause, outcome.is_hypothetical), []).append(outcome)
     causes = [
         Cause(min(alike, key=_complexity), tuple(one.seed for one in alike)) for alike in found.values()
     ]
-    return sorted(causes, key=lambda cause: -len(cause.seeds))
+    return sorted(causes, key=lambda cause: (cause.example.is_hypothetical, -len(cause.seeds)))
 
 
 def _complexity(outcome: RunResult) -> tuple[int, int]:

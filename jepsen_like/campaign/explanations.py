@@ -13,6 +13,11 @@ from ..workloads.registry import WORKLOADS, features_of
 
 __all__ = ["explain_verdict"]
 
+_HYPOTHETICAL = (
+    "This did not happen in the run. A checker took a member's real state, and continued it with invented "
+    "messages or a power cut."
+)
+
 
 def explain_verdict(verdict: str, violations: Sequence[Violation]) -> tuple[str, str]:
     """Return a headline that names the property of the first violation, and a description of it."""
@@ -20,7 +25,13 @@ def explain_verdict(verdict: str, violations: Sequence[Violation]) -> tuple[str,
         return "No anomalies found", "All responses, watches and members passed every check."
     if verdict == "unknown" or not violations:
         return "Inconclusive result", "A checker reached its limits, or had nothing to check."
-    checker, name = violations[0].cause()
+    headline, guarantee = _explain(*violations[0].cause())
+    if violations[0].is_hypothetical:
+        return f"Hypothetical: {headline}", f"{_HYPOTHETICAL} {guarantee}"
+    return headline, guarantee
+
+
+def _explain(checker: str, name: str) -> tuple[str, str]:
     checkers, own = _explanations()["checkers"], _explanations()["properties"].get(name, "")
     if isinstance(own, list):
         return own[0], own[1]

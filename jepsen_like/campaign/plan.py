@@ -118,6 +118,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     idle: tuple[Idle, ...] = ()  # operations that shrinking has removed
     until: float | None = None  # stop at this virtual time in seconds, without the remaining checks
     fail_fast: bool = False  # stop soon after the first violation
+    hypothetical_checks: bool = True  # also check events that the run does not have; see ``concrete``
     pacing: Pacing = Pacing()
 
     @property
@@ -156,6 +157,7 @@ class RunResult(msgspec.Struct, kw_only=True):
     checker: str = ""  # of the first violation, or the checker that could not decide
     reason: str = ""  # all violations, or why the verdict is unknown; for people
     virtual_seconds: float
+    began_seconds: float = 0.0  # when the clients started; the times of the schedule count from here
     cpu_seconds: float
     check_seconds: float
     faults_fired: dict[str, int]
@@ -167,6 +169,11 @@ class RunResult(msgspec.Struct, kw_only=True):
     plan: Plan  # with all random choices resolved, including the schedule
     version: str = ""  # the version that real members report
     write_gap_ms: float = 0.0  # with ``against``: the longest time between two acknowledged writes
+
+    @property
+    def is_hypothetical(self) -> bool:
+        """Whether the run failed, but only in checks of events that it did not have."""
+        return bool(self.violations) and all(violation.is_hypothetical for violation in self.violations)
 
 
 class Record(msgspec.Struct, frozen=True):
@@ -216,6 +223,7 @@ def run_plan(plan: Plan, trace: Callable[[bytes], None] | None = None) -> tuple[
             mixed_settings=plan.mixed_settings,
             until=plan.until,
             has_failed=(lambda: workload.recorder.has_anomaly) if plan.fail_fast else None,
+            hypothetical=plan.hypothetical_checks,
             drill=stream(plan.seed, "campaign/drill").random() < _DRILL_FRACTION,
         )
     outcome, record = check_run(plan, workload, result)
@@ -258,6 +266,7 @@ def check_run(plan: Plan, workload: Clients, result: Result) -> tuple[RunResult,
         reason = f"no operation of the workload {plan.main_workload or 'script'} succeeded"
         verdict = Verdict(verdict="unknown", checker=verdict.checker, reason=reason, total=verdict.total)
     violations = FailureTimeline(history, verdict, plan.clients).with_history_violation(violations)
+    violations.sort(key=lambda violation: violation.is_hypothetical)
     status, checker, reason = _combine_verdicts(verdict, violations)
     if status != "valid":
         history = msgspec.structs.replace(history, operations=workload.recorder.described(history.operations))
@@ -269,6 +278,7 @@ def check_run(plan: Plan, workload: Clients, result: Result) -> tuple[RunResult,
         checker=checker,
         reason=reason,
         virtual_seconds=round(result.virtual_seconds, 3),
+        began_seconds=result.began / 1e9,
         cpu_seconds=round(result.cpu_seconds, 3),
         check_seconds=round(spent, 3),
         faults_fired=result.faults_fired,

@@ -15,6 +15,7 @@ from tercet.net.common.command_hints import command
 from tercet.sim.checkers.coverage_marks import COVERAGE_MARKS
 from tercet.sim.progress_bar import ProgressBar
 
+from .concrete import RUNS_MAX
 from .dedupe import group_by_cause
 from .explanations import explain_verdict
 from .known_issues import known_issue
@@ -54,6 +55,8 @@ class CampaignProgress(ProgressBar, CampaignListener):
         self._total, self._summary = total, summary
         self._started = time.monotonic()
         self._running = ""
+        self._search_began = 0.0  # ``elapsed`` at the start of the latest search for a concrete failure
+        self.search_seconds = 0.0  # the time that all those searches took
 
     @property
     def elapsed(self) -> float:
@@ -76,6 +79,20 @@ class CampaignProgress(ProgressBar, CampaignListener):
         """Print a message above the bar."""
         with self.hidden():
             click.echo(message, err=True)
+
+    def on_search(self, hypothetical: RunResult) -> None:
+        """Print why the campaign pauses."""
+        self._search_began = self.elapsed
+        self.on_message(
+            f"a hypothetical check of {hypothetical.violations[0].property} failed with seed "
+            f"{hypothetical.seed}; trying up to {RUNS_MAX} other plans to make it happen"
+        )
+
+    def on_search_end(self, runs: int, concrete: RunResult | None) -> None:
+        """Print the result of the search."""
+        self.search_seconds += self.elapsed - self._search_began
+        result = "none has a violation" if concrete is None else "reporting one that has a violation"
+        self.on_message(f"tried {counted(runs, 'plan')}; {result}")
 
 
 class ShrinkProgress(ProgressBar):

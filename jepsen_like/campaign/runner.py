@@ -2,6 +2,7 @@
 
 A failing seed is run again before it is reported. If the two digests differ, the failure is reported as
 nondeterminism. With ``check_determinism``, every seed runs under two hash seeds and the digests are compared.
+After a hypothetical failure, the campaign searches for a run in which the violation happens (``concrete``).
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import ExitStack
+from functools import partial
 from math import inf
 from pathlib import Path
 from typing import Final, Literal, TypeAlias
@@ -18,6 +20,7 @@ import msgspec
 from tercet.sim.violation import Checker, Violation
 
 from ..shrink import Shrunk
+from .concrete import find_concrete
 from .dask_pool import DaskPool
 from .guided import GuidedSearch
 from .plan import Plan, Record, RunResult, run_plan
@@ -31,6 +34,7 @@ __all__ = ["CampaignListener", "Summary", "can_shrink", "confirm", "run_campaign
 _OTHER_HASH_SEED: Final = 20_011
 _NOT_OF_THE_STORE: Final = (Checker.DETERMINISM, Checker.HARNESS)  # failures that a rerun cannot confirm
 _UPDATE_SECONDS: Final = 1.0  # maximum interval between listener updates
+_SEARCHES_MAX: Final = 3  # for a concrete failure, per campaign; one bug often breaks several rules
 
 
 class CampaignListener:
@@ -41,6 +45,12 @@ class CampaignListener:
 
     def on_message(self, message: str) -> None:
         """Report a message for the user. May be called from any thread."""
+
+    def on_search(self, hypothetical: RunResult) -> None:
+        """Report that the search for a concrete failure begins."""
+
+    def on_search_end(self, runs: int, concrete: RunResult | None) -> None:
+        """Report its number of runs, and its result if it has one."""
 
 
 class Summary(msgspec.Struct, kw_only=True):
@@ -101,6 +111,9 @@ def run_campaign(
 ) -> Generator[RunResult, None, None]:
     """Run plans in ``jobs`` processes and yield the results in completion order.
 
+    For the first hypothetical failure of each cause, the result is a concrete failure with the same seed and
+    another plan, if ``find_concrete`` finds one.
+
     Args:
         plans: If this is a ``GuidedSearch``, it receives the results.
         dask_scheduler: Address of a Dask scheduler whose workers run the plans, or "" for local processes.
@@ -126,10 +139,16 @@ def run_campaign(
         if folder is not None:
             folder.mkdir(parents=True, exist_ok=True)
             results_file = stack.enter_context((folder / "campaign.jsonl").open("wb"))
+        searched: set[tuple[str, str]] = set()
         for first, second in _run_all(plans, pool, other, coverage, listener):
             outcome = first if second is None else _compared(first, second)
+            if outcome.is_hypothetical and len(searched) < _SEARCHES_MAX:
+                cause = outcome.violations[0].cause()
+                if cause not in searched:
+                    searched.add(cause)
+                    outcome = _made_concrete(outcome, pool, folder, listener)
             if outcome.verdict != "valid" and outcome.checker not in _NOT_OF_THE_STORE:
-                outcome = confirm(outcome, pool, folder)
+                outcome = confirm(outcome, pool, _run_folder(folder, outcome))
             if results_file is not None:
                 results_file.write(msgspec.json.encode(outcome) + b"\n")
                 results_file.flush()
@@ -177,6 +196,32 @@ def _run_all(
                 yield first, second
 
 
+def _made_concrete(
+    hypothetical: RunResult, pool: _Pool, folder: Path | None, listener: CampaignListener
+) -> RunResult:
+    """Return a concrete failure that replaces a hypothetical one, or else the hypothetical one."""
+    listener.on_search(hypothetical)
+    concrete, runs = find_concrete(hypothetical, partial(_run_in_order, pool))
+    listener.on_search_end(runs, concrete)
+    if concrete is None:
+        return hypothetical
+    if folder is not None:  # the search may have found another bug, so this one must not be lost
+        confirm(hypothetical, pool, _run_folder(folder / "hypothetical", hypothetical))
+    return msgspec.structs.replace(concrete, arcs=hypothetical.arcs)
+
+
+def _run_in_order(pool: _Pool, plans: Sequence[Plan]) -> Iterator[RunResult]:
+    """Yield the results in the order of the plans, so that they do not depend on the number of workers."""
+    size = max(1, pool.capacity)
+    for start in range(0, len(plans), size):
+        futures = [pool.submit(Job(plan)) for plan in plans[start : start + size]]
+        yield from map(_outcome, futures)
+
+
+def _run_folder(folder: Path | None, outcome: RunResult) -> Path | None:
+    return None if folder is None else folder / f"seed-{outcome.seed}"
+
+
 def _outcome(future: Future[JobResult]) -> RunResult:
     done = future.result()
     if done.outcome is None:
@@ -196,9 +241,8 @@ def _compared(first: RunResult, second: RunResult) -> RunResult:
     )
 
 
-def confirm(outcome: RunResult, pool: _Pool, folder: Path | None) -> RunResult:
-    """Run a failing plan again and save it. A different result is reported as nondeterminism."""
-    target = None if folder is None else folder / f"seed-{outcome.seed}"
+def confirm(outcome: RunResult, pool: _Pool, target: Path | None) -> RunResult:
+    """Run a failing plan again and save it in ``target``. A different result is reported as nondeterminism."""
     future = pool.submit(Job(outcome.plan, keep=str(target or "")))
     again = _outcome(future)
     if target is not None and (files := future.result().files):
@@ -223,7 +267,7 @@ def shrink_run(
     """Shrink a failing plan to one that has the same first violation and stops there. Also return its result.
 
     The first violation is closest to the cause. It may be of an invariant, although a client later observed
-    another one that determined the plan's verdict.
+    another one that determined the plan's verdict. It is hypothetical only if the plan has no other.
 
     Args:
         runs: Maximum number of smaller plans to try.
@@ -236,6 +280,9 @@ def shrink_run(
     first, record = run_plan(plan)
     if first.verdict != "invalid":
         raise ValueError(f"seed {plan.seed} does not fail: there is nothing to shrink")
+    if first.plan.hypothetical_checks and not first.is_hypothetical:
+        # A hypothetical check could end a smaller plan early, or fail it with the same property.
+        first.plan = msgspec.structs.replace(first.plan, hypothetical_checks=False)
     wanted, reproduction = _first_violation(first, record)
 
     def fails(candidate: Plan) -> Reproduction | Literal[False]:
@@ -257,5 +304,6 @@ def _first_violation(outcome: RunResult, record: Record) -> tuple[tuple[str, str
     """Return the checker and the property of a run's earliest violation, and its time if it has one."""
     if not outcome.violations:
         return None, Reproduction()
-    first = min(outcome.violations, key=lambda one: inf if one.seconds is None else one.seconds)
+    concrete = [violation for violation in outcome.violations if not violation.is_hypothetical]
+    first = min(concrete or outcome.violations, key=lambda one: inf if one.seconds is None else one.seconds)
     return first.cause(), Reproduction(first.seconds, record.activity, outcome)

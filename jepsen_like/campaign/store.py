@@ -9,9 +9,11 @@ CAMPAIGN/seed-N/plan.json        every input of the run
                 timeline.jsonl   the actual start and end time of each fault
                 logs.jsonl       the members' logs, timed from the start of the run
                 run.trace        every step of every member
+                hypothetical.trace  for a hypothetical failure: the real steps, and then the invented ones
                 n1.log, ...      the output of each member, for real processes
                 replay.txt       the replay command and a text description of the run
                 report.html      the HTML report (``tercet.reports.run``)
+CAMPAIGN/hypothetical/seed-N/    a hypothetical failure that the run in seed-N has replaced
 """
 
 from __future__ import annotations
@@ -33,6 +35,7 @@ from ..checkers.verdict import Verdict
 from ..file_hints import file_hint
 from ..history.format import History, decode, encode
 from .explanations import explain_verdict
+from .hypothetical_trace import hypothetical_trace
 from .plan import Plan, Record, RunResult, timeline_of
 from .trust import trust_options
 
@@ -93,6 +96,8 @@ def run_files(
         **({"run.trace": trace} if trace else {}),
         **{f"{name}.log": text for name, text in logs.items()},
     }
+    if trace and outcome.is_hypothetical:
+        files["hypothetical.trace"] = hypothetical_trace(trace, outcome.violations[0], record.result)
     files["replay.txt"] = ("\n".join(describe_run(Path(directory), outcome, record)) + "\n").encode()
     return files
 
@@ -178,19 +183,23 @@ class StoredRun(msgspec.Struct, frozen=True):
     timeline: list[TimelineEvent]
     trace: bytes
     logs: list[StoredLogLine] = []
+    hypothetical_trace: bytes = b""  # empty unless the failure is hypothetical
 
 
 def load_run(directory: Path) -> StoredRun:
     """Load a run's directory. Raise ``ValueError`` if it is not a run or is incomplete."""
     trace, logs = directory / "run.trace", directory / "logs.jsonl"
+    hypothetical = directory / "hypothetical.trace"
     try:
+        outcome = msgspec.json.decode((directory / "outcome.json").read_bytes(), type=RunResult)
         return StoredRun(
-            msgspec.json.decode((directory / "outcome.json").read_bytes(), type=RunResult),
+            outcome,
             msgspec.json.decode((directory / "verdict.json").read_bytes(), type=Verdict),
             decode((directory / "history.cbor").read_bytes()),
             msgspec.json.Decoder(TimelineEvent).decode_lines((directory / "timeline.jsonl").read_bytes()),
             trace.read_bytes() if trace.exists() else b"",
             msgspec.json.Decoder(StoredLogLine).decode_lines(logs.read_bytes()) if logs.exists() else [],
+            hypothetical.read_bytes() if outcome.is_hypothetical and hypothetical.exists() else b"",
         )
     except (OSError, msgspec.MsgspecError) as error:
         raise _unreadable_run(directory, directory, error) from error

@@ -61,14 +61,18 @@ class DurabilityChecker:
 
     Args:
         config_of: Returns the configuration of the member on a host.
+        hypothetical: Also check what a power cut would leave. Real restarts are always checked.
     """
 
-    def __init__(self, sim: SimWorld, config_of: Callable[[str], MemberConfig]) -> None:
+    def __init__(
+        self, sim: SimWorld, config_of: Callable[[str], MemberConfig], *, hypothetical: bool = True
+    ) -> None:
         self.violation: Violation | None = None
         #: Called with the host after each durable change to one of its directories.
         self.on_directory_change: Callable[[str], None] = lambda name: None
         self._sim = sim
         self._config_of = config_of
+        self._hypothetical = hypothetical  # whether to check what a power cut would leave
         self._disks: dict[str, DurableMember] = {}
         self._states: dict[str, RaftState] = {}
         self._votes: dict[str, _Promise] = {}  # the latest vote, by host
@@ -119,12 +123,13 @@ class DurabilityChecker:
         last, self._incarnations[name] = self._earlier_incarnations[name], number
         file = self._sim.hosts[name].disk.durable_file(f"{self._config_of(name).data_dir}/member/incarnation")
         kept = 0 if file is None else int(file.durable_bytes() or b"0")
-        if self.is_checked(name) and not last < number <= kept:
-            self._report(
-                name,
-                "fresh incarnation",
-                f"it uses incarnation {number} after {last}, and its disk has {kept}",
-            )
+        if not self.is_checked(name):
+            return
+        detail = f"it uses incarnation {number} after {last}, and its disk has {kept}"
+        if number <= last:
+            self._report(name, "fresh incarnation", detail)
+        elif number > kept and self._hypothetical:
+            self._report(name, "fresh incarnation", detail, is_hypothetical=True)
 
     def _forget(self, name: str) -> None:
         """Discard a host's promises because a new member runs on it."""
@@ -200,7 +205,7 @@ class DurabilityChecker:
         kept[name] = promise
         if self._sim.hosts[name].disk.lying:
             self._lying_hosts[name] = None
-        if self.violation or name in self._lying_hosts:
+        if self.violation or name in self._lying_hosts or not self._hypothetical:
             return
         disk = self._disks.get(name)
         if disk is None:
@@ -228,7 +233,8 @@ class DurabilityChecker:
                 is_kept = promise.entry <= log.base_index or log.term_at(promise.entry) == promise.entry_term
             if not is_kept:
                 found = f"term {term}, a vote for {vote:x}, and entries up to {log.last_index} after {cause}"
-                self._report(name, promise.rule, f"{promise.description}, but it would recover {found}")
+                detail = f"{promise.description}, but it would recover {found}"
+                self._report(name, promise.rule, detail, is_hypothetical=True)
 
     def is_checked(self, name: str) -> bool:
         """Return whether to check this member: its disk has not been tampered with and nothing has failed."""
@@ -246,15 +252,18 @@ class DurabilityChecker:
         try:
             disk.refresh()
         except TercetError as error:
-            self._report(name, "recoverable disk", f"it could not recover from a power cut: {error}")
+            detail = f"it could not recover from a power cut: {error}"
+            self._report(name, "recoverable disk", detail, is_hypothetical=True)
             return
         for promise in promises:
             if not promise.is_kept_by(disk):
-                self._report(name, promise.rule, f"{promise.description}, but its disk has {disk}")
+                detail = f"{promise.description}, but its disk has {disk}"
+                self._report(name, promise.rule, detail, is_hypothetical=True)
                 return
 
-    def _report(self, name: str, rule: str, detail: str) -> None:
-        self.violation = self.violation or Violation(Checker.DURABILITY, rule, detail, name, self._sim.now)
+    def _report(self, name: str, rule: str, detail: str, *, is_hypothetical: bool = False) -> None:
+        if self.violation is None:
+            self.violation = Violation(Checker.DURABILITY, rule, detail, name, self._sim.now, is_hypothetical)
 
 
 class _MessageTap:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -28,7 +28,7 @@ from ..violation import Checker, Violation
 from .invariants import RuleViolation
 from .raft_rules import check_step
 
-__all__ = ["RuleChecker", "probe"]
+__all__ = ["ProbeStep", "RuleChecker", "probe"]
 
 _PROBES_MAX: Final = 50  # per run; the k-th probe comes k steps after the previous one
 _PROBE_MOVES: Final = 40  # a move is one event, or a burst of similar ones
@@ -36,6 +36,15 @@ _OTHER_CONFIG_RATE: Final = 0.15  # of the probes
 _IDLE_HEARTBEATS: Final = 4  # one to note a stall, one to probe, one to request a snapshot, and one spare
 _PROMISES_MS: Final = (0, 300, 1_000, 1_000, 10_000)  # that the followers in a probe make
 _NEW_MEMBERS: Final = (1, 2, 3)  # IDs that a probe may add
+
+
+class ProbeStep(NamedTuple):
+    """One step of a probe."""
+
+    before: RaftState
+    event: Event
+    effects: Effects
+    after: RaftState
 
 
 class RuleChecker:
@@ -47,6 +56,8 @@ class RuleChecker:
 
     def __init__(self, seed: int, *, probes: bool) -> None:
         self.violation: Violation | None = None
+        #: The real state from which a failed probe branched, and its steps. None unless a probe has failed.
+        self.failed_probe: tuple[RaftState, list[ProbeStep]] | None = None
         self._rng = stream(seed, "probes")
         self._states: dict[str, RaftState] = {}
         self._probes_max = _PROBES_MAX if probes else 0
@@ -63,12 +74,22 @@ class RuleChecker:
         assert isinstance(effects, Effects)
         self._steps += 1
         try:
-            _check(before, event, effects, state, "it broke this rule on")
-            if self._probes < self._probes_max and self._steps > self._probes:
-                self._probes, self._steps = self._probes + 1, 0
-                probe(state, self._rng)
+            _check(before, event, effects, state, "it broke this rule")
         except RuleViolation as violation:
             self.violation = Violation(Checker.INVARIANTS, violation.rule, violation.text, name)
+            return
+        if self._probes < self._probes_max and self._steps > self._probes:
+            self._probe(name, state)
+
+    def _probe(self, name: str, state: RaftState) -> None:
+        self._probes += 1
+        self._steps = 0
+        steps: list[ProbeStep] = []
+        try:
+            probe(state, self._rng, steps.append)
+        except RuleViolation as broken:
+            self.violation = Violation(Checker.INVARIANTS, broken.rule, broken.text, name, is_hypothetical=True)
+            self.failed_probe = (state, steps)
 
     def _check_restart(self, name: str, before: RaftState, after: RaftState) -> None:
         """Check that a member keeps its promise not to vote, as if no time had passed while it was down."""
@@ -79,8 +100,13 @@ class RuleChecker:
             self.violation = Violation(Checker.INVARIANTS, "leader lease (thesis 6.4.1)", detail, name)
 
 
-def probe(state: RaftState, rng: random.Random) -> None:
-    """Take a random walk from ``state``, which stays valid. Raise ``RuleViolation`` at a broken rule."""
+def probe(
+    state: RaftState, rng: random.Random, on_step: Callable[[ProbeStep], None] = lambda step: None
+) -> None:
+    """Take a random walk from ``state``, which stays valid. Raise ``RuleViolation`` at a broken rule.
+
+    ``on_step`` receives every step, including the one that breaks the rule.
+    """
     if rng.random() < _OTHER_CONFIG_RATE:
         state = replace(state, config=_other_config(state.config, rng))
     for _ in range(_PROBE_MOVES):
@@ -89,12 +115,13 @@ def probe(state: RaftState, rng: random.Random) -> None:
                 after, effects = step(state, event)
             except Corruption:  # the invented message contradicts the log
                 break
-            _check(state, event, effects, after, "in a probe, it would break this rule on")
+            on_step(ProbeStep(state, event, effects, after))
+            _check(state, event, effects, after, "in a probe, it would break this rule")
             state = after
-    _check_idle_leader(state)
+    _check_idle_leader(state, on_step)
 
 
-def _check_idle_leader(state: RaftState) -> None:
+def _check_idle_leader(state: RaftState, on_step: Callable[[ProbeStep], None]) -> None:
     """Check that heartbeats and their responses make a leader contact every follower that lacks entries."""
     if state.leadership is None or state.log.term_at(state.persisted_index) != state.current_term:
         return
@@ -109,7 +136,10 @@ def _check_idle_leader(state: RaftState) -> None:
     for _ in range(_IDLE_HEARTBEATS * state.config.heartbeat_ticks):
         events: list[Event] = [types.Tick()]
         while events:
-            state, effects = step(state, events.pop())
+            event = events.pop()
+            after, effects = step(state, event)
+            on_step(ProbeStep(state, event, effects, after))
+            state = after
             for message in effects.send:
                 if type(message) is types.HeartbeatRequest:
                     reply = types.HeartbeatReply(sender=message.to, to=node_id, term=message.term)
@@ -119,7 +149,7 @@ def _check_idle_leader(state: RaftState) -> None:
         if not neglected or state.leadership is None:
             return
     text = "an idle leader resumes replication to a follower that responds to heartbeats"
-    raise RuleViolation("replication (5.3)", f"{text}; in a probe, it would not for {[*neglected.values()]}")
+    raise RuleViolation("replication (5.3)", f"{text}; in a probe, it would not for {min(neglected)}")
 
 
 def _other_config(config: Config, rng: random.Random) -> Config:
@@ -138,13 +168,12 @@ def _check(before: RaftState, event: object, effects: Effects, after: RaftState,
     try:
         check_step(before, event, effects, after)
     except RuleViolation as violation:
-        log, what = before.log, event.message if type(event) is Receive else event
-        raise RuleViolation(
-            violation.rule,
-            f"{violation.text}; {how} {what!r:.300} as {Role(before.role).name.lower()} of term "
-            f"{before.current_term} with commit index {before.commit_index} and last entry {log.last_index} "
-            f"of term {log.last_term}",
-        ) from None
+        cause = type(event).__name__
+        if type(event) is Receive:
+            cause = f"{type(event.message).__name__} from {event.message.sender}"
+        role = Role(before.role).name.lower()
+        text = f"{violation.text}; {how} on {cause}, as {role} of term {before.current_term}"
+        raise RuleViolation(violation.rule, text) from None
 
 
 class _Moves:

@@ -162,7 +162,9 @@ class RestartChecker:
         recovered = self._recover(name, state, committer.meta.index, f"a power cut during {step}")
         if recovered is not None and step == "a backend commit" and not self.violation:
             if difference := chunk_difference(name, committer, recovered):
-                self.violation = Violation(Checker.DIVERGENCE, _EQUAL, difference, name, self._sim.now)
+                self.violation = Violation(
+                    Checker.DIVERGENCE, _EQUAL, difference, name, self._sim.now, is_hypothetical=True
+                )
         if not self.violation and self._rng.random() < _DAMAGE_RATE:
             damage = self._rng.choice(list(DAMAGE))
             # Without its backend, a member whose log is complete correctly starts from index 0.
@@ -172,7 +174,7 @@ class RestartChecker:
         self, name: str, state: RaftState, saved_index: int, cause: str, damage: str = ""
     ) -> Committer | None:
         """Check one recovery. Return its closed committer, or None if the member would not start."""
-        violation = partial(Violation, host=name, seconds=self._sim.now)
+        violation = partial(Violation, host=name, seconds=self._sim.now, is_hypothetical=True)
         try:
             with recovered_copy(self._cluster(), name, self._rng, damage) as found:
                 machine = found.committer.machine

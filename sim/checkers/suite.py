@@ -44,6 +44,7 @@ class Checkers:
         cluster: Returns the cluster. It is created after its listeners.
         may_be_restored: Whether the first member may start from a restored backup.
         probes: See ``RuleChecker``.
+        hypothetical: False omits all checks of events that the run does not have: probes, and power cuts.
     """
 
     def __init__(
@@ -53,6 +54,7 @@ class Checkers:
         *,
         may_be_restored: bool = False,
         probes: bool = True,
+        hypothetical: bool = True,
     ) -> None:
         def node(name: str) -> Node | None:
             return cluster().nodes.get(name)
@@ -67,7 +69,10 @@ class Checkers:
         self._safety = SafetyChecker(sim, may_be_restored=may_be_restored)
         self._cluster = cluster
         self._replay = Replay()
-        durability = DurabilityChecker(sim, lambda name: cluster().config(name))
+        durability = DurabilityChecker(sim, lambda name: cluster().config(name), hypothetical=hypothetical)
+        self._hypothetical = hypothetical  # whether to recover copies of the disks
+        #: Checks the steps of the Raft core, and has those of a failed probe.
+        self.rules = RuleChecker(sim.seed, probes=probes and hypothetical)
         self._state = StateChecker(sim, self._replay)
         self._restart = RestartChecker(sim, cluster, durability, self._replay)
         self._evaluation = EvaluationChecker(sim, self._replay)
@@ -85,7 +90,7 @@ class Checkers:
             self._pending_work,
             FalseAlarmChecker(node, lambda: cluster().has_other_clients),
             ServingChecker(parts),
-            RuleChecker(sim.seed, probes=probes),
+            self.rules,
             DriverChecker(sim, node),
             LeaseTimingChecker(expirer),
             ResponseMemoryChecker(lambda: sim.now, lambda name: cluster().servers.get(name)),
@@ -118,7 +123,8 @@ class Checkers:
 
         self._state.attach(name, parts.node, services, is_alive)
         self._evaluation.attach(name, parts.node, services, is_alive)
-        self._restart.attach(name, parts.committer, is_alive)
+        if self._hypothetical:
+            self._restart.attach(name, parts.committer, is_alive)
         self._shared_limits.attach(name, parts.node)
         if process is not None:
             self._pending_work.attach(name, process)
