@@ -5,6 +5,7 @@ use_directory_urls: false
 strict: true
 exclude_docs: |
   site_hooks.py
+  update_outputs.py
   update_tables.py
   __pycache__/
 validation:

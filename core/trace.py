@@ -134,7 +134,7 @@ class Note(msgspec.Struct, frozen=True, array_like=True, tag="Note"):
     Attributes:
         kind: One of fault, heal, crash, lost, rule, client, broken (a violated property), verdict (the
             failure of the whole run), reset (a new cluster replaces the old one), origin (times are shown
-            relative to it), branch and other.
+            relative to it), hypothetical (the later steps did not happen), branch and other.
         text: An English description. If it is empty, the player describes the change in ``conditions``.
         arguments: If there are any, ``text`` is a translatable template with the fields {0}, {1} and so on.
         conditions: The faults that are in effect from this record on; None leaves them unchanged.

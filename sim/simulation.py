@@ -96,7 +96,9 @@ class Simulation:
         #: Writes the trace, or is None.
         self.recording = Recording(self.sim, trace) if trace is not None and members else None
         #: Observe every step of the members, and the calls of their clients.
-        self.checkers: Checkers = Checkers(self.sim, lambda: self.cluster, probes=probes, hypothetical=hypothetical)
+        self.checkers: Checkers = Checkers(
+            self.sim, lambda: self.cluster, probes=probes, hypothetical=hypothetical
+        )
         marks = Marks(lambda name, mark: self.sim.hosts[name].count(mark))
         #: The events of the run.
         self.timeline = Timeline(lambda: self.sim.now, self.add_to_trace)

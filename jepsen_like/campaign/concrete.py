@@ -17,32 +17,73 @@ from msgspec.structs import replace
 
 from tercet.sim.cluster import member_names
 from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.catalog import Fault
+from tercet.sim.faults.catalog import LEADER, Fault
 from tercet.sim.faults.knobs import KNOBS
+from tercet.sim.faults.triggers import SELF
 from tercet.sim.violation import Checker
 
 from .plan import Plan, RunResult, without_impossible_faults
-from .scenarios import SCENARIOS, knobs_for_faults
+from .scenarios import SCENARIOS, Scenario, knobs_for_faults
 
 __all__ = ["RUNS_MAX", "find_concrete"]
 
-RUNS_MAX: Final = 60
-_RUNS_FOR_A_CLIENT: Final = 8  # further runs after a member has broken a rule
-_SECONDS: Final = 6.0  # of faults in each plan
+RUNS_MAX: Final = 40
+_RUNS_FOR_A_CLIENT: Final = 6  # further runs after a member has broken a rule
+_FOCUSED_RUNS: Final = 24  # the later runs use all scenarios, because one bug can break several rules
+_SECONDS: Final = 4.0  # of faults in each plan
 _POWER_CUT_MS: Final = 100
 
-#: The scenarios for the rules of Raft, by the rule's name without its section.
-_SCENARIOS: Final[Mapping[str, tuple[str, ...]]] = {
-    "read": ("stale-leader", "commit-lag", "slow-read-index", "stale-reader"),
-    "leader lease": ("stale-reader", "rolling-crash", "leader-transfers"),
-    "vote": ("split-vote", "divergent-log", "deposed"),
+
+def _long_stale_log(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
+    """Let a leader append entries alone, and return just after its successor has appended one and crashed."""
+    crash_at = at + rng.randint(250, 400)
+    return [
+        Fault(at, "mute", crash_at - at + 50, (LEADER,)),
+        Fault(crash_at, "power-cut", rng.randint(900, 1100), (LEADER,)),
+        Fault(crash_at, "power-cut", 2500, (SELF,), event="leader elected", lag=rng.randint(2, 12)),
+    ]
+
+
+def _lost_acknowledgments(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
+    """Discard the responses of each member in turn, so that the leader resends entries that it has."""
+    faults = []
+    for turn, name in enumerate(rng.sample(list(nodes), 3)):
+        start = at + turn * 1000
+        faults.append(Fault(start, "mute", 450, (name,)))
+        faults.append(Fault(start + rng.randint(300, 440), "reset-peers", 0, (name,)))
+    return faults
+
+
+def _unapplied_change(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
+    """Crash the leader after it has committed a configuration change that the others have yet to apply."""
+    return [
+        *(Fault(at, "slow-apply", 3000, (name,), 2500) for name in rng.sample(list(nodes), 2)),
+        Fault(at + 50, "grow", 3000, (), 1),
+        Fault(at + rng.randint(300, 800), "kill", 2500, (LEADER,)),
+    ]
+
+
+_SCENARIOS: Final[Mapping[str, Scenario]] = {
+    **SCENARIOS,
+    "long-stale-log": _long_stale_log,
+    "lost-acknowledgments": _lost_acknowledgments,
+    "unapplied-change": _unapplied_change,
+}
+#: The scenarios for each rule of Raft, by the rule's name without its section.
+_BY_RULE: Final[Mapping[str, tuple[str, ...]]] = {
+    "append": ("lost-acknowledgments", "divergent-log"),
+    "commit": ("lost-acknowledgments", "commit-lag", "long-stale-log"),
+    "election": ("unapplied-change", "split-vote"),
+    "leader lease": ("stale-reader", "rolling-crash"),
+    "membership": ("membership-churn", "commit-lag"),
+    "read": ("stale-leader", "commit-lag", "stale-reader", "slow-read-index"),
     "snapshot": ("two-snapshots", "left-behind"),
-    "membership": ("membership-churn",),
     "transfer": ("leader-transfers", "transfer-to-dead"),
+    "vote": ("long-stale-log", "split-vote", "deposed"),
 }
 #: For the other rules: elections among members whose logs differ.
-_LOG_SCENARIOS: Final = ("divergent-log", "deposed", "late-messages", "commit-lag", "membership-churn")
-_DISK_SCENARIOS: Final = ("power-loss-all", "trusted-page-cache", "unsynced-majority", "crash-at-commit")
+_ELECTIONS: Final = ("divergent-log", "deposed", "late-messages", "long-stale-log")
+_POWER_CUTS: Final = ("power-loss-all", "trusted-page-cache", "unsynced-majority", "crash-at-commit")
 
 
 def find_concrete(
@@ -80,14 +121,20 @@ def _plan(hypothetical: RunResult, number: int) -> Plan:
     if violation.checker != Checker.INVARIANTS:
         if number < 2:
             return _with_power_cut(original, hypothetical, everywhere=number == 0)
-        plan = _with_scenario(original, _DISK_SCENARIOS[number % len(_DISK_SCENARIOS)], rng)
+        plan = _with_scenario(original, _POWER_CUTS[number % len(_POWER_CUTS)], rng)
         if violation.checker == Checker.DIVERGENCE:  # only these workloads may create the state that differs
-            return replace(plan, workloads=original.workloads, knobs=original.knobs, pause_ms=original.pause_ms)
+            return replace(
+                plan, workloads=original.workloads, knobs=original.knobs, pause_ms=original.pause_ms
+            )
         return plan
-    if number == _RUNS_FOR_A_CLIENT:  # it costs several of the other plans
+    if number == _FOCUSED_RUNS:  # it is not the first, because it costs several of the other plans
         return original
-    scenarios = _SCENARIOS.get(violation.property.partition(" (")[0], _LOG_SCENARIOS)
-    return _with_scenario(replace(original, nodes=rng.choice((3, 3, 5))), scenarios[number % len(scenarios)], rng)
+    scenarios = _BY_RULE.get(violation.property.partition(" (")[0], _ELECTIONS)
+    scenario = scenarios[number % len(scenarios)]
+    if number > _FOCUSED_RUNS:
+        scenario = rng.choice(list(_SCENARIOS))
+    nodes = 5 if number % 5 == 4 else 3
+    return _with_scenario(replace(original, nodes=nodes), scenario, rng)
 
 
 def _with_power_cut(plan: Plan, hypothetical: RunResult, *, everywhere: bool) -> Plan:
@@ -103,16 +150,18 @@ def _with_power_cut(plan: Plan, hypothetical: RunResult, *, everywhere: bool) ->
 
 def _with_scenario(original: Plan, scenario: str, rng: random.Random) -> Plan:
     """Return a cheap plan with one scenario and one workload. It ends without the checks after healing."""
-    faults = SCENARIOS[scenario](rng, member_names(original.nodes), rng.randrange(100, 600))
-    knobs = {"election_timeout_ms": KNOBS["election_timeout_ms"][0], **knobs_for_faults(faults, (scenario,))}
+    faults = _SCENARIOS[scenario](rng, member_names(original.nodes), rng.randrange(100, 600))
+    knobs = knobs_for_faults(faults, (scenario,))
+    knobs["election_timeout_ms"] = KNOBS["election_timeout_ms"][0]
+    knobs["limits.max_append_entries"] = 1  # so that a follower acknowledges each entry separately
     plan = Plan(
         seed=original.seed,
         nodes=original.nodes,
         seconds=_SECONDS,
-        clients=3,
+        clients=5,
         workloads=("register",),
-        pause_ms=rng.choice((100, 300)),
-        schedule=tuple(sorted(faults)),
+        pause_ms=rng.choice((300, 600)),
+        schedule=tuple(sorted(faults, key=lambda fault: fault.at)),
         knobs=knobs,
         mixed_settings=rng.random() < 0.5,
         mutation=original.mutation,

@@ -1,4 +1,4 @@
-"""The trace of a hypothetical failure: the real steps up to the check, and then the events that it assumed."""
+"""The trace of a hypothetical failure: the real steps up to the check, and then the assumed events."""
 
 from __future__ import annotations
 

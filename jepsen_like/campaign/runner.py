@@ -242,7 +242,7 @@ def _compared(first: RunResult, second: RunResult) -> RunResult:
 
 
 def confirm(outcome: RunResult, pool: _Pool, target: Path | None) -> RunResult:
-    """Run a failing plan again and save it in ``target``. A different result is reported as nondeterminism."""
+    """Run a failing plan again and save it in ``target``. A different result counts as nondeterminism."""
     future = pool.submit(Job(outcome.plan, keep=str(target or "")))
     again = _outcome(future)
     if target is not None and (files := future.result().files):

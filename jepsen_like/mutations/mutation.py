@@ -30,6 +30,7 @@ class Mutation:
     world: Literal["both", "simulated"] = "both"  # the explorer has no drivers, disks or clients
     scope: Scope | None = None  # the scope in which an exhaustive search finds it
     outside: str = ""  # without ``scope``: what the bug needs that no scope models
+    stays_hypothetical: str = ""  # why a campaign finds no run in which it breaks a rule; "" if it finds one
 
 
 @contextmanager

@@ -31,11 +31,20 @@ class MutationResult(msgspec.Struct, frozen=True, kw_only=True):
     valid_without_mutation: bool = False  # the shrunk schedule passes on the unmodified code
     schedule: str = ""  # model checker: the shrunk schedule, for ``tercet sim explore --replay``
     plan: Plan | None = None  # simulator: the shrunk plan
+    is_hypothetical: bool = False  # simulator: the campaign has found no run in which the violation happens
+
+    @property
+    def lacks_concrete_run(self) -> bool:
+        """Whether the failure is hypothetical, although the bug has no reason for that."""
+        return self.is_hypothetical and not MUTATIONS[self.mutation].stays_hypothetical
 
     @property
     def confirmed(self) -> bool:
-        """Whether the bug was found, the failure replays, and the planted bug is its cause."""
-        return self.found and self.replayed and self.valid_without_mutation
+        """Whether the bug was found, the failure replays, and the planted bug is its cause.
+
+        A hypothetical failure counts only for a bug that has ``Mutation.stays_hypothetical``.
+        """
+        return self.found and self.replayed and self.valid_without_mutation and not self.lacks_concrete_run
 
 
 def format_results(results: Sequence[MutationResult]) -> str:
@@ -55,6 +64,10 @@ def format_results(results: Sequence[MutationResult]) -> str:
             f"{result.cpu_seconds:>10.2f}{result.worst_seconds:>9.2f}  {result.violation:<42}{shrunk:>12}  "
             f"{replayed:<10}{result.exhaustive or '-'}"
         )
+    for result in results:
+        if result.is_hypothetical:
+            reason = MUTATIONS[result.mutation].stays_hypothetical or "NO REASON IS KNOWN"
+            lines.append(f"{result.mutation} is only hypothetical: {reason}")
     lines.append(
         f"{sum(result.found for result in results)} of {len(results)} found; CPU seconds over "
         f"{results[0].starts} starting seeds: slowest median {max(r.cpu_seconds for r in results):.1f}, "

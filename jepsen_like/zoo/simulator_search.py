@@ -168,6 +168,7 @@ def search_simulator(
         replayed=all((one.digest, one.verdict) == (last.digest, last.verdict) for one in again),
         valid_without_mutation=_passes_without_mutation(shrunk.plan),
         plan=shrunk.plan,
+        is_hypothetical=last.is_hypothetical,
     )
 
 

@@ -11,6 +11,7 @@ import base64
 import platform
 import re
 import shlex
+import textwrap
 import zlib
 from collections import defaultdict
 from functools import cache
@@ -44,6 +45,7 @@ _ZOOM_SECONDS = 0.002  # minimum margin
 _ZOOM_MARGIN = 0.15  # margin on each side of the zoomed chart, as a fraction of the failure's span
 _PAST_THE_END = 1.02  # keeps a violation at the end of the run visible
 _SECOND = 1e9
+_LEAD_CHARACTERS = 300  # of the sentence below the title
 
 
 def write_report(directory: Path) -> Path:
@@ -63,13 +65,17 @@ def render_report(run: StoredRun, name: str) -> str:
     timeline = timeline_of(outcome, run.history, run.verdict)
     charts, logs, player = _render_sections(run, timeline, headline)
     plan = msgspec.json.format(msgspec.json.encode(outcome.plan))
+    lead, others = _reasons(run)
     parts = {
         "TITLE": escape(headline),
         "SCRIPT": _asset("page/script.js"),
         "LOOK": outcome.verdict,
         "WHERE": escape(_run_summary(run)),
         "PROMISE": escape(guarantee),
-        "REASON": "".join(f"<p>{escape(line)}</p>" for line in _reasons(run)),
+        "REASON": "".join(
+            f"<p>{escape(text)}</p>" for text in (lead, _sentence(known_issue(outcome))) if text
+        ),
+        "DETAILS": _details(others),
         "CHARTS": charts,
         "LOGS": logs,
         "LATENCIES": latency_plot(_latencies(run.history), "Operation latency by percentile"),
@@ -102,31 +108,44 @@ def _run_summary(run: StoredRun) -> str:
     return f"A cluster of {members} served {clients} for {length}: {operations}, {faults}."
 
 
-def _reasons(run: StoredRun) -> list[str]:
-    """Return a sentence for each violation, or for the reason why the verdict is unknown."""
+def _reasons(run: StoredRun) -> tuple[str, list[str]]:
+    """Return one sentence on the first violation, or on why the verdict is unknown, and all further text."""
     outcome = run.outcome
-    found = [
-        *(map(str, outcome.violations) if outcome.violations else [outcome.reason]),
-        known_issue(outcome),
-    ]
-    return [_sentence(text) for text in dict.fromkeys(found) if text]
+    texts = [str(violation) for violation in outcome.violations] or [outcome.reason]
+    sentences = [_sentence(text) for text in dict.fromkeys(texts) if text]
+    if not sentences:
+        return "", []
+    lead = textwrap.shorten(sentences[0].partition("\n")[0], _LEAD_CHARACTERS, placeholder=" ...")
+    return lead, [sentence for sentence in sentences if sentence != lead]
+
+
+def _details(sentences: list[str]) -> str:
+    if not sentences:
+        return ""
+    paragraphs = "".join(f"<p>{escape(sentence)}</p>" for sentence in sentences)
+    return f"<details><summary>More violations and details</summary>{paragraphs}</details>"
 
 
 def _sentence(text: str) -> str:
     words = text.strip()
-    return f"{words[:1].upper()}{words[1:]}."
+    return f"{words[:1].upper()}{words[1:]}." if words else ""
 
 
 def _render_sections(run: StoredRun, timeline: FailureTimeline, title: str) -> tuple[str, str, str]:
     """Return the charts, the log table, and the compressed player page ("" without a trace)."""
     members, steps, player = list[Row](), None, ""
+    charts = []
     if run.trace:
         trace = read_trace(run.trace)
         play = play_of(trace, title=title)
-        steps, members = (
-            Steps(trace, play.view),
-            member_rows(play.view, run.outcome.violations),
-        )
+        members = member_rows(play.view, run.outcome.violations)
+        if run.hypothetical_trace:  # the charts show only what happened, and the player also shows the rest
+            trace = read_trace(run.hypothetical_trace)
+            play = play_of(trace, title=title)
+            branch = [step.kind for step in play.view.steps].index("hypothetical")
+            link = f'<a href="#" data-step="{branch}">Show the hypothetical steps in the player</a>'
+            charts.append(f"<p>{link}</p>")
+        steps = Steps(trace, play.view)
         player = base64.b64encode(zlib.compress(render_page([play]).encode(), 9)).decode()
     violations = event_rows(timeline.violations(), steps)
     calls = operation_rows(timeline, steps) if violations else []
@@ -139,7 +158,6 @@ def _render_sections(run: StoredRun, timeline: FailureTimeline, title: str) -> t
     whole = Window(0.0, max(run.outcome.virtual_seconds, 0.001) * _PAST_THE_END)
     close = _zoom_window(suspects, whole)
     rows = [*violations, *suspects[1:], *faults, *members, *(row for row in calls if row not in suspects)]
-    charts = []
     if close is not None:
         charts.append(f"<h2>Around the failure</h2>{draw_chart(close, rows, bands)}")
     charts.append(f"<h2>Whole run</h2>{draw_chart(whole, rows, bands)}")

@@ -177,6 +177,7 @@ class _ViewBuilder:
         self.replay = Replay()
         self.replayed = self.mismatches = 0
         self.verdict = ""  # set if the run failed
+        self.is_hypothetical = False  # the remaining steps did not happen
         self.context = ExitStack()  # holds the rules that the transcript disabled
 
     def name_of(self, node: int) -> str:
@@ -220,9 +221,13 @@ class _ViewBuilder:
                 self.drawn[number] = len(self.drawn)
         match record:
             case Note():
+                self.is_hypothetical |= record.kind == "hypothetical"
                 return self._note(record, before, flight)
             case Start():
                 return self._start(position, record)
+            case Step() if self.is_hypothetical:
+                step = self._step(position, record, flight, len(leaving))
+                return msgspec.structs.replace(step, title=("hypothetical: {0}", step.title))
             case Step():
                 return self._step(position, record, flight, len(leaving))
 

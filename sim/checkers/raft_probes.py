@@ -88,7 +88,9 @@ class RuleChecker:
         try:
             probe(state, self._rng, steps.append)
         except RuleViolation as broken:
-            self.violation = Violation(Checker.INVARIANTS, broken.rule, broken.text, name, is_hypothetical=True)
+            self.violation = Violation(
+                Checker.INVARIANTS, broken.rule, broken.text, name, is_hypothetical=True
+            )
             self.failed_probe = (state, steps)
 
     def _check_restart(self, name: str, before: RaftState, after: RaftState) -> None:

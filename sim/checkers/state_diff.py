@@ -13,7 +13,7 @@ _ABSENT: Final = object()
 
 
 def describe_difference(dumps: Mapping[str, object], name: str = "") -> str:
-    """Return the first differences between results of ``state_dump.dump``, given by location, or "".
+    """Return the first difference between results of ``state_dump.dump``, given by location, or "".
 
     ``name`` precedes the path of each difference.
     """
@@ -22,14 +22,15 @@ def describe_difference(dumps: Mapping[str, object], name: str = "") -> str:
         for where, value in zip(dumps, values, strict=True):
             if value is not _ABSENT:
                 rows[where][path.lstrip(".")] = repr(value)
-    return describe_rows(rows)
+    return describe_rows(rows, shown=1)
 
 
-def describe_rows(states: Mapping[str, Mapping[str, str]]) -> str:
+def describe_rows(states: Mapping[str, Mapping[str, str]], shown: int = _ROWS_SHOWN) -> str:
     """Return the first rows that differ, as in "lease 5 is TTL 9 on n1 and n2, but absent on n3", or "".
 
     Args:
         states: For each location, the description of each row by the row's name.
+        shown: The number of rows to describe, >= 1. The others are only counted.
     """
     differences = []
     for row in dict.fromkeys(row for rows in states.values() for row in rows):
@@ -39,8 +40,8 @@ def describe_rows(states: Mapping[str, Mapping[str, str]]) -> str:
         if len(locations) > 1:
             values = (f"{_short(value)} on {' and '.join(names)}" for value, names in locations.items())
             differences.append(f"{row} is {', but '.join(values)}")
-    more = len(differences) - _ROWS_SHOWN
-    return "; ".join([*differences[:_ROWS_SHOWN], *([f"{more} more differences"] if more > 0 else [])])
+    more = len(differences) - shown
+    return "; ".join([*differences[:shown], *([f"{more} more differences"] if more > 0 else [])])
 
 
 def _differences(path: str, values: list[Any]) -> Iterator[tuple[str, list[object]]]:

@@ -322,7 +322,7 @@ def test_large_range_finds_lost_deletion_at_the_compact_revision(monkeypatch: py
     monkeypatch.setattr(Store, "events_in_pages", forget_deletions)
     outcome, _ = run_workload("large-range")
     assert outcome.checker == "large-range"
-    assert "the events of a watch from" in outcome.reason
+    assert "a watch from revision" in outcome.reason
 
 
 def test_leases_workload_finds_renewal_of_an_expiring_lease(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -164,3 +164,33 @@ def test_click_opens_player_at_linked_step(address: str, tmp_path: Path) -> None
         browser.evaluate(f'document.querySelector("iframe").contentWindow.eval("{race}")')
         browser.wait(f"{shown} === '{first}'")
         assert browser.evaluate("problems") == []
+
+
+@pytest.mark.parametrize(("mutation", "nodes"), [("read-without-quorum", 3), ("single-node-skips-fsync", 1)])
+def test_hypothetical_failure_is_labeled_and_its_steps_are_in_the_player(
+    mutation: str, nodes: int, tmp_path: Path
+) -> None:
+    parts: list[bytes] = []
+    plan = Plan(seed=1, nodes=nodes, workloads=("register",), mutation=mutation, fail_fast=True)
+    outcome, record = run_plan(plan, parts.append)
+    save_run(tmp_path, outcome, record, b"".join(parts))
+    page = write_report(tmp_path).read_text()
+    assert "<h1>Hypothetical: " in page and "This did not happen in the run." in page
+    stored = load_run(tmp_path)
+    assert "hypothetical" not in [step.kind for step in view_of(read_trace(stored.trace)).steps]
+    steps = view_of(read_trace(stored.hypothetical_trace)).steps
+    branch = [step.kind for step in steps].index("hypothetical")
+    assert f'data-step="{branch}">Show the hypothetical steps' in page
+    assert steps[-1].kind == "verdict"
+    labels = {step.title[0] for step in steps[branch + 1 : -1]}
+    assert labels == ({"hypothetical: {0}"} if outcome.checker == "invariants" else set())
+
+
+def test_report_leads_with_one_short_sentence(run: Path) -> None:
+    stored = load_run(run)
+    violations = [Violation("crash", "uncaught Error", "word " * 200), Violation("driver", "rule", "second")]
+    outcome = msgspec.structs.replace(stored.outcome, violations=violations)
+    page = render_report(msgspec.structs.replace(stored, outcome=outcome, trace=b""), "run")
+    (lead,) = re.findall(r'<div class="reason"><p>(.*?)</p></div>', page)
+    assert len(lead) <= 300
+    assert "word " * 199 in page.partition("<details>")[2] and "Rule: second." in page

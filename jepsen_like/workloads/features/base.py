@@ -12,7 +12,7 @@ Calls are recorded in the history as ``kind.call``. An anomaly is the ``error`` 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
@@ -34,6 +34,7 @@ from ..pacing import Pacer
 from ..quota_recovery import recover_from_quota
 from ..recorder import Recorder
 from .call_text import describe_call, describe_response
+from .mismatch import ModelEvent, describe_mismatch, describe_wrong_event
 
 if TYPE_CHECKING:
     from tercet.net.client.rpc import RpcClient
@@ -261,10 +262,18 @@ class FeatureClient:
     # -- checks -----------------------------------------------------------------------------------
 
     def check_equal(self, what: str, found: object, expected: object) -> None:
-        """Raise ``Anomaly`` with both values if they differ."""
+        """Raise ``Anomaly`` with the first difference, if the values differ."""
         self.checked += 1
         if found != expected:
-            raise Anomaly(f"{what}: {_short(found)}, should be {_short(expected)}")
+            raise Anomaly(describe_mismatch(what, found, expected))
+
+    def check_events(
+        self, watch: str, received: Sequence[ModelEvent], expected: Sequence[ModelEvent]
+    ) -> None:
+        """Raise ``Anomaly`` with the first wrong event, if there is one. ``watch`` describes the watch."""
+        self.checked += 1
+        if list(received) != list(expected):
+            raise Anomaly(describe_wrong_event(watch, received, expected))
 
     def check(self, holds: bool, what: str, *calls: int, violates: str = "") -> None:
         """Raise ``Anomaly`` with these arguments unless the condition holds."""
@@ -374,8 +383,3 @@ async def run_feature(
 def _revision_in(response: object) -> int:
     """Return the revision in a response's header, or 0 if it has none."""
     return getattr(getattr(response, "header", None), "revision", 0)
-
-
-def _short(value: object) -> str:
-    text = repr(value)
-    return text if len(text) < 600 else f"{text[:600]}..."

@@ -11,16 +11,14 @@ from tercet.net.client.rpc.prefix import prefix_end
 from tercet.net.client.rpc.values import GetResult, KeyValue
 
 from .base import Indeterminate
+from .mismatch import ModelEvent
 
 if TYPE_CHECKING:
     from .base import FeatureClient
 
-__all__ = ["KvModel", "ModelEvent"]
+__all__ = ["KvModel"]
 
 _WATCH_SECONDS = 3.0
-
-#: An event in comparable form: revision, key, and the new state (None if deleted).
-ModelEvent = tuple[int, bytes, KeyValue[bytes] | None]
 
 
 class KvModel:
@@ -139,8 +137,8 @@ class KvModel:
                     return
         if scope.cancelled_caught and not self.feature.is_final:
             raise Indeterminate("timed out waiting for watch events")
-        self.feature.check_equal(
-            f"the events of a watch from {since}", received, self.events(self.prefix, self.end, since)
+        self.feature.check_events(
+            f"a watch from revision {since}", received, self.events(self.prefix, self.end, since)
         )
 
     async def _watch(self, since: int, received: list[ModelEvent]) -> None:

@@ -232,6 +232,4 @@ class _Iteration:
             if event.kv.key.startswith(self.keys.prefix)
         ]
         expected = self.keys.events(watcher.start, watcher.end, watcher.since)
-        self.feature.check_equal(
-            f"the events of the watch from {watcher.start!r} to {watcher.end!r}", received, expected
-        )
+        self.feature.check_events(f"the watch from {watcher.start!r} to {watcher.end!r}", received, expected)

@@ -24,7 +24,7 @@ from tercet.sim.faults.operator import LOGIN, call_unary
 
 from ...workload import feature_workload
 from ..base import Anomaly, FeatureClient, Indeterminate
-from ..kv_model import ModelEvent
+from ..mismatch import ModelEvent
 from .admin import AuthAdmin
 from .revoke import error_of
 
@@ -169,7 +169,7 @@ class _User:
         since = self.keys.revisions[0]
         expected = self.keys.events(self.keys.prefix, self.keys.end, since)
         received = await self._expect_ok("watch", partial(self._receive_events, since))
-        self.feature.check_equal("the watch events", received, expected)
+        self.feature.check_events("a watch of the user's keys", received, expected)
 
     async def _receive_events(self, since: int) -> list[ModelEvent]:
         received: list[ModelEvent] = []
