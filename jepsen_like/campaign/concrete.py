@@ -36,7 +36,7 @@ _POWER_CUT_MS: Final = 100
 
 def _long_stale_log(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
     """Let a leader append entries alone, and return just after its successor has appended one and crashed."""
-    crash_at = at + rng.randint(250, 400)
+    crash_at = at + rng.randint(380, 450)
     return [
         Fault(at, "mute", crash_at - at + 50, (LEADER,)),
         Fault(crash_at, "power-cut", rng.randint(900, 1100), (LEADER,)),
@@ -63,10 +63,23 @@ def _unapplied_change(rng: random.Random, nodes: Sequence[str], at: int) -> list
     ]
 
 
+def _paused_leader(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
+    """Pause two leaders in turn. Each resumes after an election, and has requests of the new term waiting."""
+    return [Fault(start, "pause", rng.randint(1300, 1600), (LEADER,)) for start in (at, at + 1800)]
+
+
+def _slow_restarts(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
+    """Restart a member on a slow disk, so that requests arrive before its first entry is durable."""
+    kills = [Fault(start, "kill", rng.randint(20, 80), (nodes[0],)) for start in (at, at + 1700)]
+    return [Fault(at, "slow-disk", 3400, (nodes[0],), rng.choice((200, 500))), *kills]
+
+
 _SCENARIOS: Final[Mapping[str, Scenario]] = {
     **SCENARIOS,
     "long-stale-log": _long_stale_log,
     "lost-acknowledgments": _lost_acknowledgments,
+    "paused-leader": _paused_leader,
+    "slow-restarts": _slow_restarts,
     "unapplied-change": _unapplied_change,
 }
 #: The scenarios for each rule of Raft, by the rule's name without its section.
@@ -76,10 +89,10 @@ _BY_RULE: Final[Mapping[str, tuple[str, ...]]] = {
     "election": ("unapplied-change", "split-vote"),
     "leader lease": ("stale-reader", "rolling-crash"),
     "membership": ("membership-churn", "commit-lag"),
-    "read": ("stale-leader", "commit-lag", "stale-reader", "slow-read-index"),
+    "read": ("paused-leader", "stale-leader", "commit-lag"),
     "snapshot": ("two-snapshots", "left-behind"),
     "transfer": ("leader-transfers", "transfer-to-dead"),
-    "vote": ("long-stale-log", "split-vote", "deposed"),
+    "vote": ("long-stale-log", "split-vote", "long-stale-log", "deposed"),
 }
 #: For the other rules: elections among members whose logs differ.
 _ELECTIONS: Final = ("divergent-log", "deposed", "late-messages", "long-stale-log")
@@ -134,6 +147,9 @@ def _plan(hypothetical: RunResult, number: int) -> Plan:
     if number > _FOCUSED_RUNS:
         scenario = rng.choice(list(_SCENARIOS))
     nodes = 5 if number % 5 == 4 else 3
+    if number % 10 == 7:  # a single member has its own code for commits and reads
+        nodes = 1
+        scenario = "slow-restarts"
     return _with_scenario(replace(original, nodes=nodes), scenario, rng)
 
 
@@ -144,7 +160,10 @@ def _with_power_cut(plan: Plan, hypothetical: RunResult, *, everywhere: bool) ->
     cut = Fault(at, "power-cut", _POWER_CUT_MS, (violation.host,))
     if everywhere:
         cut = Fault(at, "power-cut-all", _POWER_CUT_MS)
-    schedule = (*(fault for fault in plan.all_faults if fault.at <= at), cut)
+    # Otherwise an fsync could complete in the rest of the millisecond.
+    slow_disk = Fault(max(0, at - 1), "slow-disk", _POWER_CUT_MS, (violation.host,), 20_000)
+    earlier = [fault for fault in plan.all_faults if fault.at <= at]
+    schedule = (*earlier, cut) if everywhere else (*earlier, slow_disk, cut)
     return without_impossible_faults(replace(plan, schedule=schedule, seconds=ceil(at / 1000) + 2.0))
 
 
@@ -158,9 +177,9 @@ def _with_scenario(original: Plan, scenario: str, rng: random.Random) -> Plan:
         seed=original.seed,
         nodes=original.nodes,
         seconds=_SECONDS,
-        clients=5,
+        clients=rng.choice((4, 8)),
         workloads=("register",),
-        pause_ms=rng.choice((300, 600)),
+        pause_ms=rng.choice((200, 600)),
         schedule=tuple(sorted(faults, key=lambda fault: fault.at)),
         knobs=knobs,
         mixed_settings=rng.random() < 0.5,

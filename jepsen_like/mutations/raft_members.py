@@ -170,6 +170,7 @@ MUTATIONS = (
         "a joint change, and two majorities that do not intersect",
         _joint_single_majority,
         scope=Scope(terms=2, entries=1, changes=((*_REMOVE_2, *_REMOVE_3),)),
+        stays_hypothetical="Members change one voter at a time, so they never enter a joint configuration.",
     ),
     Mutation(
         "campaign-with-unapplied-conf",
@@ -187,6 +188,7 @@ MUTATIONS = (
         "voter",
         _outgoing_voter_no_campaign,
         outside="liveness",
+        stays_hypothetical="Members change one voter at a time, so they never enter a joint configuration.",
     ),
     Mutation(
         "ack-from-old-session",
@@ -195,6 +197,7 @@ MUTATIONS = (
         "a member that is removed, wiped and re-added within one term, and a delayed response",
         _ack_from_old_session,
         outside="a wiped disk",
+        stays_hypothetical="A member that is removed and added again gets a new ID.",
     ),
     Mutation(
         "heartbeat-commit-unchecked",
@@ -203,6 +206,7 @@ MUTATIONS = (
         "a learner that is removed, wiped and re-added, and a delayed heartbeat",
         _heartbeat_commit_unchecked,
         outside="a wiped disk",
+        stays_hypothetical="A member that is removed and added again gets a new ID.",
     ),
     Mutation(
         "overlapping-snapshots",
@@ -212,5 +216,6 @@ MUTATIONS = (
         "a lagging follower, and two snapshots in quick succession",
         _overlapping_snapshots,
         outside="snapshots",
+        stays_hypothetical="A member rejects a second snapshot before its Raft core sees it.",
     ),
 )

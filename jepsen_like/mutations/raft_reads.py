@@ -171,6 +171,7 @@ MUTATIONS = (
         _single_node_early_read,
         nodes=1,
         scope=Scope(nodes=1, terms=2, entries=1, reads=1, crashes=1, slow_writes=1),
+        stays_hypothetical="A restarted member serves no read until it has caught up.",
     ),
     Mutation(
         "leader-lease-too-long",

@@ -63,10 +63,11 @@ def zoo(
 ) -> None:
     """Plant each known bug in turn; find, shrink and replay it; and print a table.
 
-    Every bug must be found in the explored world. The exit code is 0 if so, and 1 otherwise.
+    Every bug must be found in the explored world, and no failure in the simulated world may stay
+    hypothetical without a known reason. The exit code is 0 if so, and 1 otherwise.
     """
     names = chosen or tuple(MUTATIONS)
-    confirmed = {}
+    shown: dict[str, list[MutationResult]] = {}
     if world != "simulated":
         search = partial(
             search_model,
@@ -77,11 +78,13 @@ def zoo(
             starts=starts,
         )
         in_core = [name for name in names if MUTATIONS[name].world == "both"]
-        confirmed["explored"] = _show("explored", parallel_map(search, in_core, jobs), as_json)
+        shown["explored"] = _show("explored", parallel_map(search, in_core, jobs), as_json)
     if world != "explored":
         results = _simulated_results(names, seed, minutes, jobs, replays)
-        confirmed["simulated"] = _show("simulated", results, as_json)
-    sys.exit(0 if confirmed["explored" if world == "both" else world] else 1)
+        shown["simulated"] = _show("simulated", results, as_json)
+    is_confirmed = all(result.confirmed for result in shown["explored" if world == "both" else world])
+    lacks_run = any(result.lacks_concrete_run for result in shown.get("simulated", ()))
+    sys.exit(0 if is_confirmed and not lacks_run else 1)
 
 
 def _simulated_results(
@@ -94,8 +97,8 @@ def _simulated_results(
         )
 
 
-def _show(world: str, searches: Iterable[MutationResult], as_json: bool) -> bool:
-    """Print the results of one world. Return whether all of them are confirmed."""
+def _show(world: str, searches: Iterable[MutationResult], as_json: bool) -> list[MutationResult]:
+    """Print the results of one world, and return them."""
     results = []
     try:
         for result in searches:
@@ -105,4 +108,4 @@ def _show(world: str, searches: Iterable[MutationResult], as_json: bool) -> bool
     finally:  # also after Ctrl-C
         if results and not as_json:
             click.echo(f"{_TITLES[world]}\n{format_results(results)}")
-    return all(result.confirmed for result in results)
+    return results

@@ -64,10 +64,10 @@ async def check_transaction(keys: Keys) -> None:
         return
     feature.check_equal("the result of a transaction", outcome, function.attempts)
     if function.writes:
-        stale = [read for read in function.reads if not read.matches(keys.rows)]
-        text = f"a transaction committed, although what it had read has changed: {stale}"
+        stale = [read.key for read in function.reads if not read.matches(keys.rows)]
+        text = f"a transaction committed, although what it had read has changed: {stale[:1]}"
         feature.check(not stale, text, violates="serializability")
-        await keys.verify(f"a transaction with {function.writes}", function.writes)
+        await keys.verify(f"a transaction with {len(function.writes)} writes", function.writes)
 
 
 class _Function:
