@@ -260,6 +260,7 @@
 "hypothetical: {0}": "假设：{0}"
 "the real run ends here; {0} gets invented events from now on": "真实的运行到此结束；此后 {0} 收到的事件都是虚构的"
 "the real run ends here; {0} gets other settings and invented events from now on": "真实的运行到此结束；此后 {0} 使用其他设置，收到的事件都是虚构的"
+"the real run ends here; suppose that {0} now receives a read": "真实的运行到此结束；假设 {0} 此时收到一个读请求"
 "the real run ends here; suppose that {0} now has to recover from its disk": "真实的运行到此结束；假设 {0} 此时必须从磁盘恢复"
 "world": "环境"
 "seed": "种子"

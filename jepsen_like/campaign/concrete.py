@@ -90,6 +90,7 @@ _BY_RULE: Final[Mapping[str, tuple[str, ...]]] = {
     "leader lease": ("stale-reader", "rolling-crash"),
     "membership": ("membership-churn", "commit-lag"),
     "read": ("paused-leader", "stale-leader", "commit-lag"),
+    "read linearizability": ("paused-leader", "commit-lag"),
     "snapshot": ("two-snapshots", "left-behind"),
     "transfer": ("leader-transfers", "transfer-to-dead"),
     "vote": ("long-stale-log", "split-vote", "long-stale-log", "deposed"),
@@ -168,7 +169,7 @@ def _with_power_cut(plan: Plan, hypothetical: RunResult, *, everywhere: bool) ->
 
 
 def _with_scenario(original: Plan, scenario: str, rng: random.Random) -> Plan:
-    """Return a cheap plan with one scenario and one workload. It ends without the checks after healing."""
+    """Return a cheap plan with one scenario. It ends without the checks after healing."""
     faults = _SCENARIOS[scenario](rng, member_names(original.nodes), rng.randrange(100, 600))
     knobs = knobs_for_faults(faults, (scenario,))
     knobs["election_timeout_ms"] = KNOBS["election_timeout_ms"][0]

@@ -15,7 +15,7 @@ __all__ = ["explain_verdict"]
 
 _HYPOTHETICAL = (
     "This did not happen in the run. A checker took a member's real state, and continued it with invented "
-    "messages or a power cut."
+    "messages, a read or a power cut."
 )
 
 

@@ -16,6 +16,7 @@ __all__ = ["hypothetical_trace"]
 
 _PROBE = "the real run ends here; {0} gets invented events from now on"
 _PROBE_WITH_SETTINGS = "the real run ends here; {0} gets other settings and invented events from now on"
+_READ = "the real run ends here; suppose that {0} now receives a read"
 _RECOVERY = "the real run ends here; suppose that {0} now has to recover from its disk"
 
 
@@ -31,7 +32,9 @@ def hypothetical_trace(trace: bytes, violation: Violation, result: Result) -> by
     now = verdicts[0].time_ns
     real = [record for record in decoded.records if record.time_ns <= now and record is not verdicts[0]]
     invented: list[Record] = [Note(0, now, "hypothetical", _RECOVERY, (violation.host,))]
-    if violation.checker == Checker.INVARIANTS and result.failed_probe is not None:
+    if violation.property == "read linearizability":
+        invented = [Note(0, now, "hypothetical", _READ, (violation.host,))]
+    elif violation.checker == Checker.INVARIANTS and result.failed_probe is not None:
         origin, steps = result.failed_probe
         last, position = _step_to(origin, real)
         del real[position + 1 :]

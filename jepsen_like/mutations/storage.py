@@ -183,7 +183,7 @@ MUTATIONS = (
         "a first start, and a power loss on a file system that promises only what POSIX requires",
         _data_directory_not_synced,
         world="simulated",
-        stays_hypothetical="Only the crash model `posix`, which half of the seeds choose, loses the directory.",
+        stays_hypothetical="Only half of the seeds choose the crash model that can lose the directory.",
     ),
     Mutation(
         "snapshot-ahead-of-metadata",

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple, ParamSpec
 
+from msgspec.structs import replace
+
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import Effects, ReadIndex, Receive
 
@@ -37,9 +39,11 @@ class SafetyChecker:
 
     Args:
         may_be_restored: Whether to accept the snapshot with which the first member starts as committed.
+        hypothetical: Also check how a leader would respond to a read that nobody has requested.
     """
 
-    def __init__(self, sim: SimWorld, *, may_be_restored: bool = False) -> None:
+    def __init__(self, sim: SimWorld, *, may_be_restored: bool = False, hypothetical: bool = True) -> None:
+        self._hypothetical = hypothetical  # whether to probe leaders with reads
         self._may_be_restored = may_be_restored  # until the first member has started
         self.rounds: list[tuple[int, int]] = []  # confirmed reads: (requested, confirmed) in virtual ns
         self._requested: dict[int, int] = {}  # by read context
@@ -97,8 +101,15 @@ class SafetyChecker:
         else:
             assert isinstance(effects, Effects)
             self._check(name, self._invariants.observe, state.config.node_id, state, effects)
-            if type(event) is Receive:  # the core has received all due ticks
-                self._check(name, self._invariants.probe_read, state.config.node_id, state)
+            if type(event) is Receive and self._hypothetical:  # the core has received all due ticks
+                self._probe_read(name, state)
+
+    def _probe_read(self, name: str, state: RaftState) -> None:
+        if self.violation:
+            return
+        self._check(name, self._invariants.probe_read, state.config.node_id, state)
+        if self.violation is not None:
+            self.violation = replace(self.violation, is_hypothetical=True)
 
     def _check(self, name: str, rule: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
         if self.violation:

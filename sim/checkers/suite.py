@@ -44,7 +44,7 @@ class Checkers:
         cluster: Returns the cluster. It is created after its listeners.
         may_be_restored: Whether the first member may start from a restored backup.
         probes: See ``RuleChecker``.
-        hypothetical: False omits all checks of events that the run does not have: probes, and power cuts.
+        hypothetical: False omits all checks of events that the run does not have: probes, reads and power cuts.
     """
 
     def __init__(
@@ -66,7 +66,7 @@ class Checkers:
             services = cluster().services.get(name)
             return None if services is None else services.leases
 
-        self._safety = SafetyChecker(sim, may_be_restored=may_be_restored)
+        self._safety = SafetyChecker(sim, may_be_restored=may_be_restored, hypothetical=hypothetical)
         self._cluster = cluster
         self._replay = Replay()
         durability = DurabilityChecker(sim, lambda name: cluster().config(name), hypothetical=hypothetical)

@@ -62,7 +62,7 @@ def test_search_is_bounded_and_prefers_what_a_client_sees(
     assert (concrete and concrete.checker, runs) == (best, tried)
 
 
-def test_imagined_power_cut_becomes_a_real_one() -> None:
+def test_imagined_power_cut_becomes_a_real_one_that_survives_shrinking() -> None:
     plan = replace(PROBED, nodes=1, mutation="single-node-skips-fsync", fail_fast=True)
     imagined, _ = run_plan(plan)
     assert imagined.is_hypothetical
@@ -70,11 +70,8 @@ def test_imagined_power_cut_becomes_a_real_one() -> None:
     assert concrete is not None and not concrete.is_hypothetical
     assert any(kind.startswith("power-cut") for kind in concrete.faults_fired)
 
-
-def test_shrinking_keeps_a_failure_concrete() -> None:
-    plan = replace(PROBED, faults="isolate-leader", pause_ms=300)
-    first, _ = run_plan(plan)
-    assert [violation.is_hypothetical for violation in first.violations] == [False, True]
+    # With the checks, the imagined power cut is the earliest violation, which shrinking would keep.
+    plan = replace(concrete.plan, hypothetical_checks=True)
     _, shrunk = shrink_run(plan, runs=3)
     assert shrunk.violations and not any(violation.is_hypothetical for violation in shrunk.violations)
 

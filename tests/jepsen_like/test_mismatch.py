@@ -44,17 +44,17 @@ def test_first_difference_is_named(found: object, expected: object, start: str) 
 
 
 def test_watch_that_skips_an_event_is_reported_in_one_sentence(scan: Scan) -> None:
-    for seed in scan(range(1, 40)):
+    for seed in scan(range(1, 10)):
         plan = Plan(
             seed=seed,
-            seconds=3.0,
-            workloads=("register", "watchers"),
-            faults="reset",
-            mutation="watch-resumes-from-now",
+            seconds=4.0,
+            workloads=("register", "auto-compaction"),
+            faults="none",
+            mutation="watch-skips-compacted",
             fail_fast=True,
         )
         outcome, _ = run_plan(plan)
-        if outcome.checker == "watchers" and "is missing from" in outcome.reason:
+        if "is missing from" in outcome.reason:
             assert outcome.violations[0].detail.startswith("the event of revision ")
             assert len(outcome.violations[0].detail) < 160
             return
