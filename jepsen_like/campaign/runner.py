@@ -280,9 +280,11 @@ def shrink_run(
     first, record = run_plan(plan)
     if first.verdict != "invalid":
         raise ValueError(f"seed {plan.seed} does not fail: there is nothing to shrink")
-    if first.plan.hypothetical_checks and not first.is_hypothetical:
+    if not first.is_hypothetical:
         # A hypothetical check could end a smaller plan early, or fail it with the same property.
         first.plan = msgspec.structs.replace(first.plan, hypothetical_checks=False)
+        if any(violation.is_hypothetical for violation in first.violations):
+            first, record = run_plan(first.plan)  # such a violation hides the later ones of its checker
     wanted, reproduction = _first_violation(first, record)
 
     def fails(candidate: Plan) -> Reproduction | Literal[False]:

@@ -44,7 +44,7 @@ class Checkers:
         cluster: Returns the cluster. It is created after its listeners.
         may_be_restored: Whether the first member may start from a restored backup.
         probes: See ``RuleChecker``.
-        hypothetical: False omits all checks of events that the run does not have: probes, reads and power cuts.
+        hypothetical: False omits all checks of events that the run does not have, such as power cuts.
     """
 
     def __init__(

@@ -41,8 +41,8 @@ from ..seeds import Scan
 ])  # fmt: skip
 def test_planted_driver_bug_is_found(mutation: str, cause: tuple[str, str], scan: Scan) -> None:
     outcomes = (run_plan(plan)[0] for seed in scan(range(50)) for plan in _plans(mutation, seed, 1, None))
-    # Disks are checked at a sample of steps, so in some runs a real restart shows the difference first.
-    assert any(one.violations[0].cause() == cause for one in outcomes if one.violations)
+    # A real restart may show the difference too, and then comes before the imagined power cut.
+    assert any(violation.cause() == cause for outcome in outcomes for violation in outcome.violations)
 
 
 def test_applied_changes_decide_a_history_with_many_unobserved_writes() -> None:
