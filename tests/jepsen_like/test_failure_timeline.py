@@ -108,7 +108,7 @@ async def test_keys_that_differ_between_members_are_named(world: SimulatedWorld)
 def test_invariant_violation_names_members_instead_of_ids() -> None:
     plan = replace(TWO_HOLDERS, workloads=("register",), mutation="ack-whole-log", until=2.0)
     outcome, _ = run_plan(plan)
-    assert re.search(r"sender=n\d, to=n\d", outcome.reason), outcome.reason
+    assert re.search(r"on \w+ from n\d, as", outcome.reason), outcome.reason
     assert 0 < (outcome.violations[0].seconds or 0) < 2.0
 
 
