@@ -42,7 +42,7 @@ SERVER_TESTS := tests/sim/host_os/servers
 PACKAGE_TESTS ?= servers clusters storage survey files locks
 APPLICATION_TESTS ?= web_applications task_queues django_bugs
 # What `make test-pythons` runs, and on which interpreters.
-PYTHONS ?= python3.11 python3.12 python3.13 python3.14
+PYTHONS ?= python3.11 python3.12 python3.13 python3.14 python3.15
 QUICK_TESTS ?= tests/core tests/net
 CLUSTER_TESTS ?= tests/e2e/test_crash.py
 NIGHTLY_MINUTES ?= 30
@@ -60,7 +60,7 @@ help:
 	@echo "make simulate-servers   test the drivers of PostgreSQL and Redis in the simulator"
 	@echo "make simulate-current-servers  the same with the newest servers; needs micromamba"
 	@echo "make seeds          store the seeds that find planted bugs, after a change to simulated code"
-	@echo "make test-pythons   run the quick tests and a cluster on each of Python 3.11 to 3.14 that is on the path"
+	@echo "make test-pythons   run the quick tests and a cluster on each of Python 3.11 to 3.15 that is on the path"
 	@echo "make nightly        run a campaign with new seeds, the zoo, published applications, the upstream suites and the soak; takes hours"
 	@echo "make dist           build the sdist, and the wheel from it, into dist"
 	@echo "make test-wheel     run the tests against that wheel instead of the checkout"

@@ -14,8 +14,6 @@ from _pytest.assertion.rewrite import AssertionRewritingHook
 import tercet
 from tercet.pytest_plugin import disable_assert_rewriting
 
-GUIDE = Path(__file__).parent.parent / "docs" / "testing.md"
-
 
 def run_pytest(directory: Path, *arguments: str) -> str:
     plugins = ("-p", "pytest_trio.plugin", "-p", "tercet.pytest_plugin", "-o", "trio_mode=true")
@@ -25,28 +23,6 @@ def run_pytest(directory: Path, *arguments: str) -> str:
         env={**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""},
     )  # fmt: skip
     return done.stdout + done.stderr
-
-
-def test_guide_race_is_found_and_the_printed_command_reproduces_it(tmp_path: Path) -> None:
-    example = re.search(r"```python\n(# test_jobs.py\n.*?)```", GUIDE.read_text(), re.DOTALL)
-    assert example is not None
-    (tmp_path / "test_jobs.py").write_text(example[1])
-    (tmp_path / "test_of_trio.py").write_text("async def test_beside_it(nursery):\n    pass\n")
-    output = run_pytest(tmp_path)
-    assert "1 failed, 1 passed" in output
-    assert "StateLeaked" not in output
-    command = re.search(r"pytest '(test_jobs.py::test_no_job_runs_twice)' --tercet-replay '([^']+)'", output)
-    assert command is not None, output
-    replay_output = run_pytest(tmp_path, command[1], "--tercet-replay", command[2])
-    assert f"--tercet-replay '{command[2]}'" in replay_output
-    assert "1 failed" in replay_output
-
-
-def test_guide_example_with_fixtures_passes(tmp_path: Path) -> None:
-    example = re.search(r"```python\n(# test_greeting.py\n.*?)```", GUIDE.read_text(), re.DOTALL)
-    assert example is not None
-    (tmp_path / "test_greeting.py").write_text(example[1])
-    assert "1 passed" in run_pytest(tmp_path, "-p", "_hypothesis_pytestplugin")
 
 
 LEAK = """

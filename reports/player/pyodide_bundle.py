@@ -1,33 +1,42 @@
 """Bundle the Raft core for browsers: one script with Pyodide, msgspec and the unmodified Tercet modules.
 
-Pyodide comes from npm and the msgspec wheel for it from PyPI. Both are downloaded once, with ``npm`` and
-``pip``, and cached. A page loads the script on the first what-if request (``static/core.js``).
+Pyodide comes from npm and the msgspec wheel for it from PyPI. Both are downloaded once and cached.
+A page loads the script on the first what-if request (``static/core.js``).
 """
 
 from __future__ import annotations
 
 import base64
 import gzip
+import hashlib
 import io
 import json
+import os
+import re
 import subprocess
 import sys
 import tarfile
 import zipfile
 from collections.abc import Iterator
+from http.client import HTTPException
 from importlib import resources
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
+from urllib.parse import urljoin
+from urllib.request import urlopen
 
 __all__ = ["PyodideMissing", "core_script", "fetch_pyodide", "zip_modules"]
 
 PYODIDE: Final = "314.0.8"
-MSGSPEC: Final = "0.23.0"  # the first release with a wheel for this Pyodide version
 _FILES: Final = (
     "pyodide.js", "pyodide.asm.mjs", "pyodide.asm.wasm", "python_stdlib.zip", "pyodide-lock.json",
 )  # fmt: skip
-_TAGS: Final = ("pyemscripten_2026_0_wasm32", "3.14", "cp", "cp314")
+#: The first release of msgspec with a wheel for this Pyodide version.
+_WHEEL: Final = "msgspec-0.23.0-cp314-cp314-pyemscripten_2026_0_wasm32.whl"
+_WHEEL_SHA256: Final = "1836f50ad87e7c56600b648a1b75c3bbcce62835cb1f489435fc5fee8d068831"
+_PYPI: Final = "https://pypi.org/simple"
+_TIMEOUT_SECONDS: Final = 30
 
 #: The files of each package that what-if branches need. Unlisted parent packages are bundled empty.
 _MODULES: Final = {
@@ -60,30 +69,43 @@ def fetch_pyodide(directory: Path) -> None:
     """Download Pyodide and msgspec into ``directory`` unless they are already present.
 
     Raises:
-        PyodideMissing: ``npm``, ``pip`` or the network is unavailable.
+        PyodideMissing: ``npm`` or the network is unavailable.
     """
-    if all((directory / name).is_file() for name in (*_FILES, "msgspec.whl")):
-        return
     directory.mkdir(parents=True, exist_ok=True)
+    if not all((directory / name).is_file() for name in _FILES):
+        _fetch_runtime(directory)
+    if not (directory / "msgspec.whl").is_file():
+        (directory / "msgspec.whl").write_bytes(_download_wheel())
+
+
+def _fetch_runtime(directory: Path) -> None:
     with TemporaryDirectory() as temporary:
-        download_dir = Path(temporary)
         _run(
             "npm", "pack", "--loglevel=error", "--fetch-retries=1", "--fetch-timeout=20000",
             "--pack-destination", temporary, f"pyodide@{PYODIDE}",
         )  # fmt: skip
-        system, version, implementation, abi = _TAGS
-        _run(
-            sys.executable, "-m", "pip", "download", "--quiet", "--disable-pip-version-check", "--retries=1",
-            "--no-deps", "--only-binary=:all:", "--dest", temporary, "--platform", system,
-            "--python-version", version, "--implementation", implementation, "--abi", abi,
-            f"msgspec=={MSGSPEC}",
-        )  # fmt: skip
-        with tarfile.open(next(download_dir.glob("pyodide-*.tgz"))) as archive:
+        with tarfile.open(next(Path(temporary).glob("pyodide-*.tgz"))) as archive:
             for name in _FILES:
                 member = archive.extractfile(f"package/{name}")
                 assert member is not None
                 (directory / name).write_bytes(member.read())
-        (directory / "msgspec.whl").write_bytes(next(download_dir.glob("msgspec-*.whl")).read_bytes())
+
+
+def _download_wheel() -> bytes:
+    """Return msgspec's wheel from a package index (PEP 503). An environment that uv creates has no pip."""
+    index = os.environ.get("PIP_INDEX_URL") or os.environ.get("UV_DEFAULT_INDEX") or _PYPI
+    try:
+        with urlopen(f"{index.rstrip('/')}/msgspec/", timeout=_TIMEOUT_SECONDS) as listing:
+            link = re.search(rf'href="([^"#]*{re.escape(_WHEEL)})["#]', listing.read().decode())
+        if link is None:
+            raise PyodideMissing(f"the package index does not list {_WHEEL}")
+        with urlopen(urljoin(listing.url, link[1]), timeout=_TIMEOUT_SECONDS) as response:
+            wheel: bytes = response.read()
+    except (OSError, HTTPException, ValueError) as problem:
+        raise PyodideMissing(f"cannot download msgspec ({problem}); PIP_INDEX_URL selects a mirror") from None
+    if hashlib.sha256(wheel).hexdigest() != _WHEEL_SHA256:
+        raise PyodideMissing(f"the downloaded {_WHEEL} has the wrong SHA-256 digest")
+    return wheel
 
 
 def _run(*command: str) -> None:

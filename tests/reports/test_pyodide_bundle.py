@@ -5,15 +5,20 @@ from __future__ import annotations
 import subprocess
 import sys
 from base64 import b64decode
+from collections.abc import Iterator
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from threading import Thread
 
 import msgspec
+import pytest
 
 from tercet.core.trace import Trace, read_trace, verify
 from tercet.reports.lessons.lesson import load_lesson
 from tercet.reports.lessons.runner import play_lesson, play_view
 from tercet.reports.player.page import packed, render_page
-from tercet.reports.player.pyodide_bundle import core_script, zip_modules
+from tercet.reports.player.pyodide_bundle import PyodideMissing, core_script, fetch_pyodide, zip_modules
 from tercet.reports.player.what_if import Branch, what_if
 
 from ..conftest import missing_program
@@ -39,6 +44,49 @@ def test_bundled_modules_depend_only_on_msgspec(trace: Trace, tmp_path: Path) ->
         input=packed(trace), capture_output=True, text=True, cwd=tmp_path,
     )  # fmt: skip
     assert (done.stdout.strip(), done.stderr) == ('{"view":', "")
+
+
+@pytest.fixture
+def index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """Serve a package index with msgspec's wheel, and return the path of that file."""
+    if not (PYODIDE_DIR / "msgspec.whl").is_file():
+        missing_program("needs Pyodide: run make tools")
+    wheel = tmp_path / "simple/msgspec/msgspec-0.23.0-cp314-cp314-pyemscripten_2026_0_wasm32.whl"
+    wheel.parent.mkdir(parents=True)
+    wheel.write_bytes((PYODIDE_DIR / "msgspec.whl").read_bytes())
+    handler = partial(SimpleHTTPRequestHandler, directory=tmp_path)
+    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        monkeypatch.setenv("PIP_INDEX_URL", f"http://127.0.0.1:{server.server_port}/simple/")
+        monkeypatch.setenv("no_proxy", "127.0.0.1")
+        thread = Thread(target=server.serve_forever, args=(0.01,))
+        thread.start()
+        yield wheel
+        server.shutdown()
+        thread.join()
+
+
+@needs_browser
+def test_wheel_is_downloaded_and_verified_without_pip(
+    index: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Like the browser, the real wheel is among the tools of the ecosystem tests."""
+    cache = tmp_path / "cache"
+    cache.mkdir()
+    for file in PYODIDE_DIR.glob("py*"):
+        (cache / file.name).symlink_to(file)
+    monkeypatch.setattr(sys, "executable", "/nonexistent/python")
+    monkeypatch.setenv("PATH", "")
+    fetch_pyodide(cache)
+    assert (cache / "msgspec.whl").read_bytes() == index.read_bytes()
+
+    (cache / "msgspec.whl").unlink()
+    index.write_bytes(b"another file")
+    with pytest.raises(PyodideMissing, match="wrong SHA-256 digest"):
+        fetch_pyodide(cache)
+    index.unlink()
+    with pytest.raises(PyodideMissing, match="does not list msgspec"):
+        fetch_pyodide(cache)
+    assert not (cache / "msgspec.whl").exists()
 
 
 @needs_browser

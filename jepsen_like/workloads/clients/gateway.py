@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 import trio
-from google.protobuf.json_format import MessageToJson, ParseDict
+from google.protobuf.json_format import MessageToJson
 
 from tercet.core.rpc_errors import Status
 from tercet.core.wire.services import METHODS
@@ -22,6 +22,7 @@ from tercet.net.http_client import READ_BYTES, HttpExchange
 from tercet.net.server.gateway.gateway import ROUTES
 from tercet.net.world import Connection, World
 
+from .gateway_json import serialize_response
 from .gateway_stream import GatewayStream, headers_of
 from .http_variants import encode_request, send_pieces
 
@@ -120,7 +121,7 @@ class GatewayConnection:
         response = msgspec.json.decode(body)
         if http.status != 200:
             raise rpc_error(response["code"], response["message"])
-        return bytes(ParseDict(response, method.response()).SerializeToString())
+        return serialize_response(response, method)
 
     async def _send(self, exchange: _Exchange, chunks: list[bytes]) -> None:
         async with self._sending:

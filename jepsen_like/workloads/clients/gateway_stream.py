@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 import trio
-from google.protobuf.json_format import MessageToJson, ParseDict
+from google.protobuf.json_format import MessageToJson
 from wsproto.connection import Connection as Frames
 from wsproto.connection import ConnectionType
 from wsproto.events import CloseConnection, TextMessage
@@ -22,6 +22,7 @@ from tercet.net.client.rpc.errors import ConnectionLost, rpc_error
 from tercet.net.http_client import READ_BYTES, Headers, HttpExchange
 from tercet.net.world import Connection, World
 
+from .gateway_json import serialize_response
 from .http_variants import encode_request, send_pieces
 
 __all__ = ["GatewayStream", "headers_of"]
@@ -141,7 +142,7 @@ class GatewayStream:
             self.cancel()
             error = response["error"]  # the code is named grpc_code before etcd 3.6
             raise rpc_error(error.get("code") or error["grpc_code"], error["message"])
-        return bytes(ParseDict(response["result"], self._method.response()).SerializeToString())
+        return serialize_response(response["result"], self._method)
 
     async def _receive_more(self) -> None:
         """Receive and parse the next bytes."""
