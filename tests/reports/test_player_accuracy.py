@@ -109,6 +109,15 @@ def test_steps_and_times_are_those_of_the_timeline_and_of_trace_show(page: Brows
         assert page.evaluate("document.querySelectorAll('.node.down').length") == 0
 
 
+def test_times_of_a_campaign_count_from_the_start_of_the_simulation() -> None:
+    """A campaign's timeline does so too, and its trace has no origin note."""
+    _, trace = failed_run()
+    records = [record for record in trace.records if not isinstance(record, Note)]
+    first_line = next(lines_of(msgspec.structs.replace(trace, records=tuple(records))))
+    assert float(first_line.split()[1]) == pytest.approx(records[0].time_ns / 1e9, abs=1e-6)
+    assert records[0].time_ns > 1000
+
+
 # -- messages -------------------------------------------------------------------------------------
 
 
