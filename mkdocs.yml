@@ -99,7 +99,7 @@ nav:
       - Test your code in the simulator: testing.md
       - Run fault-injection campaigns: campaigns.md
       - Check recorded histories: histories.md
-      - Bugs found: found.md
+      - What the tests find and miss: found.md
       - Reference:
           - Faults and workloads: faults.md
           - Simulated hosts: reference/simulated-hosts.md
