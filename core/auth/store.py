@@ -117,6 +117,13 @@ class AuthStore:
             coverage = self._coverage[name] = self._merge(user)
         return coverage[kind].covers(*interval(key, range_end))
 
+    def readable(self, name: str) -> list[tuple[bytes, bytes | None]]:
+        """Return the sorted, disjoint intervals that the user may read. An end of None is unbounded."""
+        if not self.enabled or self.is_root(name):
+            return [(b"", None)]
+        user = self.users.get(name)
+        return [] if user is None else self._merge(user)[READ].intervals()
+
     def _merge(self, user: User) -> tuple[IntervalSet, IntervalSet]:
         granted = [p for role in user.roles if role in self.roles for p in self.roles[role].permissions]
         read, write = (
@@ -361,6 +368,10 @@ class IntervalSet:
             else:
                 self._starts.append(start)
                 self._ends.append(end)
+
+    def intervals(self) -> list[tuple[bytes, bytes | None]]:
+        """Return the merged intervals in order."""
+        return list(zip(self._starts, self._ends, strict=True))
 
     def covers(self, start: bytes, end: bytes | None) -> bool:
         """Return whether one merged interval starts at or before ``start`` and ends at or after ``end``."""

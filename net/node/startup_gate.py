@@ -30,7 +30,7 @@ __all__ = ["StartupGate"]
 _DIAGNOSTIC_PATHS: Final = frozenset({
     "/config/local/log", "/debug/vars", "/health", "/livez", "/metrics", "/readyz", "/ui", "/ui/", "/version",
 })  # fmt: skip
-_DIAGNOSTIC_PREFIXES: Final = ("/livez/", "/readyz/")
+_DIAGNOSTIC_PREFIXES: Final = ("/livez/", "/readyz/", "/ui/scripts/")
 
 
 class StartupGate:

@@ -1,12 +1,13 @@
 """The ``/ui`` endpoints: the console page and the data that etcd's API does not provide.
 
-The console is a single page. Its script calls the JSON gateway with the user's token, like any other client,
+The console is a single page. Its scripts call the JSON gateway with the user's token, like any other client,
 so it has exactly the user's permissions. Other sites can neither frame the page nor call these endpoints,
 which require a custom header that browsers block on cross-origin requests.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable, Mapping
 from functools import cache, partial
 from importlib import resources
@@ -16,6 +17,7 @@ import msgspec
 
 from tercet.core import rpc_errors
 from tercet.core.auth.authorize import check_admin, check_user
+from tercet.core.auth.values import READ
 from tercet.core.rpc_errors import RpcError
 from tercet.core.trace import write_trace
 from tercet.net.auth.authenticator import Authenticator, Check, Permission
@@ -27,13 +29,12 @@ from ..gateway.errors import ErrorFormat, GatewayFailure
 from ..http.handlers import JSON, Headers, Request, Response, plain_error
 from .cluster_status import Overview
 from .live_trace import Player, Recordings
+from .local_state import LISTED_MAX, confirm_state, read_status, summarize_leases
 
 __all__ = ["Console"]
 
-SCRIPTS: Final = (
-    "tools", "load", "members", "keys", "value", "old_keys", "leases", "services", "machines", "raft", "top",
-    "main",
-)  # fmt: skip
+#: The directory of the page's ES modules. They inherit the nonce of the script element that imports them.
+SCRIPTS_PATH: Final = "/ui/scripts/"
 #: Sent only by the console's script, as CSRF protection.
 CONSOLE_HEADER: Final = "x-tercet-console"
 TRANSFER_LEADER: Final = "console/hand-over"
@@ -55,12 +56,15 @@ _POLICY: Final = (
 def _page() -> str:
     """Return the page with a placeholder for the nonce."""
     directory = resources.files(__package__) / "page"
+    style = (directory / "console.css").read_text(encoding="utf-8")
+    return (directory / "console.html").read_text(encoding="utf-8").replace("%%STYLE%%", style)
 
-    def text(name: str) -> str:
-        return (directory / name).read_text(encoding="utf-8")
 
-    script = "\n".join(text(f"{name}.js") for name in SCRIPTS)
-    return text("console.html").replace("%%STYLE%%", text("console.css")).replace("%%SCRIPT%%", script)
+@cache
+def _scripts() -> dict[str, bytes]:
+    """Return the page's modules by their paths."""
+    files = (resources.files(__package__) / "page").iterdir()
+    return {SCRIPTS_PATH + file.name: file.read_bytes() for file in files if file.name.endswith(".js")}
 
 
 class _Credentials(msgspec.Struct):
@@ -78,6 +82,7 @@ class Console:
         self._peer_calls = parts.peer_calls
         self._authenticator = authenticator
         self._enabled = config.enable_ui
+        self._has_v2 = config.enable_v2
         self.overview = Overview(world, parts, config)
         self._recordings = Recordings(world, parts)
         #: Creates the trace player on first use; None if no player is available.
@@ -89,7 +94,7 @@ class Console:
         """Return the response to a request under ``/ui``."""
         if not self._enabled:
             return plain_error(404, "404 page not found")
-        if request.path in ("/ui", "/ui/"):
+        if request.path in ("/ui", "/ui/") or request.path in _scripts():
             return self._document(world, request)
         if CONSOLE_HEADER not in request.headers:
             return plain_error(403, "this endpoint is internal to the console; open /ui")
@@ -109,9 +114,35 @@ class Console:
     async def _cluster(self, world: World, request: Request) -> Response:
         return Response(200, [JSON, *_PRIVATE], await self.overview.gather(world))
 
+    def _user_of(self, request: Request) -> str:
+        return self._authenticator.identify(_Credentials(metadata_of(request))).name
+
+    async def _status(self, world: World, request: Request) -> Response:
+        """Return a ``ReadStatus``."""
+        is_current = await confirm_state(world.clock, self._node)
+        status = read_status(self._node, self._user_of(request), is_current=is_current, has_v2=self._has_v2)
+        return Response(200, [JSON, *_PRIVATE], msgspec.json.encode(status))
+
+    async def _leases(self, world: World, request: Request) -> Response:
+        """Return a ``LeaseSummary`` with up to ``?limit=`` entries in each list."""
+        limit = request.query.get("limit", [""])[0]
+        if not re.fullmatch("[0-9]{1,4}", limit) or int(limit) > LISTED_MAX:
+            return plain_error(400, f"limit must be a number from 0 to {LISTED_MAX}")
+        user = self._user_of(request)
+
+        def may_read(key: bytes) -> bool:
+            auth = self._node.machine.auth
+            return not auth.enabled or auth.permits(user, key, b"", READ)
+
+        summary = await summarize_leases(self._node, may_read, int(limit))
+        return Response(200, [JSON, *_PRIVATE], msgspec.json.encode(summary))
+
     def _document(self, world: World, request: Request) -> Response:
         if request.method not in ("GET", "HEAD"):
             return plain_error(405, "Method Not Allowed", [("Allow", "GET")])
+        if request.path in _scripts():
+            javascript = ("Content-Type", "text/javascript; charset=utf-8")
+            return Response(200, [javascript, *_PRIVATE], _scripts()[request.path])
         nonce = f"{world.rng.stream('secret/console').getrandbits(128):032x}"
         policy = ("Content-Security-Policy", _POLICY.format(nonce))
         html = ("Content-Type", "text/html; charset=utf-8")
@@ -156,9 +187,11 @@ class Console:
 
 _Serve: TypeAlias = Callable[[Console, World, Request], Awaitable[Response]]
 
-#: The access rule and the handler of each endpoint, by method and path. Only the static page has no rule.
+#: The access rule and the handler of each endpoint, by method and path. Only static files have no rule.
 ENDPOINTS: Final[Mapping[tuple[str, str], tuple[Check, _Serve]]] = {
     ("GET", "/ui/cluster"): (check_user, Console._cluster),
+    ("GET", "/ui/status"): (check_user, Console._status),
+    ("GET", "/ui/leases"): (check_user, Console._leases),
     ("POST", "/ui/lead"): (check_admin, Console._transfer_leader),
     ("GET", "/ui/raft/page"): (check_admin, Console._raft),
     ("GET", "/ui/raft/view"): (check_admin, Console._raft),

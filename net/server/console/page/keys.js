@@ -1,332 +1,148 @@
-// Keys view: a lazily loaded tree, split at "/". A directory costs one request regardless of its size, because
-// the scan for its siblings skips its prefix. Only the visible rows are rendered.
+// Keys view: the tree under a prefix, and one key. Its URL is `#keys?prefix=BYTES&key=BYTES`, with `api=v2`
+// for the keys of the v2 API.
 
-const PAGE = 300,
-  ROW = 30;
+import { escapeBytes, unescapeBytes } from "./bytes.js";
+import { button, byId, h, note } from "./dom.js";
+import { createKey } from "./edit.js";
+import { Feed } from "./feed.js";
+import { plural } from "./format.js";
+import { currentRoute, linkTo } from "./route.js";
+import { refresh } from "./screen.js";
+import { session } from "./session.js";
+import { openStore, readIfChanged } from "./store.js";
+import { Tree } from "./tree.js";
+import { v2 } from "./v2_keys.js";
+import { v3 } from "./v3_keys.js";
 
-/** The children of a prefix, loaded one page at a time. A root may cover any key range [from, end). */
-class Directory {
-  constructor(prefix, depth, from = prefix, end = endOfPrefix(prefix)) {
-    Object.assign(this, {
-      prefix,
-      depth,
-      end,
-      from,
-      cursor: from || "\0",
-      rows: [],
-      open: false,
-      done: false,
-      loading: null,
-    });
-  }
-  again() {
-    return new Directory(this.prefix, this.depth, this.from, this.end);
-  }
-  more() {
-    this.loading ??= this.load().finally(() => {
-      this.loading = null;
-    });
-    return this.loading;
-  }
-  async load() {
-    if (this.done) return;
-    const found = await call("kv/range", {
-      key: base64Of(this.cursor),
-      range_end: base64Of(this.end),
-      limit: PAGE,
-      keys_only: true,
-    });
-    for (const kv of found.kvs || []) this.take(bytesOf(kv.key), kv);
-    const last = this.rows.at(-1);
-    if (!found.more || !last) this.done = true;
-    else this.cursor = last.directory ? endOfPrefix(last.directory.prefix) : `${last.key}\0`;
-    if (this.end !== "\0" && this.cursor >= this.end) this.done = true;
-  }
-  take(key, kv) {
-    const slash = key.indexOf("/", this.prefix.length + 1); // a leading slash is part of the name
-    const last = this.rows.at(-1);
-    if (slash < 0)
-      this.rows.push({ key, depth: this.depth, name: key.slice(this.prefix.length), lease: kv.lease });
-    else {
-      const prefix = key.slice(0, slash + 1);
-      if (last?.directory?.prefix === prefix) return;
-      const directory = directories.get(prefix) || new Directory(prefix, this.depth + 1);
-      directories.set(prefix, directory);
-      this.rows.push({ directory, depth: this.depth, name: prefix.slice(this.prefix.length) });
+const POLL_MS = 1000;
+const REVISIONS_PER_PAGE = 5;
+
+/** Return the API, the prefix and the key (or "") that the URL names. */
+function currentPlace() {
+  const { parameters } = currentRoute();
+  const api = parameters.api === "v2" ? v2 : v3;
+  return { api, prefix: parameters.prefix || api.root, key: parameters.key ?? "" };
+}
+
+/** Return the URL of the current place, with another prefix or key. */
+function linkToPlace(changes) {
+  const { api, prefix, key } = { ...currentPlace(), ...changes };
+  return linkTo("keys", { api: api.name, prefix: prefix === api.root ? "" : prefix, key });
+}
+
+function goToTypedName(event) {
+  event.preventDefault();
+  const { api, prefix } = currentPlace();
+  const typed = unescapeBytes(byId("goto").value);
+  const name = typed.startsWith(api.root) ? typed : api.root + typed;
+  if (!name || name.endsWith("/")) location.hash = linkToPlace({ prefix: name, key: "" });
+  else location.hash = linkToPlace({ prefix: name.startsWith(prefix) ? prefix : "", key: name });
+}
+
+function apiSwitch(current) {
+  const buttons = [v3, v2].map((api) => {
+    function choose() {
+      location.hash = linkTo("keys", { api: api.name });
     }
+    return button(api === v2 ? "v2 API" : "v3 API", choose, { "aria-pressed": String(api === current) });
+  });
+  return h("div", { class: "ways", role: "group", "aria-label": "API" }, buttons);
+}
+
+function toolbar({ api, prefix }, store) {
+  const label = "Go to a key or prefix/";
+  const field = { id: "goto", type: "search", autocomplete: "off", spellcheck: "false" };
+  return h(
+    "form",
+    { class: "row", onsubmit: goToTypedName },
+    h("input", { ...field, placeholder: label, "aria-label": label }),
+    store.hasV2 && apiSwitch(api),
+    session.allowsChanges && api === v3 && button("New key", () => createKey(prefix), { id: "create" }),
+  );
+}
+
+/** Return links to the prefix and its parents, and its number of keys. */
+function prefixLine({ api, prefix }, store, total) {
+  const links = [h("a", { href: linkToPlace({ prefix: "" }) }, "All keys")];
+  let path = api.root;
+  for (const [part] of prefix.slice(path.length).matchAll(/\/?[^/]+\/?|\//g)) {
+    path += part;
+    links.push(h("a", { class: "mono", href: linkToPlace({ prefix: path }) }, escapeBytes(part)));
   }
-}
-
-const directories = new Map(); // directories by prefix, so that a refresh preserves which are expanded
-const tree = { roots: [], rows: [], at: 0, selected: null, busy: null, problem: "" };
-
-/** Return the key ranges that the user may read. */
-async function readable() {
-  try {
-    await call("kv/range", { key: base64Of("\0"), range_end: base64Of("\0"), limit: 1, keys_only: true });
-    return [["", "\0"]];
-  } catch (error) {
-    if (error.code !== DENIED || !session.user) throw error;
-  }
-  const { roles = [] } = await call("auth/user/get", { name: session.user });
-  const found = [];
-  for (const role of roles) {
-    const { perm = [] } = await call("auth/role/get", { role });
-    for (const one of perm)
-      if (one.permType !== "WRITE")
-        found.push([bytesOf(one.key), one.range_end ? bytesOf(one.range_end) : `${bytesOf(one.key)}\0`]);
-  }
-  return found;
-}
-
-async function openTree() {
-  const turn = (tree.turn = (tree.turn || 0) + 1); // a newer load may supersede this one
-  let roots = [],
-    problem = "";
-  try {
-    const ranges = old.shown ? [] : await readable();
-    roots = old.shown
-      ? [new V2Directory("/", 0)]
-      : ranges.map(([from, end]) => new Directory("", 0, from, end));
-    await Promise.all(roots.map((root) => root.more()));
-    if (!roots.length) problem = "Your roles grant no read permission.";
-  } catch (error) {
-    problem = error.message;
-  }
-  if (turn !== tree.turn) return;
-  Object.assign(tree, { roots, problem });
-  flatten();
-}
-
-/** Flatten the expanded tree into rows. A partially loaded directory ends with a placeholder row. */
-function flatten() {
-  const rows = [];
-  const walk = (directory) => {
-    for (const row of directory.rows) {
-      rows.push(row);
-      if (row.directory?.open) walk(row.directory);
-    }
-    if (!directory.done) rows.push({ more: directory, depth: directory.depth, name: "..." });
-  };
-  tree.roots.forEach(walk);
-  tree.rows = rows;
-  if (tree.at >= rows.length) tree.at = Math.max(0, rows.length - 1);
-  drawTree();
-}
-
-async function toggle(row, open = !row.directory.open) {
-  row.directory.open = open;
-  if (open && !row.directory.rows.length)
-    await row.directory.more().catch((error) => showNotice(error.message, "bad"));
-  flatten();
-}
-
-function drawTree() {
-  const list = $("tree");
-  if (!list) return;
-  const first = Math.max(0, Math.floor(list.scrollTop / ROW) - 10),
-    last = Math.min(tree.rows.length, first + Math.ceil(list.clientHeight / ROW) + 20);
-  const shown = tree.rows.slice(first, last).map((row, index) => treeRow(row, first + index));
-  list.firstChild.style.height = `${tree.rows.length * ROW}px`;
-  list.firstChild.replaceChildren(...shown);
-  list.setAttribute("aria-activedescendant", `row-${tree.at}`);
-  for (const row of tree.rows.slice(first, last))
-    if (row.more && !row.more.loading)
-      row.more.more().then(flatten, (error) => {
-        row.more.done = true;
-        showNotice(error.message, "bad");
-      });
-  $("tree-note").textContent =
-    tree.problem || (tree.rows.length ? "" : "No keys yet. New keys appear here automatically.");
-}
-
-const idOf = (row) => row.path ?? row.key;
-
-function treeRow(row, index) {
-  const directory = row.directory,
-    name = nameOf(row.name) || "(empty)";
+  const isPartial = api === v3 && !store.coversPrefix(prefix);
+  const amount = plural(total, ...api.unit) + (isPartial ? " that you may read" : "");
   return h(
     "div",
-    {
-      id: `row-${index}`,
-      role: "treeitem",
-      "aria-level": row.depth + 1,
-      "aria-expanded": directory ? String(directory.open) : undefined,
-      "aria-selected": String(idOf(row) !== undefined && idOf(row) === tree.selected),
-      class: `row-${directory ? "folder" : row.more ? "more" : "leaf"}${index === tree.at ? " at" : ""}`,
-      style: { top: `${index * ROW}px`, "padding-left": `${12 + row.depth * 18}px` },
-      onclick: () => {
-        tree.at = index;
-        choose(row);
-      },
-      title: row.path ?? nameOf(row.key ?? directory?.prefix ?? ""),
-    },
-    h("i", { "aria-hidden": "true" }, directory ? (directory.open ? "▾" : "▸") : ""),
-    h("span", {}, name),
-    row.lease
-      ? h("small", { title: row.path ? "has a TTL" : "attached to a lease" }, row.path ? "ttl" : "lease")
-      : null,
+    { class: "row between" },
+    h("nav", { class: "row", "aria-label": "Prefix" }, links),
+    h("span", { class: "quiet", id: "key-count" }, amount),
   );
 }
 
-function choose(row) {
-  if (row.directory) toggle(row);
-  else if (row.path !== undefined) showV2Key(row.path);
-  else if (row.key !== undefined) showKey(row.key);
-  drawTree();
+function emptyNote({ api, prefix }, store) {
+  if (api === v3 && !store.rangesOf(prefix).length) return note("Your roles grant no read permission here.");
+  return note("No keys yet. New keys appear here automatically.");
 }
 
-function treeKeys(event) {
-  const row = tree.rows[tree.at],
-    move = { ArrowDown: 1, ArrowUp: -1, PageDown: 15, PageUp: -15, Home: -Infinity, End: Infinity }[
-      event.key
-    ];
-  if (!row) return;
-  if (move) tree.at = Math.max(0, Math.min(tree.rows.length - 1, tree.at + move));
-  else if (event.key === "ArrowRight" && row.directory && !row.directory.open) toggle(row, true);
-  else if (event.key === "ArrowLeft" && row.directory?.open) toggle(row, false);
-  else if (event.key === "ArrowLeft") {
-    while (tree.at > 0 && tree.rows[tree.at].depth >= row.depth) tree.at--;
-  } else if (event.key === "Enter" || event.key === " ") choose(row);
-  else return;
-  event.preventDefault();
-  const list = $("tree"),
-    top = tree.at * ROW;
-  if (top < list.scrollTop) list.scrollTop = top;
-  if (top + ROW > list.scrollTop + list.clientHeight) list.scrollTop = top + ROW - list.clientHeight;
-  drawTree();
-}
+class KeysView {
+  tree = new Tree(linkToPlace);
+  /** The key for which the tree was last expanded. */
+  #revealed = "";
+  /** The number of revisions of that key to load. */
+  #revisions = REVISIONS_PER_PAGE;
 
-/** Reload the expanded directories, up to the number of rows already loaded. */
-async function refreshTree() {
-  const again = async (directory) => {
-    const wanted = directory.rows.length;
-    const fresh = directory.again();
-    do await fresh.more();
-    while (!fresh.done && fresh.rows.length < wanted);
-    Object.assign(directory, { rows: fresh.rows, cursor: fresh.cursor, done: fresh.done });
-    await Promise.all(directory.rows.filter((row) => row.directory?.open).map((row) => again(row.directory)));
-  };
-  await Promise.all(tree.roots.map(again));
-  flatten();
-}
-
-/** Watch the readable range. Above 100 events per second, pause for 5 seconds and then refresh. */
-async function watchTree(signal) {
-  const pause = (seconds) => new Promise((resolve) => setTimeout(resolve, seconds * 1000));
-  while (!signal.aborted) {
-    const ended = new AbortController(),
-      end = () => ended.abort();
-    signal.addEventListener("abort", end);
-    try {
-      const root = tree.roots[0];
-      if (!root) return;
-      let events = 0,
-        began = Date.now();
-      for await (const result of stream(
-        "watch",
-        { create_request: { key: base64Of(root.from || "\0"), range_end: base64Of(root.end) } },
-        ended.signal,
-      )) {
-        if (!result.events) continue;
-        if (Date.now() - began > 1000) {
-          events = 0;
-          began = Date.now();
-        }
-        events += result.events.length;
-        if (events > 100) break;
-        if (result.events.some((event) => event.type === "DELETE" || event.kv.version === "1"))
-          await refreshTree();
-      }
-    } catch (error) {
-      if (signal.aborted) return;
+  /** The load function of the feed. */
+  async load(previous, signal) {
+    const place = currentPlace();
+    const { api, prefix, key } = place;
+    if (key !== this.#revealed) {
+      this.#revealed = key;
+      this.#revisions = REVISIONS_PER_PAGE;
+      if (key) this.tree.reveal(key);
     }
-    end();
-    signal.removeEventListener("abort", end);
-    await pause(5);
-    if (!signal.aborted) await refreshTree().catch(() => {});
+    const { store, doubt } = await openStore(signal);
+    const listings = await readIfChanged(store, previous?.listings, [api.name, prefix, this.tree.choice], () => {
+      return this.tree.load(prefix, (path, wanted) => api.list(store, path, wanted));
+    });
+    const isSameKey = previous?.place.api === api && previous.place.key === key;
+    const details = key && (await api.readKey(store, key, this.#revisions, isSameKey ? previous.details : null));
+    return { place, store, listings, details, doubt: doubt || listings.doubt };
+  }
+
+  render(data) {
+    const { place, store } = data;
+    const listings = data.listings.content;
+    const { total } = listings.get(place.prefix);
+    const wanted = currentPlace();
+    const treePanel = h(
+      "div",
+      { class: "panel tree" },
+      toolbar(place, store),
+      prefixLine(place, store, total),
+      total === 0 && emptyNote(place, store),
+      this.tree.render(place.prefix, listings, wanted.key),
+    );
+    const keyPanel = h("div", { class: "panel value", id: "value", tabindex: "-1" }, this.#renderKey(data, wanted));
+    return h("section", { class: wanted.key ? "split key-open" : "split" }, treePanel, keyPanel);
+  }
+
+  #renderKey({ place, details }, wanted) {
+    if (!wanted.key) return note("Select a key to see its value, history and lease.");
+    const back = h("a", { class: "back", href: linkToPlace({ key: "" }) }, "Back to keys");
+    if (wanted.key !== place.key || wanted.api !== place.api) return [note("Loading ..."), back];
+    const header = h("header", { class: "row between" }, h("h2", { class: "mono" }, escapeBytes(place.key)), back);
+    return [header, place.api.renderKey(details, () => this.#showOlder())];
+  }
+
+  #showOlder() {
+    this.#revisions += REVISIONS_PER_PAGE;
+    refresh();
   }
 }
 
-/** Return a v2/v3 switch, which appears only if the v2 API is enabled. */
-function apiSwitch(signal) {
-  const place = h("div", { class: "ways", role: "group", "aria-label": "API" });
-  const show = () =>
-    place.replaceChildren(
-      ...[false, true].map((two) =>
-        h(
-          "button",
-          {
-            type: "button",
-            "aria-pressed": String(two === old.shown),
-            onclick: () => {
-              old.shown = two;
-              leaveKey();
-              open();
-            },
-          },
-          two ? "v2 API" : "v3 API",
-        ),
-      ),
-    );
-  fetchV2("/", "", signal).then(show, () => {});
-  return place;
-}
-
-async function showKeys(place, signal) {
-  const goTo = h("input", {
-    id: "goto",
-    type: "search",
-    placeholder: "Go to a key",
-    "aria-label": "Go to a key",
-    autocomplete: "off",
-    spellcheck: "false",
-  });
-  place.replaceChildren(
-    h(
-      "section",
-      { class: "split" },
-      h(
-        "div",
-        { class: "panel tree" },
-        h(
-          "form",
-          {
-            class: "row",
-            onsubmit: (event) => {
-              event.preventDefault();
-              if (goTo.value)
-                old.shown ? showV2Key(goTo.value.replace(/^\/?/, "/")) : showKey(encodeText(goTo.value));
-            },
-          },
-          goTo,
-          apiSwitch(signal),
-          writing() && !old.shown ? h("button", { type: "button", onclick: newKey }, "New key") : null,
-        ),
-        h(
-          "div",
-          {
-            id: "tree",
-            role: "tree",
-            tabindex: "0",
-            "aria-label": "Keys",
-            onscroll: drawTree,
-            onkeydown: treeKeys,
-          },
-          h("div", {}),
-        ),
-        h("p", { id: "tree-note", class: "quiet" }),
-      ),
-      h(
-        "div",
-        { class: "panel value", id: "value" },
-        h("p", { class: "quiet" }, "Select a key to see its value, history and lease."),
-      ),
-    ),
-  );
-  addEventListener("resize", drawTree, { signal });
-  if (tree.selected !== null) (old.shown ? showV2Key : showKey)(tree.selected);
-  await openTree();
-  if (old.shown) watchV2("/", signal, refreshTree);
-  else watchTree(signal);
+/** @returns {import("./screen.js").View} */
+export function openKeys({ signal }) {
+  const view = new KeysView();
+  const feed = new Feed((previous) => view.load(previous, signal), POLL_MS, signal);
+  return { feed, render: (data) => view.render(data) };
 }

@@ -1,208 +1,163 @@
-// Leases, locks and elections: holders, waiters and expiry. By etcd's client convention, a key that ends with
-// its own lease ID is a contender for the lock or election named by the rest of the key.
+// Leases, locks and elections. The member finds the names of the locks and elections among all leases.
+// As in etcd's recipes, the oldest key under `NAME/` is the holder, and the other keys there are waiting.
 
-const LEASES_SHOWN = 200;
-const held = { leases: [], queues: [], total: 0, at: 0, key: "" };
+import { changeInDialog } from "./actions.js";
+import { callWithLeader, mapConcurrently, requestJson } from "./api.js";
+import { abbreviate, bytesOf, endOfPrefix, escapeBytes } from "./bytes.js";
+import { button, h, meter, note, table } from "./dom.js";
+import { Feed } from "./feed.js";
+import { count, duration, hexadecimal, plural } from "./format.js";
+import { linkTo } from "./route.js";
+import { refresh } from "./screen.js";
+import { session } from "./session.js";
+import { openStore, readIfChanged } from "./store.js";
 
-async function mapConcurrently(items, lanes, work) {
-  const queue = items.slice(),
-    found = [];
-  await Promise.all(
-    Array.from({ length: lanes }, async () => {
-      while (queue.length) {
-        const one = queue.shift();
-        found.push(await work(one));
-      }
-    }),
-  );
-  return found;
+const POLL_MS = 1500;
+/** The leases, and the locks and elections, that each "Show more" adds. */
+const PAGE_SIZE = 25;
+/** As `LISTED_MAX` in local_state.py. */
+const LISTED_MAX = 1000;
+const WAITERS_SHOWN = 20;
+const LABEL_BYTES = 200;
+
+/** Return `{name, kvs, count}` with the oldest keys. `kvs` is null if the user may not read all keys. */
+async function readQueue(store, name) {
+  const prefix = `${name}/`;
+  if (!store.coversPrefix(prefix)) return { name, kvs: null };
+  const oldestFirst = { sort_target: "CREATE", sort_order: "ASCEND", limit: 1 + WAITERS_SHOWN };
+  return { name, ...(await store.read({ start: prefix, end: endOfPrefix(prefix) }, oldestFirst)) };
 }
 
-async function loadLeases() {
-  const { leases = [] } = await call("lease/leases");
-  held.total = leases.length;
-  const results = await mapConcurrently(leases.slice(0, LEASES_SHOWN), 3, ({ ID }) =>
-    call("lease/timetolive", { ID, keys: true }).catch((error) => ({ ID, problem: error.message })),
-  );
-  held.leases = results
-    .filter((one) => one.problem || Number(one.TTL) >= 0)
-    .sort((a, b) => Number(a.TTL ?? 0) - Number(b.TTL ?? 0));
-  held.at = Date.now();
-  held.queues = await queuesOf(held.leases);
+async function readLeases(store, limit) {
+  const summary = await requestJson(`/ui/leases?limit=${limit}`, { signal: store.signal });
+  const queues = await mapConcurrently(summary.queues, (name) => readQueue(store, bytesOf(name)));
+  return { ...summary, queues: queues.filter((queue) => queue.count !== 0) };
 }
 
-async function queuesOf(leases) {
-  const entries = [];
-  for (const lease of leases)
-    for (const raw of lease.keys || []) {
-      const key = bytesOf(raw),
-        end = `/${hexadecimal(lease.ID)}`;
-      if (key.endsWith(end)) entries.push({ key, name: key.slice(0, -end.length), lease });
-    }
-  const queues = new Map();
-  const known = await mapConcurrently(entries, 3, async (entry) => ({
-    ...entry,
-    kv: await call("kv/range", { key: base64Of(entry.key) }).then(
-      (found) => found.kvs?.[0],
-      () => null,
-    ),
-  }));
-  for (const entry of known) if (entry.kv) queues.set(entry.name, [...(queues.get(entry.name) || []), entry]);
-  const first = (a, b) => (BigInt(a.kv.create_revision) < BigInt(b.kv.create_revision) ? -1 : 1);
-  return [...queues]
-    .sort(([a], [b]) => (a < b ? -1 : 1))
-    .map(([name, line]) => ({ name, line: line.sort(first) }));
+/** Return the `LeaseTimeToLive` responses by lease ID. Only the leader knows them. */
+async function readTimes(store, { leases, queues }) {
+  const times = new Map();
+  if (!store.isCurrent) return times;
+  const ids = new Set([...leases.map((lease) => lease.id), ...queues.map((queue) => queue.kvs?.[0].lease)]);
+  ids.delete(undefined);
+  await mapConcurrently([...ids], async (id) => {
+    times.set(id, await callWithLeader("lease/timetolive", { ID: id }, store.signal));
+  });
+  return times;
 }
 
-const leftOf = (lease) => Math.max(0, Number(lease.TTL) - (Date.now() - held.at) / 1000);
+function contenderLabel(kv) {
+  if (kv.value) return abbreviate(bytesOf(kv.value), LABEL_BYTES);
+  return kv.lease ? `lease ${hexadecimal(kv.lease)}` : abbreviate(bytesOf(kv.key), LABEL_BYTES);
+}
 
-function queueView({ name, line }) {
-  const election = line.some((one) => one.kv.value),
-    [holder, ...waiting] = line;
-  const label = (one) =>
-    one.kv.value ? nameOf(bytesOf(one.kv.value).slice(0, 200)) : `lease ${hexadecimal(one.lease.ID)}`;
+function releaseNote(holder, times) {
+  if (!holder.lease) return ", without a lease";
+  const time = times.get(holder.lease);
+  if (!time) return "";
+  if (Number(time.TTL) < 0) return ", whose lease has expired";
+  return `, released in ${duration(time.TTL ?? 0)} unless the lease is renewed`;
+}
+
+function queueCard({ name, kvs, count: contenders }, times) {
+  const attributes = { class: "card contest", "data-contest": escapeBytes(name) };
+  const link = h("a", { href: linkTo("keys", { prefix: `${name}/` }) }, escapeBytes(name || "/"));
+  const title = h("h3", { class: "mono" }, link);
+  if (!kvs) return h("article", attributes, title, note("The holder is unknown: you may not read all of its keys."));
+  const [holder, ...waiters] = kvs;
+  const isElection = kvs.some((kv) => kv.value);
+  const release = h("span", { class: "quiet" }, releaseNote(holder, times));
+  const items = waiters.map((kv) => h("li", {}, contenderLabel(kv)));
   return h(
     "article",
-    { class: "card contest", "data-contest": nameOf(name) },
-    h(
-      "header",
-      {},
-      h("h3", { class: "mono" }, nameOf(name)),
-      h("span", { class: "badge" }, election ? "election" : "lock"),
-    ),
-    h(
-      "p",
-      {},
-      election ? "Leader: " : "Held by ",
-      h("b", {}, label(holder)),
-      h(
-        "span",
-        { class: "quiet" },
-        `, released in ${duration(leftOf(holder.lease))} unless the lease is renewed`,
-      ),
-    ),
-    waiting.length
-      ? h(
-          "ol",
-          { class: "queue" },
-          waiting.slice(0, 20).map((one) => h("li", {}, label(one))),
-        )
-      : h("p", { class: "quiet" }, "No waiters."),
-    waiting.length > 20 ? h("p", { class: "quiet" }, `and ${waiting.length - 20} more`) : null,
+    attributes,
+    h("header", {}, title, h("span", { class: "badge" }, isElection ? "election" : "lock")),
+    h("p", {}, isElection ? "Leader: " : "Held by ", h("b", {}, contenderLabel(holder)), release),
+    items.length ? h("ol", { class: "queue" }, items) : note("No waiters."),
+    contenders > kvs.length && note(`and ${count(contenders - kvs.length)} more`),
   );
 }
 
-function leaseRow(lease) {
-  const left = leftOf(lease),
-    share = Math.min(1, left / Math.max(1, Number(lease.grantedTTL))),
-    keys = lease.keys || [];
-  if (lease.problem)
-    return h(
-      "tr",
-      {},
-      h("td", { class: "mono" }, hexadecimal(lease.ID)),
-      h("td", { colspan: 3, class: "quiet" }, lease.problem),
-    );
+function revoke(lease) {
+  const id = hexadecimal(lease.id);
+  const effect = `Its keys, now ${count(lease.key_count)}, will be deleted, and its locks will be released.`;
+  changeInDialog({
+    title: "Revoke this lease?",
+    content: h("p", {}, effect),
+    label: "Revoke",
+    confirmation: id,
+    action: "Revoking the lease",
+    act: () => callWithLeader("lease/revoke", { ID: lease.id }),
+  });
+}
+
+function expiry(time) {
+  if (!time) return "unknown";
+  const left = Number(time.TTL ?? 0);
+  if (left < 0) return "expired";
+  const percent = Math.min(100, (100 * left) / Number(time.grantedTTL));
+  return [`${duration(left)} of ${duration(time.grantedTTL)}`, meter(percent, percent < 25 ? "warn" : "")];
+}
+
+function attachedKeys({ first_key, key_count }) {
+  if (!key_count) return "no keys";
+  const key = bytesOf(first_key);
+  const link = h("a", { href: linkTo("keys", { key }) }, abbreviate(key, LABEL_BYTES));
+  return [link, key_count > 1 && h("small", {}, ` and ${count(key_count - 1)} more`)];
+}
+
+function leaseRow(lease, times) {
+  const revocation = button("Revoke ...", () => revoke(lease), { class: "danger", id: `revoke-${lease.id}` });
   return h(
     "tr",
     {},
-    h("td", { class: "mono" }, hexadecimal(lease.ID)),
-    h(
-      "td",
-      {},
-      `${duration(left)} of ${duration(lease.grantedTTL)}`,
-      h(
-        "div",
-        { class: "meter" },
-        h("i", { class: share < 0.25 ? "warn" : "", style: { width: `${share * 100}%` } }),
-      ),
-    ),
-    h(
-      "td",
-      { class: "mono" },
-      keys.length ? nameOf(bytesOf(keys[0])) : "no keys",
-      keys.length > 1 ? h("small", {}, ` and ${keys.length - 1} more`) : null,
-    ),
-    writing()
-      ? h("td", {}, h("button", { class: "danger", onclick: () => revoke(lease) }, "Revoke ..."))
-      : null,
+    h("td", { class: "mono" }, hexadecimal(lease.id)),
+    h("td", {}, expiry(times.get(lease.id))),
+    h("td", { class: "mono" }, attachedKeys(lease)),
+    h("td", {}, session.allowsChanges && revocation),
   );
 }
 
-async function revoke(lease) {
-  const id = hexadecimal(lease.ID),
-    keys = lease.keys?.length || 0;
-  if (
-    await dialog(
-      "Revoke this lease?",
-      h(
-        "p",
-        {},
-        `${plural(keys, "key")} attached to it will be deleted, and any locks held with it will be released.`,
-      ),
-      "Revoke",
-      { typed: id, danger: true },
-    )
-  )
-    await attempt("Revoking the lease", async () => {
-      await call("lease/revoke", { ID: lease.ID });
-      await loadLeases();
-      draw();
-    });
-}
+function render({ reading, times, limit, isPartial }, showMore) {
+  const { leases, lease_count, queues, queue_count } = reading.content;
+  const scope = isPartial ? " whose keys you may read" : "";
 
-function drawLeases(place) {
-  if (!held.at) return;
-  place.replaceChildren(
-    h("h1", {}, "Locks and elections"),
-    held.queues.length
-      ? h("section", { class: "cards" }, held.queues.map(queueView))
-      : h(
-          "p",
-          { class: "quiet panel" },
-          "There are no locks or elections. Try: ",
-          h("code", {}, "tercetctl lock demo"),
-          ".",
-        ),
-    h("h1", {}, "Leases ", h("small", {}, count(held.total))),
-    held.leases.length
-      ? h(
-          "div",
-          { class: "panel scroll" },
-          h(
-            "table",
-            {},
-            h(
-              "thead",
-              {},
-              h(
-                "tr",
-                {},
-                ["Lease", "Expires in, unless renewed", "Keys"].map((name) => h("th", {}, name)),
-                writing() ? h("th", {}) : null,
-              ),
-            ),
-            h("tbody", {}, held.leases.map(leaseRow)),
-          ),
-        )
-      : h("p", { class: "quiet panel" }, "There are no leases."),
-    held.total > LEASES_SHOWN
-      ? h("p", { class: "quiet" }, `The first ${LEASES_SHOWN} of ${count(held.total)} are shown.`)
-      : "",
-  );
-}
-
-async function showLeases(place, signal) {
-  while (!signal.aborted) {
-    try {
-      await loadLeases();
-    } catch (error) {
-      if (!signal.aborted) place.replaceChildren(h("p", { class: "bad panel" }, error.message));
-      return;
-    }
-    for (let second = 0; second < 5 && !signal.aborted; second++) {
-      if (!document.hidden) draw();
-      await new Promise((resolve) => setTimeout(resolve, 1000));
-    }
+  function rest(total) {
+    if (total <= limit) return null;
+    const more = limit < LISTED_MAX && button("Show more", showMore);
+    return h("p", { class: "row quiet" }, `The first ${count(limit)} of ${count(total)} are shown.`, more);
   }
+
+  const cards = queues.map((queue) => queueCard(queue, times));
+  const noCards = [`There are no locks or elections${scope}. Try: `, h("code", {}, "tercetctl lock demo"), "."];
+  const rows = leases.map((lease) => leaseRow(lease, times));
+  const leaseTable = h("div", { class: "panel scroll" }, table(["Lease", "Expires in, unless renewed", "Keys", ""], rows));
+  return [
+    h("h1", {}, "Locks and elections"),
+    cards.length ? h("section", { class: "cards" }, cards) : h("p", { class: "quiet panel" }, noCards),
+    rest(queue_count),
+    h("h1", {}, "Leases ", h("small", { id: "lease-count" }, plural(lease_count, "lease"), scope)),
+    rows.length > 0 && leaseTable,
+    rest(lease_count),
+  ];
+}
+
+/** @returns {import("./screen.js").View} */
+export function openLeases({ signal }) {
+  let wanted = PAGE_SIZE;
+
+  async function load(previous) {
+    const limit = wanted;
+    const { store, doubt } = await openStore(signal);
+    const reading = await readIfChanged(store, previous?.reading, limit, () => readLeases(store, limit));
+    const times = await readTimes(store, reading.content);
+    return { reading, times, limit, isPartial: !store.coversPrefix(""), doubt: doubt || reading.doubt };
+  }
+
+  function showMore() {
+    wanted = Math.min(LISTED_MAX, wanted + PAGE_SIZE);
+    refresh();
+  }
+
+  return { feed: new Feed(load, POLL_MS, signal), render: (data) => render(data, showMore) };
 }

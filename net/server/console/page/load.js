@@ -1,157 +1,144 @@
 // Load charts. Members report cumulative histograms, and each point is the difference between two polls.
 
-const LOAD_SECONDS = 120,
-  LOAD_GAP_SECONDS = 10;
-const load = {
-  before: new Map(),
-  points: [],
-  panel: h("section", { class: "charts", id: "load", "aria-label": "Load" }),
-};
+import { h } from "./dom.js";
+import { count, elapsed, sum } from "./format.js";
 
-const sum = (numbers) => numbers.reduce((total, one) => total + one, 0);
-const meanOf = ({ counts, total }) => (sum(counts) ? total / sum(counts) : null);
+const CHART_SECONDS = 120;
+/** Two polls that are further apart give no point. */
+const GAP_SECONDS = 4;
+const COLORS = 5;
 
-/** Return the samples that `now` has and `was` lacks, or null if the member has restarted in between. */
-function increase(now, was) {
-  const counts = now.counts.map((one, at) => one - was.counts[at]);
-  return counts.every((one) => one >= 0)
-    ? { bounds: now.bounds, counts, total: now.total - was.total }
-    : null;
+/** Return the samples that `now` has and `before` lacks, or null if the member has restarted in between. */
+function increase(now, before) {
+  const counts = now.counts.map((samples, bucket) => samples - before.counts[bucket]);
+  if (!counts.every((samples) => samples >= 0)) return null;
+  return { bounds: now.bounds, counts, total: now.total - before.total };
 }
 
-/** Estimate a quantile by interpolating within its bucket, like Prometheus' histogram_quantile. */
-function quantile(histograms, fraction) {
-  const { bounds = [] } = histograms[0] || {},
-    alike = histograms.filter((one) => String(one.bounds) === String(bounds));
-  const counts = [...bounds, Infinity].map((_, at) => sum(alike.map((one) => one.counts[at])));
-  let rank = fraction * sum(counts),
-    at = 0;
+/** Return what a member did between two of its reports, or null if that is unknown. */
+function intervalOf(now, before) {
+  if (!now || !before) return null;
+  const seconds = now.time - before.time;
+  if (seconds <= 0 || seconds > GAP_SECONDS) return null;
+  const requests = increase(now.requests, before.requests);
+  const fsync = increase(now.fsync, before.fsync);
+  const lag = increase(now.lag, before.lag);
+  return requests && fsync && lag ? { requests, fsync, lag, seconds } : null;
+}
+
+/** Estimate a quantile like Prometheus' histogram_quantile. Return null if there are no samples. */
+export function quantile(histograms, fraction) {
+  const bounds = histograms[0]?.bounds ?? [];
+  const alike = histograms.filter((histogram) => String(histogram.bounds) === String(bounds));
+  const counts = [...bounds, Infinity].map((_, index) => sum(alike.map((other) => other.counts[index])));
+  let rank = fraction * sum(counts);
   if (!rank) return null;
-  while (rank > counts[at]) rank -= counts[at++];
-  const low = bounds[at - 1] || 0;
-  return low + ((bounds[at] ?? low) - low) * (rank / counts[at]);
+  let bucket = 0;
+  while (rank > counts[bucket]) {
+    rank -= counts[bucket];
+    bucket++;
+  }
+  const low = bounds[bucket - 1] ?? 0;
+  const high = bounds[bucket] ?? low;
+  return low + (high - low) * (rank / counts[bucket]);
 }
 
-/** Return what a member did since the previous poll, or null if that is unknown. */
-function intervalOf(member) {
-  const now = member.state?.load,
-    was = load.before.get(member.id);
-  if (!now || !was || now.time <= was.time || now.time - was.time > LOAD_GAP_SECONDS) return null;
-  const [requests, fsync, lag] = ["requests", "fsync", "lag"].map((name) => increase(now[name], was[name]));
-  return requests && fsync && lag ? { requests, fsync, lag, seconds: now.time - was.time } : null;
+/** The load of the last two minutes. */
+export class LoadHistory {
+  /** `{time, intervals}`, oldest first: the time in seconds, and the results of `intervalOf` by member ID. */
+  points = [];
+  /** The last report of each member, by ID. */
+  #reports = new Map();
+
+  /** Add a point for a cluster status, unless the member has sent its cached status again. */
+  record({ members, responder }) {
+    const reports = new Map(members.map((member) => [member.id, member.state?.load]));
+    if (reports.get(responder)?.time === this.#reports.get(responder)?.time) return;
+    const intervals = new Map();
+    for (const [id, report] of reports) intervals.set(id, intervalOf(report, this.#reports.get(id)));
+    const time = Date.now() / 1000;
+    this.#reports = reports;
+    this.points = this.points.filter((point) => point.time > time - CHART_SECONDS);
+    this.points.push({ time, intervals });
+  }
 }
 
-function recordLoad(view) {
-  const time = performance.now() / 1000,
-    own = view.members.find((member) => member.id === view.responder);
-  if (own?.state?.load && own.state.load.time === load.before.get(own.id)?.time) return; // a cached status
-  const members = new Map(view.members.map((member) => [member.id, intervalOf(member)]));
-  load.before = new Map(view.members.map((member) => [member.id, member.state?.load]));
-  load.points = [...load.points.filter((point) => point.time > time - LOAD_SECONDS), { time, members }];
-  drawLoad(view);
+function perSecond(rate) {
+  return `${rate && rate < 10 ? rate.toFixed(1) : count(Math.round(rate))}/s`;
 }
 
-/** Add a gap for a poll that has failed, so that the last values are not shown as current. */
-function recordNoLoad(view) {
-  const members = view.members.map((member) => ({ ...member, state: null }));
-  recordLoad({ ...view, members });
+function meanOf({ counts, total }) {
+  return sum(counts) ? total / sum(counts) : null;
 }
 
-const perSecond = (rate) => `${rate && rate < 10 ? rate.toFixed(1) : count(Math.round(rate))}/s`;
-const elapsed = (seconds) =>
-  seconds >= 1 ? `${Number(seconds.toPrecision(2))} s` : `${Number((seconds * 1000).toPrecision(2))} ms`;
-
-function drawLoad(view) {
-  const perMember = (measure) =>
-    view.members.map(({ id, name }) => [
-      name || id,
-      ({ members }) => (members.get(id) ? measure(members.get(id)) : null),
-    ]);
-  const latency =
-    (fraction) =>
-    ({ members }) =>
-      quantile(
-        [...members.values()].filter(Boolean).map((one) => one.requests),
-        fraction,
-      );
-  load.panel.replaceChildren(
-    chart(
-      "rate",
-      "Requests",
-      perSecond,
-      perMember((one) => sum(one.requests.counts) / one.seconds),
-    ),
-    chart("latency", "Request latency", elapsed, [
-      ["p50", latency(0.5)],
-      ["p90", latency(0.9)],
-      ["p99", latency(0.99)],
-    ]),
-    chart(
-      "fsync",
-      "WAL fsync, mean",
-      elapsed,
-      perMember((one) => meanOf(one.fsync)),
-    ),
-    chart(
-      "lag",
-      "Event loop lag, p99",
-      elapsed,
-      perMember((one) => quantile([one.lag], 0.99)),
-    ),
-  );
+/** Return the SVG path of a line. A null value leaves a gap. */
+function pathOf(points, values, top) {
+  const end = points.at(-1).time;
+  const commands = values.map((value, index) => {
+    if (value === null) return "";
+    const x = (CHART_SECONDS + points[index].time - end).toFixed(1);
+    const y = (100 - (100 * value) / top).toFixed(1);
+    const startsLine = index === 0 || values[index - 1] === null;
+    return startsLine ? `M${x} ${y}h0` : `L${x} ${y}`;
+  });
+  return commands.join("");
 }
 
-function svg(tag, attributes, ...children) {
-  const made = document.createElementNS("http://www.w3.org/2000/svg", tag);
-  for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, value);
-  made.append(...children);
-  return made;
-}
-
-/** Draw one line per `[label, valueAt]`. A point whose value is null leaves a gap. */
-function chart(name, title, format, lines) {
-  const { points } = load,
-    end = points.at(-1).time,
-    series = lines.map(([, valueAt]) => points.map(valueAt));
-  const highest = Math.max(0, ...series.flat()),
-    unit = 10 ** Math.floor(Math.log10(highest || 1));
+/** Return a chart. Each of `lines` is `{label, valueAt}`, where `valueAt` maps a point to a number or null. */
+function chart(points, { name, title, format, lines }) {
+  const series = lines.map((line) => points.map(line.valueAt));
+  const highest = Math.max(0, ...series.flat());
+  const unit = 10 ** Math.floor(Math.log10(highest || 1));
   const top = unit * [1, 2, 5, 10].find((factor) => factor * unit >= highest);
-  const path = (values) =>
-    values
-      .map((value, at) => {
-        if (value === null) return "";
-        const position = `${(LOAD_SECONDS + points[at].time - end).toFixed(1)} ${(100 - (100 * value) / top).toFixed(1)}`;
-        return (values[at - 1] ?? null) === null ? `M${position}h0` : `L${position}`;
-      })
-      .join("");
-  const color = (at) => `series-${at % 5}`;
+  const colorOf = (index) => `series-${index % COLORS}`;
+  const paths = series.map((values, index) => h("path", { d: pathOf(points, values, top), class: colorOf(index) }));
+  const legend = lines.map(({ label }, index) => {
+    const last = series[index].at(-1);
+    const value = h("b", {}, last === null ? "–" : format(last));
+    return h("li", { "data-series": label }, h("i", { class: colorOf(index) }), `${label} `, value);
+  });
+  const frame = { viewBox: `0 0 ${CHART_SECONDS} 100`, preserveAspectRatio: "none" };
   return h(
     "figure",
     { class: "card chart", "data-chart": name },
     h("figcaption", {}, h("b", {}, title), h("small", {}, highest ? `0 to ${format(top)}` : "")),
-    svg(
-      "svg",
-      {
-        viewBox: `0 0 ${LOAD_SECONDS} 100`,
-        preserveAspectRatio: "none",
-        role: "img",
-        "aria-label": `${title} in the last 2 minutes`,
-      },
-      ...series.map((values, at) => svg("path", { d: path(values), class: color(at) })),
-    ),
+    h("svg", { ...frame, role: "img", "aria-label": `${title} in the last 2 minutes` }, paths),
     h("p", { class: "row between axis" }, h("small", {}, "2 min ago"), h("small", {}, "now")),
-    h(
-      "ul",
-      {},
-      lines.map(([label], at) =>
-        h(
-          "li",
-          { "data-series": label },
-          h("i", { class: color(at) }),
-          `${label} `,
-          h("b", {}, series[at].at(-1) === null ? "–" : format(series[at].at(-1))),
-        ),
-      ),
-    ),
+    h("ul", {}, legend),
+  );
+}
+
+/** Return the four charts. While the status is stale, they end with a gap instead of the last values. */
+export function loadCharts(history, members, isStale) {
+  const now = Date.now() / 1000;
+  const points = history.points.filter((point) => point.time > now - CHART_SECONDS);
+  if (isStale || !points.length) points.push({ time: now, intervals: new Map() });
+
+  function perMember(measure) {
+    return members.map(({ id, name }) => ({
+      label: name || id,
+      valueAt: ({ intervals }) => (intervals.get(id) ? measure(intervals.get(id)) : null),
+    }));
+  }
+
+  function latency(percentile) {
+    function valueAt({ intervals }) {
+      const known = [...intervals.values()].filter(Boolean);
+      const histograms = known.map((interval) => interval.requests);
+      return quantile(histograms, percentile / 100);
+    }
+    return { label: `p${percentile}`, valueAt };
+  }
+
+  const rates = perMember((interval) => sum(interval.requests.counts) / interval.seconds);
+  const fsyncs = perMember((interval) => meanOf(interval.fsync));
+  const lags = perMember((interval) => quantile([interval.lag], 0.99));
+  return h(
+    "section",
+    { class: "charts", id: "load", "aria-label": "Load" },
+    chart(points, { name: "rate", title: "Requests", format: perSecond, lines: rates }),
+    chart(points, { name: "latency", title: "Request latency", format: elapsed, lines: [50, 90, 99].map(latency) }),
+    chart(points, { name: "fsync", title: "WAL fsync, mean", format: elapsed, lines: fsyncs }),
+    chart(points, { name: "lag", title: "Event loop lag, p99", format: elapsed, lines: lags }),
   );
 }

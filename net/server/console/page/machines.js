@@ -1,189 +1,176 @@
-// User state machines: fields, timers and events, from the Inspect RPC. The view reloads only on request,
-// because measuring a large state machine and sorting its timers scan all of their rows.
+// User state machines: fields, timers and events, from the Inspect RPC. Its URL is `#machines?name=NAME`.
 
-const MACHINE_PAGE_SIZE = 10;
-const machineChoice = { name: "" };
+import { call, callWithLeader, PERMISSION_DENIED } from "./api.js";
+import { encodeText } from "./bytes.js";
+import { button, h, note, table } from "./dom.js";
+import { Feed } from "./feed.js";
+import { plural, size } from "./format.js";
+import { currentRoute, linkTo } from "./route.js";
+import { refresh } from "./screen.js";
+import { openStore, readIfChanged } from "./store.js";
 
-/** Return a panel with one part of a state machine in pages. `cells` maps a response to rows of cells. */
-function pagedPanel(title, request, columns, cells, onPage = () => {}) {
-  const panel = h("section", { class: "panel machine-part", "data-part": title }),
-    tokens = [""];
-  async function load(step) {
-    const heading = h("h2", {}, title);
+const POLL_MS = 2000;
+const PAGE_SIZE = 10;
+
+function timerCells(timer) {
+  const time = new Date(Number(timer.due_unix_ms ?? 0)).toLocaleString();
+  const failures = timer.failures ? ` (${plural(timer.failures, "failure")}: ${timer.error ?? ""})` : "";
+  const due = timer.is_suspended ? `suspended since ${time}` : time;
+  return [due, timer.name, `${timer.method} ${timer.arguments ?? ""}${failures}`];
+}
+
+function eventCells(event) {
+  return [event.number ?? "0", `${event.type} ${event.data ?? ""}`];
+}
+
+function totalsOf(page) {
+  const totals = [
+    `Version ${page.version}`,
+    `${size(page.size ?? 0)} in ${plural(page.rows ?? 0, "row")}`,
+    plural(page.timer_count ?? 0, "pending timer"),
+    plural(page.event_count ?? 0, "retained event"),
+  ];
+  return h("p", { class: "quiet", id: "machine-totals" }, totals.join(" · "));
+}
+
+function machineButton(machine, chosen) {
+  function choose() {
+    location.hash = linkTo("machines", { name: encodeText(machine.name) });
+  }
+  const isChosen = machine === chosen;
+  return button(machine.name, choose, { class: isChosen && "main", "aria-pressed": String(isChosen) });
+}
+
+class MachinesView {
+  /** The name of the state machine to which the other fields refer. */
+  #machine = "";
+  /** The table whose items are shown; "" for none. */
+  #field = "";
+  /** For each part, the tokens of the pages after the first, up to the one that is shown. */
+  #tokens = {};
+
+  /** The load function of the feed. */
+  async load(previous, signal) {
+    const { name } = currentRoute().parameters;
+    const { store, doubt } = await openStore(signal);
+    const { machines = [] } = await call("machine/list", {}, signal);
+    const chosen = name ? machines.find((machine) => encodeText(machine.name) === name) : machines[0];
+    if (!chosen?.active_version) return { machines, chosen, doubt };
+    if (chosen.name !== this.#machine) {
+      this.#machine = chosen.name;
+      this.#field = "";
+      this.#tokens = { fields: [], items: [], timers: [], events: [] };
+    }
+    const choice = [this.#machine, this.#field, this.#tokens];
+    const reading = await readIfChanged(store, previous?.reading, choice, () => this.#inspect(store));
+    return { machines, chosen, reading, doubt: doubt || reading.doubt };
+  }
+
+  /** Return the current page of each part, or null if the user may not read them. */
+  async #inspect(store) {
+    if (!store.isCurrent) throw new Error("reading a state machine needs a quorum");
+    const field = this.#field;
+    const read = async (part, fields) => {
+      const tokens = this.#tokens[part];
+      const message = { machine: this.#machine, limit: PAGE_SIZE, after: tokens.at(-1), ...fields };
+      return { ...(await callWithLeader("machine/inspect", message, store.signal)), part, tokens };
+    };
     try {
-      const found = await call("machine/inspect", {
-          ...request,
-          limit: MACHINE_PAGE_SIZE,
-          after: tokens.at(-1),
-        }),
-        rows = cells(found);
-      const button = (label, disabled, change) =>
-        h(
-          "button",
-          {
-            disabled,
-            onclick: (event) => {
-              event.target.parentNode.inert = true;
-              change();
-              load(label);
-            },
-          },
-          label,
-        );
-      const buttons = [
-        button("Previous", tokens.length < 2, () => tokens.pop()),
-        button("Next", !found.next, () => tokens.push(found.next)),
-      ];
-      panel.replaceChildren(
-        h(
-          "div",
-          { class: "row between" },
-          heading,
-          found.next || tokens.length > 1 ? h("div", { class: "row" }, buttons) : null,
-        ),
-        rows.length
-          ? h(
-              "table",
-              {},
-              h(
-                "thead",
-                {},
-                h(
-                  "tr",
-                  {},
-                  columns.map((name) => h("th", {}, name)),
-                ),
-              ),
-              h(
-                "tbody",
-                {},
-                rows.map((row) =>
-                  h(
-                    "tr",
-                    {},
-                    row.map((cell) => h("td", { class: "mono" }, h("div", {}, cell))),
-                  ),
-                ),
-              ),
-            )
-          : h("p", { class: "quiet" }, "None."),
-      );
-      if (step)
-        (
-          buttons.find((one) => one.textContent === step && !one.disabled) ??
-          buttons.find((one) => !one.disabled)
-        )?.focus();
-      onPage(found);
+      return {
+        field,
+        fields: await read("fields", {}),
+        items: field ? await read("items", { field }) : null,
+        timers: await read("timers", { part: "TIMERS" }),
+        events: await read("events", { part: "EVENTS" }),
+      };
     } catch (error) {
-      if (error.code === UNAUTHENTICATED) return logOut();
-      const hint =
-        error.code === DENIED
-          ? `: this view requires read permission on the prefix machine/${request.machine}/`
-          : "";
-      panel.replaceChildren(heading, h("p", { class: "bad" }, error.message + hint));
+      if (error.code === PERMISSION_DENIED) return null;
+      // An upgrade may have removed the field, so the retry starts from the first pages.
+      if (error.isDefinite && error.message !== "no leader") this.#machine = "";
+      throw error;
     }
   }
-  panel.append(h("p", { class: "quiet" }, "Loading ..."));
-  load();
-  return panel;
-}
 
-function machineView(machine) {
-  const totals = h("p", { class: "quiet", id: "machine-totals" }),
-    items = h("div", { hidden: true }),
-    rest = h("div", { class: "machine" });
-  function showItems(field) {
-    items.replaceChildren(
-      pagedPanel(`Items of ${field}`, { machine, field }, ["Key", "Value"], (found) =>
-        (found.items || []).map((one) => [one.key, one.value]),
-      ),
-    );
-    items.hidden = false;
-    items.scrollIntoView({ block: "nearest" });
+  render({ machines, chosen, reading }) {
+    const title = h("h1", {}, "State machines");
+    if (!machines.length) {
+      const flag = h("code", {}, "--machine FILE.py:CLASS");
+      return [title, h("p", { class: "quiet panel" }, "There are no state machines. Start the members with ", flag, ".")];
+    }
+    const buttons = machines.map((machine) => machineButton(machine, chosen));
+    const problem = `The class on this member cannot be activated: ${chosen?.problem}`;
+    return [
+      title,
+      h("div", { class: "row" }, buttons),
+      chosen?.problem ? h("p", { class: "alarm" }, problem) : null,
+      this.#renderMachine(chosen, reading?.content),
+    ];
   }
-  const fieldCells = (one) => [
-    one.name,
-    one.is_table
-      ? h("button", { onclick: () => showItems(one.name) }, plural(one.item_count ?? 0, "item"))
-      : one.value,
-  ];
-  const timerCells = (one) => [
-    new Date(Number(one.due_unix_ms ?? 0)).toLocaleString(),
-    one.name ?? "",
-    `${one.method} ${one.arguments}`,
-  ];
-  const fields = pagedPanel(
-    "Fields",
-    { machine },
-    ["Name", "Value"],
-    (found) => (found.fields || []).map(fieldCells),
-    (found) => {
-      totals.textContent = [
-        `Version ${found.version}`,
-        `${size(found.size ?? 0)} in ${plural(found.rows ?? 0, "row")}`,
-        plural(found.timer_count ?? 0, "pending timer"),
-        plural(found.event_count ?? 0, "retained event"),
-      ].join(" · ");
-      if (!rest.children.length)
-        rest.append(
-          pagedPanel("Pending timers", { machine, part: "TIMERS" }, ["Due", "Name", "Command"], (page) =>
-            (page.timers || []).map(timerCells),
-          ),
-          pagedPanel("Recent events", { machine, part: "EVENTS" }, ["Number", "Event"], (page) =>
-            (page.events || []).map((one) => [one.number, `${one.type} ${one.data}`]),
-          ),
-        );
-    },
-  );
-  return [totals, fields, items, rest];
-}
 
-async function showMachines(place, signal) {
-  const { machines = [] } = await call("machine/list");
-  if (signal.aborted) return;
-  const chosen = machines.find((one) => one.name === machineChoice.name) ?? machines[0];
-  if (!chosen)
-    return place.replaceChildren(
-      h("h1", {}, "State machines"),
-      h(
-        "p",
-        { class: "quiet panel" },
-        "There are no state machines. Start the members with ",
-        h("code", {}, "--machine FILE.py:CLASS"),
-        ".",
-      ),
-    );
-  const choose = (name) => {
-    machineChoice.name = name;
-    open();
-  };
-  place.replaceChildren(
-    h(
-      "div",
-      { class: "row between" },
-      h("h1", {}, "State machines"),
-      h("button", { onclick: open }, "Refresh"),
-    ),
-    h(
+  #renderMachine(machine, pages) {
+    if (!machine) return note("There is no state machine with this name.");
+    if (!machine.active_version) return note("Not active yet: a majority of the voters must have the class.");
+    if (!pages) {
+      const requirement = `read permission on the prefix machine/${machine.name}/`;
+      return h("p", { class: "alarm" }, `Permission denied: this view requires ${requirement}`);
+    }
+    const { field, fields, items, timers, events } = pages;
+    return [
+      totalsOf(fields),
+      this.#panel("Fields", fields, ["Name", "Value"], (row) => this.#fieldCells(row)),
+      items && this.#panel(`Items of ${field}`, items, ["Key", "Value"], (item) => [item.key, item.value]),
+      this.#panel("Pending timers", timers, ["Due", "Name", "Command"], timerCells),
+      this.#panel("Recent events", events, ["Number", "Event"], eventCells),
+    ];
+  }
+
+  #fieldCells(field) {
+    const name = field.is_hidden ? `${field.name} (not in the active class)` : field.name;
+    if (!field.is_table) return [name, field.value];
+    return [name, button(plural(field.item_count ?? 0, "item"), () => this.#showItems(field.name))];
+  }
+
+  #showItems(field) {
+    this.#field = field;
+    this.#turnTo("items", []);
+  }
+
+  #turnTo(part, tokens) {
+    this.#tokens[part] = tokens;
+    refresh();
+  }
+
+  /** The buttons use `aria-disabled`, because a disabled button would lose the focus. */
+  #pager({ part, tokens, next }) {
+    if (!next && !tokens.length) return null;
+    const goBack = () => this.#turnTo(part, tokens.slice(0, -1));
+    const goOn = () => next && this.#turnTo(part, [...tokens, next]);
+    return h(
       "div",
       { class: "row" },
-      machines.map((one) =>
-        h(
-          "button",
-          {
-            class: one === chosen ? "main" : "",
-            "aria-pressed": String(one === chosen),
-            onclick: () => choose(one.name),
-          },
-          one.name,
-        ),
-      ),
-    ),
-    chosen.problem
-      ? h("p", { class: "alarm" }, `The class on this member cannot be activated: ${chosen.problem}`)
-      : "",
-    ...(chosen.active_version
-      ? machineView(chosen.name)
-      : [h("p", { class: "quiet panel" }, "Not active yet: a majority of the voters must have the class.")]),
-  );
+      button("Previous", goBack, { "aria-disabled": String(!tokens.length) }),
+      button("Next", goOn, { "aria-disabled": String(!next) }),
+    );
+  }
+
+  #panel(title, page, columns, cellsOf) {
+    const rows = (page[page.part] ?? []).map((row) => {
+      const cells = cellsOf(row).map((cell) => h("td", { class: "mono" }, h("div", {}, cell)));
+      return h("tr", {}, cells);
+    });
+    const empty = note(page.tokens.length ? "No more." : "None.");
+    return h(
+      "section",
+      { class: "panel machine-part", "data-part": title },
+      h("div", { class: "row between" }, h("h2", {}, title), this.#pager(page)),
+      rows.length ? table(columns, rows) : empty,
+    );
+  }
+}
+
+/** @returns {import("./screen.js").View} */
+export function openMachines({ signal }) {
+  const view = new MachinesView();
+  const feed = new Feed((previous) => view.load(previous, signal), POLL_MS, signal);
+  return { feed, render: (data) => view.render(data) };
 }

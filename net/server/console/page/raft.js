@@ -1,68 +1,67 @@
-// Live Raft view: the trace player in an iframe, updated with new steps. At the last step, it follows the tail.
+// Live Raft view: the trace player in a frame, updated with new steps. At the last step, it follows the tail.
 
-async function recording(kind, mark) {
-  const response = await fetch(`/ui/raft/${kind}${mark ? `?since=${encodeURIComponent(mark)}` : ""}`, {
-    headers: headers(),
-    cache: "no-store",
-  });
-  if (response.status === 204) return null;
-  if (!response.ok) {
-    const text = await response.text();
-    throw new Error(text.startsWith("{") ? JSON.parse(text).message : text);
-  }
-  return { mark: response.headers.get("X-Tercet-Mark"), blob: await response.blob() };
-}
+import { save } from "./actions.js";
+import { request } from "./api.js";
+import { button, byId, download, h } from "./dom.js";
+import { Feed } from "./feed.js";
+import { applyThemeToPlayer } from "./theme.js";
 
-/** Return a blob URL for the player page, with this page's nonce so that the CSP allows its scripts. */
-async function framed(blob) {
-  const document_ = new DOMParser().parseFromString(await blob.text(), "text/html");
-  for (const script of document_.querySelectorAll("script")) script.setAttribute("nonce", NONCE);
-  const address = URL.createObjectURL(
-    new Blob(["<!doctype html>", document_.documentElement.outerHTML], { type: "text/html" }),
-  );
-  return `${address}#999999999`; // open at the last step
+const POLL_MS = 1500;
+const NO_CONTENT = 204;
+/** The player opens at its last step if the URL names a later one. */
+const LAST_STEP = "#999999999";
+
+/** Return a blob URL for the player. Its scripts get this page's nonce, which the security policy requires. */
+async function addressOfPlayer(blob) {
+  const player = new DOMParser().parseFromString(await blob.text(), "text/html");
+  const { nonce } = document.querySelector("script");
+  for (const script of player.querySelectorAll("script")) script.setAttribute("nonce", nonce);
+  const html = new Blob(["<!doctype html>", player.documentElement.outerHTML], { type: "text/html" });
+  return URL.createObjectURL(html);
 }
 
 async function saveTrace() {
-  await attempt("Saving the trace for tercet trace play", async () => {
-    const address = URL.createObjectURL((await recording("trace")).blob);
-    h("a", { href: address, download: "members.trace" }).click();
-    setTimeout(() => URL.revokeObjectURL(address), 60000);
-  });
+  const { blob } = await request("/ui/raft/trace");
+  download(blob, "members.trace");
 }
 
-function matchTheme() {
-  const inner = $("player")?.contentDocument?.documentElement;
-  if (inner) inner.dataset.theme = isDark() ? "dark" : "light";
-}
-
-async function showRaft(place, signal) {
-  let { mark, blob } = await recording("page");
-  if (signal.aborted) return;
-  const address = await framed(blob),
-    frame = h("iframe", { src: address, title: "Recent Raft activity", id: "player" });
-  place.replaceChildren(
-    h(
-      "section",
-      { class: "raft" },
-      frame,
-      h(
-        "p",
-        { class: "row between quiet" },
-        "Live Raft activity of all members over the last few minutes. Step back with the arrows, for example to see why a vote was rejected.",
-        h("button", { onclick: saveTrace }, "Save the trace"),
-      ),
-    ),
-  );
-  await new Promise((resolve) => frame.addEventListener("load", resolve, { once: true }));
-  URL.revokeObjectURL(address.split("#")[0]);
-  matchTheme();
-  while (!signal.aborted) {
-    await new Promise((resolve) => setTimeout(resolve, 1500));
-    if (signal.aborted || document.hidden) continue;
-    const news = await recording("view", mark).catch(() => null);
-    if (!news || signal.aborted) continue;
-    mark = news.mark;
-    frame.contentWindow.tercet.show(JSON.parse(await news.blob.text()));
+function render({ address }) {
+  function onload() {
+    URL.revokeObjectURL(address);
+    applyThemeToPlayer();
   }
+  const help =
+    "Raft activity of all members over the last few minutes. " +
+    "Step back with the arrows, for example to see why a vote was rejected.";
+  const saving = button("Save the trace", () => save("Saving the trace for tercet trace play", saveTrace));
+  return h(
+    "section",
+    { class: "raft" },
+    h("iframe", { id: "player", src: address + LAST_STEP, title: "Recent Raft activity", onload }),
+    h("p", { class: "row between quiet" }, help, saving),
+  );
+}
+
+/** @returns {import("./screen.js").View} */
+export function openRaft({ signal }) {
+  let address = "";
+
+  /** The data's `mark` identifies the trace that the player shows. */
+  async function load(previous) {
+    if (!address || !byId("player")) {
+      const { headers, blob } = await request("/ui/raft/page", { signal });
+      address = await addressOfPlayer(blob);
+      return { address, mark: headers.get("X-Tercet-Mark") };
+    }
+    const mark = previous?.mark ?? "";
+    const { status, headers, blob } = await request(`/ui/raft/view?since=${encodeURIComponent(mark)}`, { signal });
+    if (status === NO_CONTENT) return { address, mark };
+    const view = JSON.parse(await blob.text());
+    const player = byId("player")?.contentWindow.tercet;
+    if (!player) return { address, mark, doubt: "The player is still starting." };
+    player.show(view);
+    return { address, mark: headers.get("X-Tercet-Mark") };
+  }
+
+  return { feed: new Feed(load, POLL_MS, signal), render, requirement: "the root role" };
 }

@@ -1,168 +1,159 @@
 // The service registry that `tercet dns` serves: the keys services/SERVICE/HOST:PORT, grouped by service.
 // The rules for a valid entry are those of net/discovery/instance.py.
 
-const SERVICE_PREFIX = "services/",
-  ENTRIES_SHOWN = 2000;
-const registry = { services: null, total: 0, text: "" };
+import { abbreviate, bytesOf, decodeText, encodeText, escapeBytes } from "./bytes.js";
+import { h, meter, note, table } from "./dom.js";
+import { Feed } from "./feed.js";
+import { count, plural, sum } from "./format.js";
+import { linkTo } from "./route.js";
+import { openStore, readIfChanged } from "./store.js";
+
+const PREFIX = "services/";
+const POLL_MS = 1000;
+const ENTRIES_PER_REQUEST = 1000;
+const ENTRIES_MAX = 20_000;
+const SERVICES_SHOWN = 200;
+const INSTANCES_SHOWN = 100;
+const VALUE_BYTES_MAX = 4096;
+const LABEL = /^[a-z\d][\w-]{0,61}$/i;
+const ADDRESS = /^(?:([\d.]+)|(\[[\da-f:.]+\])|([\w.-]+)):(\d{1,5})$/i;
+const HOST_NAME = /^(?=.{1,253}$)(?:\w[\w-]{0,62}\.)*(?!\d+$)\w[\w-]{0,62}$/;
 
 function isAddress(address) {
-  const [, v4, v6, name, port] = /^(?:([\d.]+)|(\[[\da-f:.]+\])|([\w.-]+)):(\d{1,5})$/i.exec(address) || [];
+  const [, ipv4, ipv6, name, port] = ADDRESS.exec(address) ?? [];
   if (!(port > 0 && port < 65536)) return false;
-  if (name) return /^(?=.{1,253}$)(?:\w[\w-]{0,62}\.)*(?!\d+$)\w[\w-]{0,62}$/.test(name.replace(/\.$/, ""));
+  if (name) return HOST_NAME.test(name.replace(/\.$/, ""));
   try {
-    return new URL(`http://${v4 || v6}`).hostname === v4 || Boolean(v6);
+    const { hostname } = new URL(`http://${ipv4 ?? ipv6}`);
+    return Boolean(ipv6) || hostname === ipv4;
   } catch {
     return false;
   }
 }
 
-function parseMetadata(text) {
+/** A weight of `1.0` is invalid, but would parse to the same number as `1`. */
+function rejectFractions(_name, value, context) {
+  return typeof value === "number" && /[.e]/i.test(context?.source ?? "") ? Number.NaN : value;
+}
+
+/** Return `{weight, tags}`, or null for an invalid value. */
+function parseMetadata(bytes) {
+  if (bytes.length > VALUE_BYTES_MAX) return null;
+  let parsed;
   try {
-    const found = JSON.parse(text || "{}");
-    const { weight = 1, tags = [] } =
-      typeof found === "number" ? { weight: found } : found.constructor === Object ? found : { weight: 0 };
-    if (
-      text.length <= 4096 &&
-      Number.isInteger(weight) &&
-      weight >= 1 &&
-      weight <= 255 &&
-      tags.every((tag) => typeof tag === "string")
-    )
-      return { weight, tags };
+    parsed = JSON.parse(decodeText(bytes || "{}"), rejectFractions);
   } catch {
-    /* reported below */
+    return null;
   }
-  return { problem: "the value is not a weight from 1 to 255, or JSON with a weight and tags" };
+  if (typeof parsed === "number") parsed = { weight: parsed };
+  if (parsed === null || typeof parsed !== "object" || Array.isArray(parsed)) return null;
+  const { weight = 1, tags = [] } = parsed;
+  const hasWeight = Number.isInteger(weight) && weight >= 1 && weight <= 255;
+  const hasTags = Array.isArray(tags) && tags.every((tag) => typeof tag === "string");
+  return hasWeight && hasTags ? { weight, tags } : null;
 }
 
-function parseInstance(kv) {
-  const [service, ...rest] = bytesOf(kv.key).slice(SERVICE_PREFIX.length).split("/"),
-    address = rest.join("/");
-  const entry = { service: service.toLowerCase(), address, leased: Boolean(Number(kv.lease)) };
-  if (!/^[a-z\d][\w-]{0,61}$/i.test(service))
-    return { ...entry, problem: "the service name is not a DNS label" };
-  return {
-    ...entry,
-    ...(isAddress(address)
-      ? parseMetadata(bytesOf(kv.value))
-      : { problem: "the name is not a host and a port" }),
-  };
+/** Return an entry with a weight and tags, or with a `problem`. */
+function parseEntry(kv) {
+  const [service, ...rest] = bytesOf(kv.key).slice(PREFIX.length).split("/");
+  const entry = { service, address: rest.join("/"), isLeased: Boolean(kv.lease) };
+  if (!LABEL.test(service)) return { ...entry, problem: "the service name is not a DNS label" };
+  entry.service = service.toLowerCase();
+  if (!isAddress(entry.address)) return { ...entry, problem: "the name is not a host and a port" };
+  const metadata = parseMetadata(bytesOf(kv.value));
+  if (metadata) return { ...entry, ...metadata };
+  return { ...entry, problem: "the value is not a weight from 1 to 255, or JSON with a weight and tags" };
 }
 
-function instanceRow(one, totalWeight) {
-  const address = h("td", { class: "mono" }, nameOf(one.address.slice(0, 200)));
-  if (one.problem)
-    return h("tr", {}, address, h("td", { colspan: 3, class: "warn" }, `Skipped: ${one.problem}.`));
-  const share = (100 * one.weight) / totalWeight;
+/** Return the entries by service, and a `gap` that says why some may be missing, or "". */
+async function readRegistry(store) {
+  const entries = [];
+  let gap = store.coversPrefix(PREFIX) ? "" : `Your roles do not allow you to read all of ${PREFIX}.`;
+  for (const range of store.rangesOf(PREFIX)) {
+    let { start } = range;
+    while (start && entries.length < ENTRIES_MAX) {
+      const page = await store.read({ start, end: range.end }, { limit: ENTRIES_PER_REQUEST });
+      entries.push(...page.kvs.map(parseEntry));
+      start = page.count > page.kvs.length ? `${bytesOf(page.kvs.at(-1).key)}\0` : "";
+    }
+    if (start) gap = `The console reads only the first ${count(ENTRIES_MAX)} entries.`;
+  }
+  return { services: Map.groupBy(entries, (entry) => entry.service), gap };
+}
+
+/** `totalWeight` is null if it is unknown. */
+function instanceRow(entry, totalWeight) {
+  const address = h("td", { class: "mono" }, abbreviate(entry.address, 200));
+  if (entry.problem) return h("tr", {}, address, h("td", { colspan: 3, class: "warn" }, `Skipped: ${entry.problem}.`));
+  const weight = [`Weight ${entry.weight}`];
+  if (totalWeight !== null) {
+    const percent = (100 * entry.weight) / totalWeight;
+    weight.push(`, ${percent < 1 ? percent.toPrecision(1) : percent.toFixed(0)}%`, meter(percent));
+  }
+  const tags = entry.tags.map((tag) => h("span", { class: "badge" }, abbreviate(encodeText(tag), 64)));
   return h(
     "tr",
     {},
     address,
-    h(
-      "td",
-      {},
-      `Weight ${one.weight}, ${share.toFixed(share < 1 ? 1 : 0)}%`,
-      h("div", { class: "meter" }, h("i", { style: { width: `${share}%` } })),
-    ),
-    h(
-      "td",
-      {},
-      h(
-        "div",
-        { class: "row" },
-        one.tags.map((tag) => h("span", { class: "badge" }, nameOf(tag.slice(0, 40)))),
-      ),
-    ),
-    h("td", { class: "quiet" }, one.leased ? "Leased" : "Permanent: no lease"),
+    h("td", {}, weight),
+    h("td", {}, h("div", { class: "row" }, tags)),
+    h("td", { class: "quiet" }, entry.isLeased ? "Leased" : "Permanent: no lease"),
   );
 }
 
-function serviceView([name, entries]) {
-  const valid = entries.filter((one) => !one.problem),
-    totalWeight = valid.reduce((sum, one) => sum + one.weight, 0);
+function shownNote(shown, total) {
+  if (total <= shown) return null;
+  const link = h("a", { href: linkTo("keys", { prefix: PREFIX }) }, "Keys view");
+  return note(`The first ${count(shown)} of ${count(total)} are shown. The `, link, " has all.");
+}
+
+function servicePanel(name, entries, isComplete) {
+  const valid = entries.filter((entry) => !entry.problem);
+  const totalWeight = isComplete ? sum(valid.map((entry) => entry.weight)) : null;
+  const badge = h("span", { class: "badge" }, !isComplete && "at least ", plural(valid.length, "instance"));
+  const rows = entries.slice(0, INSTANCES_SHOWN).map((entry) => instanceRow(entry, totalWeight));
   return h(
     "section",
-    { class: "panel service", "data-service": nameOf(name) },
-    h(
-      "div",
-      { class: "row between" },
-      h("h2", { class: "mono" }, nameOf(name.slice(0, 200))),
-      h("span", { class: "badge" }, plural(valid.length, "instance")),
-    ),
-    h(
-      "table",
-      {},
-      h(
-        "thead",
-        {},
-        h(
-          "tr",
-          {},
-          ["Address", "Share of traffic", "Tags", "Entry"].map((title) => h("th", {}, title)),
-        ),
-      ),
-      h(
-        "tbody",
-        {},
-        entries.map((one) => instanceRow(one, totalWeight)),
-      ),
-    ),
+    { class: "panel service", "data-service": escapeBytes(name) },
+    h("div", { class: "row between" }, h("h2", { class: "mono" }, abbreviate(name, 200)), badge),
+    table(["Address", "Share of traffic", "Tags", "Entry"], rows),
+    shownNote(INSTANCES_SHOWN, entries.length),
   );
 }
 
-function drawServices(place) {
-  if (!registry.services) return;
-  place.replaceChildren(
-    h("h1", {}, "Services ", h("small", {}, count(registry.services.size))),
-    registry.services.size
-      ? h(
-          "p",
-          { class: "quiet" },
-          "An instance with a health check is listed only while the check passes. ",
-          h("code", {}, "tercet dns"),
-          " serves each service as ",
-          h("code", {}, "NAME.service.tercet"),
-          ".",
-        )
-      : h(
-          "p",
-          { class: "quiet panel" },
-          "There are no services. Try: ",
-          h("code", {}, "tercetctl register web 127.0.0.1:8080"),
-          ".",
-        ),
-    ...[...registry.services].map(serviceView),
-    registry.total > ENTRIES_SHOWN
-      ? h(
-          "p",
-          { class: "quiet" },
-          `The first ${count(ENTRIES_SHOWN)} of ${count(registry.total)} entries are shown.`,
-        )
-      : "",
-  );
-}
-
-async function showServices(place, signal) {
-  // Serializable, so that the view also works without a quorum, as DNS does.
-  const request = {
-    key: base64Of(SERVICE_PREFIX),
-    range_end: base64Of(endOfPrefix(SERVICE_PREFIX)),
-    limit: ENTRIES_SHOWN,
-    serializable: true,
-  };
-  for (; !signal.aborted; await new Promise((resolve) => setTimeout(resolve, 1000))) {
-    if (document.hidden) continue;
-    // While the member is unreachable, keep the last view; the page shows a notice.
-    const found = await call("kv/range", request).catch((error) => {
-      if (error instanceof RpcError && error.code !== UNAVAILABLE && !signal.aborted) throw error;
-    });
-    const text = JSON.stringify([found?.kvs, found?.count]);
-    if (!found || signal.aborted || text === registry.text) continue;
-    Object.assign(registry, { services: new Map(), total: Number(found.count ?? 0), text });
-    for (const one of (found.kvs || []).map(parseInstance)) {
-      if (!registry.services.has(one.service)) registry.services.set(one.service, []);
-      registry.services.get(one.service).push(one);
-    }
-    draw();
+function introduction({ services, gap }) {
+  if (gap) return h("p", { class: "alarm" }, h("b", {}, "Incomplete: "), `${gap} The shares of traffic are unknown.`);
+  if (!services.size) {
+    const command = h("code", {}, "tercetctl register web 127.0.0.1:8080");
+    return h("p", { class: "quiet panel" }, "There are no services. Try: ", command, ".");
   }
+  return note(
+    "An instance with a health check is listed only while the check passes. ",
+    h("code", {}, "tercet dns"),
+    " serves each service as ",
+    h("code", {}, "NAME.service.tercet"),
+    ".",
+  );
+}
+
+function render({ reading }) {
+  const { services, gap } = reading.content;
+  const shown = [...services].slice(0, SERVICES_SHOWN);
+  return [
+    h("h1", {}, "Services ", !gap && h("small", {}, count(services.size))),
+    introduction(reading.content),
+    shown.map(([name, entries]) => servicePanel(name, entries, !gap)),
+    shownNote(SERVICES_SHOWN, services.size),
+  ];
+}
+
+async function load(previous, signal) {
+  const { store, doubt } = await openStore(signal);
+  const reading = await readIfChanged(store, previous?.reading, null, () => readRegistry(store));
+  return { reading, doubt: doubt || reading.doubt };
+}
+
+/** @returns {import("./screen.js").View} */
+export function openServices({ signal }) {
+  return { feed: new Feed(load, POLL_MS, signal), render };
 }

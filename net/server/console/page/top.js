@@ -1,9 +1,11 @@
 // Top view: the busiest clients and key prefixes of the last minute, from the Traffic/Top RPC.
-// The view shows a response only while it is recent, and removes it as soon as a request fails.
 
-const TOP_POLL_MS = 2000;
-// A poll takes 2 s longer while a member is silent, so two polls span up to 6 s.
-const TOP_EXPIRY_MS = 7000;
+import { call } from "./api.js";
+import { h, meter, note, table } from "./dom.js";
+import { Feed } from "./feed.js";
+import { count, elapsed, plural, size, timeOfDay } from "./format.js";
+
+const POLL_MS = 2000;
 const TOP_BARS = 5;
 
 // The gateway omits zeros and sends 64-bit integers as strings.
@@ -54,8 +56,7 @@ function barRow(bar, measure, total, kind) {
     h("small", {}, bar.detail),
   );
   const figure = h("span", {}, `${measure.format(value)} `, h("small", {}, `${Math.round(percent)}%`));
-  const meter = h("div", { class: "meter" }, h("i", { style: { width: `${percent}%` } }));
-  return h("li", { class: kind }, name, figure, meter);
+    return h("li", { class: kind }, name, figure, meter(percent));
 }
 
 /** Return a bar chart. The full width stands for the cluster's total. */
@@ -95,17 +96,7 @@ function callRow(request) {
 
 function callTable(title, requests = []) {
   const columns = ["Method", "Key", "Bytes", "Duration", "Client", "Served by"];
-  const head = h(
-    "thead",
-    {},
-    h(
-      "tr",
-      {},
-      columns.map((name) => h("th", {}, name)),
-    ),
-  );
-  let content = h("table", {}, head, h("tbody", {}, requests.map(callRow)));
-  if (!requests.length) content = h("p", { class: "quiet" }, "None in the last minute.");
+  const content = requests.length ? table(columns, requests.map(callRow)) : note("None in the last minute.");
   return h("section", { class: "panel calls", "data-calls": title }, h("h2", {}, title), content);
 }
 
@@ -132,79 +123,34 @@ function coverageNotes(members) {
   return notes;
 }
 
-function drawTop(place, response, requestedAt) {
-  const responded = response.members.filter((member) => !member.error).length;
-  const time = new Date(requestedAt).toLocaleTimeString("en-GB");
-  const totals = `about ${plural(requestsOf(response.total), "request")} and ${size(trafficBytesOf(response.total))}`;
-  const summary = `The minute before ${time}, ${responded} of ${response.members.length} members: ${totals}`;
+function render({ response, requestedAt }) {
+  const { members, total } = response;
+  const responded = members.filter((member) => !member.error).length;
+  const scope = `The minute before ${timeOfDay(requestedAt)}, ${responded} of ${members.length} members`;
+  const summary = `${scope}: about ${plural(requestsOf(total), "request")} and ${size(trafficBytesOf(total))}`;
+  const title = h("div", { class: "row between" }, h("h1", {}, "Busiest clients and prefixes"), note(summary));
   const clients = (response.clients ?? []).map(clientBar);
   const prefixes = (response.prefixes ?? []).map(prefixBar);
-  place.replaceChildren(
-    h(
-      "header",
-      { class: "top-summary" },
-      h(
-        "div",
-        { class: "row between" },
-        h("h1", {}, "Busiest clients and prefixes"),
-        h("p", { class: "quiet" }, summary),
-      ),
-      coverageNotes(response.members),
-    ),
-    h(
-      "section",
-      { class: "bar-charts" },
-      barChart("Clients", clients, BY_REQUESTS, response.total),
-      barChart("Clients", clients, BY_BYTES, response.total),
-      barChart("Prefixes", prefixes, BY_REQUESTS, response.total),
-      barChart("Prefixes", prefixes, BY_BYTES, response.total),
-    ),
+  const charts = [
+    barChart("Clients", clients, BY_REQUESTS, total),
+    barChart("Clients", clients, BY_BYTES, total),
+    barChart("Prefixes", prefixes, BY_REQUESTS, total),
+    barChart("Prefixes", prefixes, BY_BYTES, total),
+  ];
+  return [
+    h("header", { class: "top-summary" }, title, coverageNotes(members)),
+    h("section", { class: "bar-charts" }, charts),
     callTable("Largest requests", response.largest),
     callTable("Slowest requests", response.slowest),
-  );
+  ];
 }
 
-function drawNoTop(place, reason) {
-  place.replaceChildren(
-    h("h1", {}, "Busiest clients and prefixes"),
-    h("p", { class: "alarm" }, `No current data: ${reason}`),
-  );
+async function load(_previous, signal) {
+  const requestedAt = Date.now();
+  return { response: await call("traffic/top", {}, signal), requestedAt };
 }
 
-async function showTop(place, signal) {
-  // When the response on the screen was requested; null if there is none. Unlike timers, the wall clock
-  // advances while a laptop sleeps.
-  let shownAt = null;
-
-  function removeIfOld() {
-    if (shownAt === null || Date.now() - shownAt <= TOP_EXPIRY_MS) return;
-    shownAt = null;
-    drawNoTop(place, "waiting for the member that serves this page.");
-  }
-
-  async function refresh() {
-    const requestedAt = Date.now();
-    try {
-      const response = await call("traffic/top");
-      if (signal.aborted) return;
-      shownAt = requestedAt;
-      drawTop(place, response, requestedAt);
-      removeIfOld(); // the response itself may have been delayed
-    } catch (error) {
-      if (signal.aborted) return;
-      shownAt = null;
-      if (error.code === UNAUTHENTICATED) logOut();
-      else if (error.code === DENIED) drawNoTop(place, "this view requires the root role.");
-      else if (error instanceof RpcError) drawNoTop(place, `${error.message}. Retrying.`);
-      else drawNoTop(place, "the member that serves this page did not respond. Retrying.");
-    }
-  }
-
-  const timer = setInterval(removeIfOld, 250);
-  signal.addEventListener("abort", () => clearInterval(timer));
-  document.addEventListener("visibilitychange", removeIfOld, { signal });
-  while (!signal.aborted) {
-    if (!document.hidden) await refresh();
-    await new Promise((resolve) => setTimeout(resolve, TOP_POLL_MS));
-  }
+/** @returns {import("./screen.js").View} */
+export function openTop({ signal }) {
+  return { feed: new Feed(load, POLL_MS, signal), render, requirement: "the root role" };
 }

@@ -1,0 +1,102 @@
+"""What the console reads from the serving member's own state, which needs no quorum.
+
+etcd's API tells a user's permissions only through the log, and finds the locks and elections only with one
+request per lease. IDs, revisions and indexes are decimal strings, because JavaScript's numbers have 53 bits.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+import trio
+
+from tercet.core.rpc_errors import RpcError
+from tercet.net.node.future import wait_for
+from tercet.net.node.node import Node
+from tercet.net.world import Clock
+
+__all__ = ["LISTED_MAX", "LeaseSummary", "ReadStatus", "confirm_state", "read_status", "summarize_leases"]
+
+#: The wait for a quorum, after which the console marks its data as possibly stale.
+CONFIRM_SECONDS: Final = 1.0
+#: The most leases, and the most locks and elections, in one response.
+LISTED_MAX: Final = 1000
+#: The leases and keys that a scan visits before it lets other tasks run.
+_VISITS_PER_STEP: Final = 1000
+
+
+class ReadStatus(msgspec.Struct):
+    """What the page must know before it reads the member's data."""
+
+    is_current: bool  # whether the state includes every write that was acknowledged before the request
+    revision: str
+    applied: str  # the index of the last applied entry
+    has_v2: bool
+    readable: list[tuple[bytes, bytes]]  # the user's ranges in order, as ``key`` and ``range_end``
+
+
+class ListedLease(msgspec.Struct):
+    """A lease whose keys the user may all read."""
+
+    id: str
+    key_count: int
+    first_key: bytes  # empty if it has no keys
+
+
+class LeaseSummary(msgspec.Struct):
+    """The first leases by ID, and the first names of locks and elections. The counts include all."""
+
+    leases: list[ListedLease]
+    lease_count: int
+    queues: list[bytes]
+    queue_count: int
+
+
+async def confirm_state(clock: Clock, node: Node) -> bool:
+    """Wait until the node has applied all acknowledged writes. Return False if no quorum confirms that."""
+    if not node.leader_id:
+        return False
+    with clock.timeout(CONFIRM_SECONDS):
+        try:
+            await wait_for(node.read_index)
+        except RpcError:
+            return False
+        return True
+    return False
+
+
+def read_status(node: Node, user: str, *, is_current: bool, has_v2: bool) -> ReadStatus:
+    """Return the node's position and the ranges that ``user`` may read."""
+    ranges = [(start or b"\0", end or b"\0") for start, end in node.machine.auth.readable(user)]
+    return ReadStatus(is_current, str(node.machine.revision), str(node.applied_index), has_v2, ranges)
+
+
+async def summarize_leases(node: Node, may_read: Callable[[bytes], bool], limit: int) -> LeaseSummary:
+    """Scan all leases, and list up to ``limit`` of them and of the locks and elections.
+
+    By the convention of etcd's recipes, a key ``NAME/ID`` that is attached to the lease with that hexadecimal
+    ID is a contender for the lock or election ``NAME``. Leases can change during the scan.
+    """
+    leases: list[tuple[int, int, bytes]] = []
+    names: set[bytes] = set()
+    visits = 0
+    for lease in list(node.machine.lessor):
+        suffix = b"/%x" % lease.id
+        keys = list(lease.keys)
+        readable: list[bytes] = []
+        for start in range(0, max(1, len(keys)), _VISITS_PER_STEP):
+            page = keys[start : start + _VISITS_PER_STEP]
+            allowed = [key for key in page if may_read(key)]
+            names.update(key.removesuffix(suffix) for key in allowed if key.endswith(suffix))
+            readable += allowed
+            visits += 1 + len(page)
+            if visits >= _VISITS_PER_STEP:
+                visits = 0
+                await trio.lowlevel.checkpoint()
+        if len(readable) == len(keys):
+            leases.append((lease.id, len(keys), min(keys, default=b"")))
+    listed = [ListedLease(str(lease_id), count, key) for lease_id, count, key in heapq.nsmallest(limit, leases)]
+    return LeaseSummary(listed, len(leases), heapq.nsmallest(limit, names), len(names))

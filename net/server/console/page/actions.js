@@ -1,0 +1,118 @@
+// Runs the user's actions and reports their outcomes. A change has failed only if its error is definite.
+// After any other error, such as a timeout, its outcome is unknown.
+
+import { button, byId, h } from "./dom.js";
+import { refresh } from "./screen.js";
+
+const NOTICE_MS = 6000;
+let noticeTimer = 0;
+
+/** A change that has had no effect, because the data is not what the user saw. */
+export class Conflict extends Error {
+  isDefinite = true;
+
+  /** @param {?Node} details What the data is now. */
+  constructor(message, details = null) {
+    super(message);
+    this.details = details;
+  }
+}
+
+/** Show a message. Unless its kind is "good", it stays until it is dismissed or replaced. */
+export function showNotice(text, kind = "") {
+  const dismiss = () => byId("notice").replaceChildren();
+  clearTimeout(noticeTimer);
+  byId("notice").replaceChildren(h("p", { class: kind }, text, kind !== "good" && button("Dismiss", dismiss)));
+  if (kind === "good") noticeTimer = setTimeout(dismiss, NOTICE_MS);
+}
+
+function describeError(action, error) {
+  if (error.isDefinite) return `${action} failed: ${error.message}.`;
+  return `${action}: outcome unknown (${error.message}). The change may have been applied, or be applied later.`;
+}
+
+/** Make a change that needs no dialog. `action` names it, as in "Promoting n4". */
+export async function change(action, act) {
+  showNotice(`${action} ...`);
+  try {
+    await act();
+    showNotice(`${action} succeeded.`, "good");
+  } catch (error) {
+    showNotice(describeError(action, error), error.isDefinite ? "bad" : "warn");
+  }
+  refresh();
+}
+
+/** Run an action that changes nothing in the cluster, so that every error is a failure. */
+export async function save(action, act) {
+  showNotice(`${action} ...`);
+  try {
+    await act();
+    showNotice(`${action} succeeded.`, "good");
+  } catch (error) {
+    showNotice(`${action} failed: ${error.message}.`, "bad");
+  }
+}
+
+function confirmationField(expected, submit) {
+  function oninput(event) {
+    submit.disabled = event.target.value !== expected;
+  }
+  submit.disabled = true;
+  const input = h("input", { autocomplete: "off", spellcheck: "false", oninput });
+  return h("label", {}, "This cannot be undone. Type ", h("b", { class: "mono" }, expected), " to confirm:", input);
+}
+
+/**
+ * Make a change from a dialog. After an error, the dialog stays open with what the user has typed.
+ * @param {object} options
+ * @param {string} options.title
+ * @param {*} options.content The dialog's text and fields.
+ * @param {string} options.label Of the submit button.
+ * @param {string} options.action As for `change`.
+ * @param {() => Promise<*>} options.act Makes the change. The user may repeat it.
+ * @param {string} [options.confirmation] What the user must type, for an irreversible change.
+ */
+export function changeInDialog({ title, content, label, action, act, confirmation }) {
+  const dialog = byId("dialog");
+  const submit = h("button", { type: "submit", class: confirmation ? "danger" : "main" }, label);
+  const outcome = h("div", { id: "outcome", role: "alert" });
+  let isPending = false;
+  let hasUnknownAttempt = false;
+  // The user can close the dialog, and open another, while a request is pending.
+  const isOpen = () => dialog.open && outcome.isConnected;
+
+  function report(error) {
+    let text = describeError(action, error);
+    if (hasUnknownAttempt && error.isDefinite) {
+      text = `${action}: outcome unknown for an earlier attempt. This attempt was rejected: ${error.message}.`;
+    }
+    hasUnknownAttempt ||= !error.isDefinite;
+    const kind = hasUnknownAttempt ? "warn" : "bad";
+    if (isOpen()) outcome.replaceChildren(h("p", { class: kind }, text), error.details ?? "");
+    else showNotice(text, kind);
+  }
+
+  async function onsubmit(event) {
+    event.preventDefault();
+    if (isPending) return;
+    isPending = true;
+    outcome.replaceChildren(h("p", { class: "quiet" }, `${action} ... Closing this dialog does not undo it.`));
+    try {
+      await act();
+      if (isOpen()) dialog.close();
+      showNotice(`${action} succeeded.`, "good");
+    } catch (error) {
+      report(error);
+    }
+    isPending = false;
+    refresh();
+  }
+
+  const close = button("Close", () => dialog.close());
+  const heading = h("h2", { id: "dialog-title" }, title);
+  const proof = confirmation ? confirmationField(confirmation, submit) : null;
+  const buttons = h("div", { class: "row end" }, close, submit);
+  dialog.replaceChildren(h("form", { onsubmit }, heading, content, proof, outcome, buttons));
+  dialog.showModal();
+}
