@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import json
 import re
 import ssl
@@ -15,19 +14,12 @@ from pathlib import Path
 import pytest
 
 from ..reports.browser import Browser
-from .processes import TERCET, Cluster, Member, wait_until
+from .console_page import TEXT, click, log_in, put, put_v2
+from .processes import TERCET, Cluster, wait_until
 
 pytestmark = pytest.mark.needs("chromium")
 
 XSS_PAYLOAD = "<img src=x onerror=\"document.title='taken'\">"
-TEXT = "document.getElementById('view').innerText"
-
-
-def put(member: Member, key: str | bytes, value: str | bytes) -> None:
-    def encoded(text: str | bytes) -> str:
-        return base64.b64encode(text.encode() if isinstance(text, str) else text).decode()
-
-    assert member.http("/v3/kv/put", {"key": encoded(key), "value": encoded(value)}) is not None
 
 
 @pytest.fixture(scope="module")
@@ -61,14 +53,6 @@ def page(cluster: Cluster, browser: Browser) -> Browser:
     browser.open(f"http://{cluster.members[0].endpoint}/ui")
     browser.wait("document.querySelectorAll('.member').length === 3")
     return browser
-
-
-def click(page: Browser, text: str) -> None:
-    """Wait for the button whose label starts with ``text`` and click it."""
-    buttons = "[...document.querySelectorAll('button')]"
-    find = f"{buttons}.find(one => one.textContent.startsWith({json.dumps(text)}))"
-    page.wait(f"Boolean({find})")
-    page.evaluate(f"{find}.click()")
 
 
 def go_to_key(page: Browser, key: str) -> None:
@@ -119,7 +103,8 @@ def test_load_charts_show_requests_only_on_the_member_that_serves_them(
     wait_until("all charts have a point", write_and_check)
     assert not has_line("rate", 2)
     histogram = {"bounds": [1, 2, 4], "counts": [0, 2, 2, 0]}
-    assert page.evaluate(f"[0.25, 0.75].map(q => quantile([{json.dumps(histogram)}], q))") == [1.5, 3]
+    quartiles = f"[0.25, 0.75].map(fraction => load.quantile([{json.dumps(histogram)}], fraction))"
+    assert page.evaluate(f"import('/ui/scripts/load.js').then(load => {quartiles})") == [1.5, 3]
     assert page.evaluate("problems") == []
 
 
@@ -160,12 +145,7 @@ def test_services_view_shows_shares_malformed_entries_and_live_changes(
 
 
 def test_v2_keys_are_shown_in_a_separate_tree(cluster: Cluster, page: Browser) -> None:
-    def put_v2(value: str) -> None:
-        address = f"http://{cluster.members[1].endpoint}/v2/keys/old/colour"
-        request = urllib.request.Request(address, data=f"value={value}".encode(), method="PUT")
-        urllib.request.urlopen(request).close()
-
-    put_v2("blue")
+    put_v2(cluster.members[1], "old/colour", "blue")
     page.press("2")
     click(page, "v2 API")
     page.wait(f"{TEXT}.includes('old/')")
@@ -173,7 +153,7 @@ def test_v2_keys_are_shown_in_a_separate_tree(cluster: Cluster, page: Browser) -
     page.type("old/colour")
     page.press("Enter")
     page.wait("document.querySelector('.content')?.textContent === 'blue'")
-    put_v2("green")
+    put_v2(cluster.members[1], "old/colour", "green")
     page.wait("document.querySelector('.content')?.textContent === 'green'")
 
 
@@ -239,11 +219,7 @@ def test_with_auth_the_console_requires_login_and_shows_permitted_keys(
         ("user/grant", {"user": "alice", "role": "app"}), ("enable", {}),
     ):  # fmt: skip
         assert member.http(f"/v3/auth/{path}", body) is not None, path
-    page.wait("document.querySelector('form.login') !== null")
-    page.type("alice")
-    page.evaluate("document.querySelector('[type=password]').focus()")
-    page.type("apw")
-    page.press("Enter")
+    log_in(page, "alice", "apw")
     page.wait("document.querySelectorAll('.member').length === 3")
     page.press("2")
     page.wait("document.querySelectorAll('[role=treeitem]').length > 0")
@@ -252,9 +228,9 @@ def test_with_auth_the_console_requires_login_and_shows_permitted_keys(
     token = page.evaluate("sessionStorage.getItem('token')")
     assert token and token not in page.evaluate("location.href")
     assert not any(token in one.log for one in cluster.members)
-    page.evaluate("session.token = 'expired.1'")
+    page.evaluate("import('/ui/scripts/session.js').then(module => { module.session.token = 'expired.1'; })")
     page.wait("document.querySelector('form.login') !== null")
-    assert page.evaluate("cluster.view === null && !cluster.unreachable")
+    assert "app/" not in page.evaluate(TEXT)
 
 
 @pytest.mark.needs("pk12util", "certutil")

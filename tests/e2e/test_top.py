@@ -71,10 +71,11 @@ def test_top_names_the_heavy_connection_and_its_prefix(cluster: Cluster) -> None
 
 
 @pytest.mark.needs("chromium")
-def test_console_shows_the_heavy_prefix_and_never_old_data(
+def test_console_shows_the_heavy_prefix_and_marks_old_data(
     cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     serving, heavy, _ = cluster.members
+    mark = "document.getElementById('stale').innerText"
     first_prefix = "document.querySelector('[data-chart=\"Prefixes by requests\"] b.mono')?.textContent"
     with Browser(tmp_path_factory.mktemp("browser") / "profile", 1366, 768) as page:
         page.open(f"http://{serving.endpoint}/ui#top")
@@ -89,11 +90,10 @@ def test_console_shows_the_heavy_prefix_and_never_old_data(
         assert serving.process is not None
         serving.process.send_signal(signal.SIGSTOP)  # the page's request neither fails nor returns
         try:
-            page.wait(f"{TEXT}.includes('No current data: waiting for the member')")
-            assert page.evaluate("document.querySelectorAll('.bars, .calls').length") == 0
+            page.wait(f"{mark}.includes('Stale since') && {mark}.includes('Waiting for the member')")
         finally:
             serving.process.send_signal(signal.SIGCONT)
-        page.wait("document.querySelectorAll('.bars').length === 4")
+        page.wait(f"document.querySelectorAll('.bars').length === 4 && !{mark}")
 
         page.press("1")
         current_rate = "document.querySelector('[data-chart=rate] [data-series=n1] b')?.textContent"
@@ -101,7 +101,7 @@ def test_console_shows_the_heavy_prefix_and_never_old_data(
         serving.stop()
         page.wait(f"{current_rate} && !{current_rate}.endsWith('/s')")
         page.press("7")
-        page.wait(f"{TEXT}.includes('No current data: the member that serves this page did not respond')")
+        page.wait(f"{mark}.includes('No data.') && {mark}.includes('did not respond')")
         assert page.evaluate("problems") == []
     serving.start()
     heavy.start()

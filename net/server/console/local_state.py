@@ -70,7 +70,9 @@ async def confirm_state(clock: Clock, node: Node) -> bool:
 
 def read_status(node: Node, user: str, *, is_current: bool, has_v2: bool) -> ReadStatus:
     """Return the node's position and the ranges that ``user`` may read."""
-    ranges = [(start or b"\0", end or b"\0") for start, end in node.machine.auth.readable(user)]
+    # A grant for the empty key ends at b"\0". It contains no key, but the API would read that as unbounded.
+    intervals = [(start, end) for start, end in node.machine.auth.readable(user) if end != b"\0"]
+    ranges = [(start or b"\0", end or b"\0") for start, end in intervals]
     return ReadStatus(is_current, str(node.machine.revision), str(node.applied_index), has_v2, ranges)
 
 
@@ -84,13 +86,14 @@ async def summarize_leases(node: Node, may_read: Callable[[bytes], bool], limit:
     names: set[bytes] = set()
     visits = 0
     for lease in list(node.machine.lessor):
-        suffix = b"/%x" % lease.id
+        # Clients differ in how they format a negative ID.
+        suffixes = (b"/%x" % lease.id, b"/%x" % (lease.id % 2**64))
         keys = list(lease.keys)
         readable: list[bytes] = []
         for start in range(0, max(1, len(keys)), _VISITS_PER_STEP):
             page = keys[start : start + _VISITS_PER_STEP]
             allowed = [key for key in page if may_read(key)]
-            names.update(key.removesuffix(suffix) for key in allowed if key.endswith(suffix))
+            names.update(key.rpartition(b"/")[0] for key in allowed if key.endswith(suffixes))
             readable += allowed
             visits += 1 + len(page)
             if visits >= _VISITS_PER_STEP:

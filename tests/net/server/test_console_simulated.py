@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 from typing import Any
 
@@ -58,6 +59,58 @@ def test_cluster_status_lists_all_members_and_marks_unreachable_ones() -> None:
         assert view["summary"].startswith("Quorum lost: 1 of 3 voters up")
 
     in_cluster(test, enable_ui=True)
+
+
+def test_read_status_is_current_only_with_a_quorum() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        leader = await leader_of(sim, cluster)
+        _, _, body = await get(sim, leader, "/ui/status")
+        assert json.loads(body)["is_current"]
+        for name in cluster.names:
+            if name != leader:
+                sim.kill(name)
+        for _ in ("before the leader steps down", "afterward"):
+            _, _, body = await get(sim, leader, "/ui/status")
+            assert not json.loads(body)["is_current"]
+            await sim.sleep(10)
+
+    in_cluster(test, enable_ui=True)
+
+
+def test_lease_summary_contains_only_what_the_user_may_read() -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        name = await leader_of(sim, cluster)
+
+        async def call(path: str, **fields: Any) -> Any:
+            status, _, body = await request(sim, name, "POST", f"/v3/{path}", json.dumps(fields).encode())
+            assert status == 200
+            return json.loads(body)
+
+        def encoded(key: str) -> str:
+            return base64.b64encode(key.encode()).decode()
+
+        for lease, key in ((1, "app/lock/1"), (2, "secret/lock/2")):
+            await call("lease/grant", ID=lease, TTL=600)
+            await call("kv/put", key=encoded(key), lease=lease)
+        for user in ("root", "app"):
+            await call("auth/user/add", name=user, password="secret")
+            await call("auth/role/add", name=user)
+            await call("auth/user/grant", user=user, role=user)
+        await call("auth/role/grant", name="app", perm={"key": encoded("app/"), "range_end": encoded("app0")})
+        await call("auth/enable")
+        login = await call("auth/authenticate", name="app", password="secret")
+        authorization = f"Authorization: {login['token']}"
+        _, _, body = await get(sim, name, "/ui/leases?limit=10", authorization)
+        assert json.loads(body) == {
+            "leases": [{"id": "1", "key_count": 1, "first_key": encoded("app/lock/1")}],
+            "lease_count": 1,
+            "queues": [encoded("app/lock")],
+            "queue_count": 1,
+        }
+        status, _, _ = await get(sim, name, "/ui/leases?limit=1001", authorization)
+        assert status == 400
+
+    in_cluster(test, enable_ui=True, bcrypt_cost=4)
 
 
 def test_live_trace_shows_the_election_and_the_unreachable_member() -> None:

@@ -1,0 +1,303 @@
+"""The console shows and saves exactly the stored data, and draws no conclusion from a part of it."""
+
+from __future__ import annotations
+
+import json
+import re
+import urllib.request
+from collections import Counter
+from collections.abc import Iterator
+from itertools import count, product
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from ..reports.browser import Browser
+from .console_page import (
+    CONTENT,
+    FRESHNESS,
+    OUTCOME,
+    ROWS,
+    TEXT,
+    allow_changes,
+    call,
+    click,
+    encoded,
+    expect,
+    expect_text,
+    log_in,
+    put,
+    put_all,
+    replace_text,
+    stored,
+    visit,
+)
+from .processes import TIMEOUT, Cluster, Member
+
+pytestmark = pytest.mark.needs("chromium")
+
+FLAGS = ["--enable-ui", "--bcrypt-cost", "4"]
+KEY_COUNT = "document.getElementById('key-count')?.innerText"
+REVISION = "document.querySelector('.facts dd')?.textContent"
+IS_CLOSED = "!document.getElementById('dialog').open"
+SHIFT = 8
+
+
+@pytest.fixture(scope="module")
+def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
+    with Cluster(tmp_path_factory.mktemp("data"), 1, flags=FLAGS) as cluster:
+        yield cluster.members[0]
+
+
+@pytest.fixture(scope="module")
+def page(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
+    with Browser(tmp_path_factory.mktemp("browser") / "profile", 1366, 768) as browser:
+        yield browser
+
+
+def json_containers(values: st.SearchStrategy[str]) -> st.SearchStrategy[str]:
+    """Return arrays and objects, with duplicate keys and any whitespace."""
+    space = st.sampled_from(["", " ", "\n", "\r\n", "\r", "\t"])
+    pair = st.builds('"{}":{}{}'.format, st.sampled_from(["a", "a", "2", "1", "\\u0061"]), space, values)
+    arrays = st.lists(values, max_size=3).map(lambda items: f"[{','.join(items)}]")
+    return arrays | st.lists(pair, max_size=4).map(lambda pairs: "{" + ",".join(pairs) + "}")
+
+
+JSON_SCALARS = st.one_of(
+    st.integers(-(10**30), 10**30).map(str),
+    st.sampled_from(["1.0", "-0", "1e400", "1E+2", "0.10000000000000000001", "null", '"\\/ {,:\\""']),
+    st.text(max_size=5).map(json.dumps),
+)
+PIECES = [b"a", b" ", b"\n", b"\r\n", b"\r", b"\0", b"\xef\xbb\xbf", b"\xff", b"\xed\xa0\x80", b"\xc3", b"\\"]
+PIECES += [b"\\x41", b"x4", "é😀".encode(), "\x85".encode(), "\u2028".encode()]
+VALUES = st.one_of(
+    json_containers(st.recursive(JSON_SCALARS, json_containers, max_leaves=5)).map(str.encode),
+    st.lists(st.sampled_from(PIECES), max_size=8).map(b"".join),
+    st.text().map(str.encode),
+    st.binary(),
+)
+
+
+def test_viewing_and_saving_a_value_preserves_its_bytes(member: Member, page: Browser) -> None:
+    visit(page, member, "keys")
+    allow_changes(page)
+    numbers = count()
+
+    def without_whitespace(text: str) -> list[str]:
+        return re.findall(r'"(?:[^"\\]|\\.)*"|\S', text)
+
+    @settings(max_examples=60)
+    @given(VALUES)
+    @example(b"a\r\nb\r\n")
+    @example(b"\na\rb\r\n")
+    @example(b"\xef\xbb\xbf{}")
+    @example(b'{"id":17769646164437759508,"id":1.0}')
+    def check(value: bytes) -> None:
+        key = f"value{next(numbers)}"
+        revision = put(member, key, value)
+        page.evaluate(f"location.hash = 'keys?prefix={key}&key={key}'")
+        expect(page, f"{REVISION} === '{revision}'")
+        for name in page.evaluate("[...document.querySelectorAll('#value .ways button')].map(b => b.innerText)"):
+            click(page, name)
+            shown = page.evaluate(f"{CONTENT} ?? ''")
+            if name == "JSON":
+                assert without_whitespace(shown) == without_whitespace(value.decode())
+            elif name == "text":
+                assert shown.encode() == value
+            else:
+                assert bytes.fromhex("".join(line[10:58] for line in shown.splitlines())) == value
+        click(page, "Edit")
+        click(page, "Save")
+        expect(page, f"{IS_CLOSED} && {REVISION} !== '{revision}'")
+        assert stored(member, key) == value
+
+    check()
+    assert page.evaluate("problems") == []
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "added"),
+    [
+        ('{"id":17769646164437759508}', '{"id":17769646164437759999}', '+   "id": 17769646164437759999'),
+        ('{"a":1}', '{"a": 1}', '+ {"a": 1}'),
+        ("a\n", "a\r\n", "+ a\\x0d"),
+    ],
+)
+def test_history_shows_every_difference(member: Member, page: Browser, old: str, new: str, added: str) -> None:
+    put(member, "history", old)
+    put(member, "history", new)
+    visit(page, member, "keys?key=history")
+    expect(page, f"document.querySelector('.past li .came')?.textContent === {json.dumps(added + chr(10))}")
+
+
+def test_conflict_keeps_the_typed_text_and_the_line_endings(member: Member, page: Browser) -> None:
+    put(member, "shared", "old\r\n")
+    visit(page, member, "keys?key=shared")
+    allow_changes(page)
+    click(page, "Edit")
+    replace_text(page, "mine\n")
+    put(member, "shared", "theirs")
+    click(page, "Save")
+    expect_text(page, "Saving the key failed: the key has been modified", OUTCOME)
+    assert "theirs" in page.evaluate(OUTCOME)
+    assert page.evaluate("document.querySelector('dialog[open] textarea').value") == "mine\n"
+    assert stored(member, "shared") == b"theirs"
+    click(page, "Save")
+    expect(page, IS_CLOSED)
+    assert stored(member, "shared") == b"mine\r\n"
+
+
+def test_election_leader_is_found_among_more_leases_than_are_shown(member: Member, page: Browser) -> None:
+    largest = 2**63 - 1
+    for lease in (*range(1, 301), largest):
+        call(member, "lease/grant", ID=str(lease), TTL=3600)
+    put(member, f"election/{largest:x}", "first", lease=largest)
+    put(member, "election/1", "second", lease=1)
+    put(member, f"lock/{largest:x}", "", lease=largest)
+    visit(page, member, "leases")
+    expect_text(page, "Leader: first")
+    assert page.evaluate("document.querySelector('[data-contest=election] .queue').innerText") == "second"
+    for text in ("Held by lease 7fffffffffffffff", "301 leases", "The first 25 of 301"):
+        assert text in page.evaluate(TEXT)
+
+
+def test_service_shares_include_the_entries_that_are_not_shown(member: Member, page: Browser) -> None:
+    put(member, "services/web/10.0.0.1:1", "255")
+    put_all(member, [b"services/web/10.0.0.2:%d" % port for port in range(1, 2296)])
+    visit(page, member, "services")
+    expect_text(page, "2,296 instances")
+    assert "Weight 255, 10%" in page.evaluate(TEXT)
+
+
+def test_keys_and_prefixes_have_urls_and_counts(member: Member, page: Browser) -> None:
+    odd_key = b"tree/odd/a b&key=%41#?+\xff\\x41"
+    put(member, odd_key, "odd")
+    put_all(member, [b"tree/large/%04d" % number for number in range(700)] + [b"tree/a", b"tree/z"])
+    visit(page, member, "keys?prefix=tree/")
+    expect(page, f"{KEY_COUNT} === '703 keys'")
+    counts = page.evaluate(f"{ROWS}.map(row => [row.title, row.querySelector('a')?.innerText ?? ''])")
+    assert counts == [["tree/a", ""], ["tree/large/", "700"], ["tree/odd/", "1"], ["tree/z", ""]]
+
+    page.evaluate(f"{ROWS}[2].click()")
+    expect(page, f"{ROWS}.length === 5")
+    page.evaluate(f"{ROWS}[3].click()")
+    expect(page, f"{CONTENT} === 'odd'")
+    for fragment in (page.evaluate("location.hash.slice(1)"), f"keys?key={quote(odd_key)}"):
+        visit(page, member, fragment)
+        expect(page, f"{CONTENT} === 'odd'")
+
+    visit(page, member, "keys?key=tree/large/06")
+    expect_text(page, "It is the prefix of 100 keys.")
+    visit(page, member, "keys?prefix=tree/large/")
+    expect(page, f"{KEY_COUNT} === '700 keys'")
+    expect(page, f"(document.getElementById('tree').scrollTop = 1e6) && {ROWS}.at(-1).title === 'tree/large/0699'")
+    assert page.evaluate("problems") == []
+
+
+def test_key_is_found_edited_and_deleted_by_keyboard(member: Member, page: Browser) -> None:
+    def tab_to(element_id: str, modifiers: int = 0) -> None:
+        for _ in range(40):
+            page.press("Tab", modifiers)
+            if page.evaluate("document.activeElement.id") == element_id:
+                return
+        pytest.fail(f"Tab does not reach {element_id}")
+
+    put(member, "board/dir/key", "old")
+    visit(page, member, "keys")
+    tab_to("skip")
+    page.press("Enter")
+    assert page.evaluate("[document.activeElement.id, location.hash]") == ["view", "#keys"]
+    page.press("/")
+    page.type("board/")
+    page.press("Enter")
+    expect(page, f"{KEY_COUNT} === '1 key'")
+    tab_to("tree")
+    page.press("Enter", SHIFT)
+    expect(page, f"{ROWS}[0].title === 'board/dir/key'")
+    page.press("Enter")
+    expect(page, f"{CONTENT} === 'old'")
+    tab_to("writes", SHIFT)
+    page.press(" ")
+    tab_to("edit")
+    page.press("Enter")
+    replace_text(page, "new")
+    for key in ("Tab", "Tab", "Enter"):
+        page.press(key)
+    expect(page, f"{CONTENT} === 'new'")
+    assert page.evaluate("document.activeElement.id") == "edit"
+    tab_to("delete")
+    page.press("Enter")
+    page.type("board/dir/key")
+    page.press("Enter")
+    expect_text(page, "Key not found")
+    assert page.evaluate("document.activeElement.id") == "value"
+
+
+KEYS = [b"".join(parts) for parts in product([b"app/", b"b", b"\xff/"], [b"", b"config/", b"d/"], [b"", b"x", b"y"])]
+BOUNDS = st.sampled_from(sorted({*KEYS, b"a", b"app/config0", b"app0", b"c"}))
+GRANTS = st.lists(
+    st.tuples(st.sampled_from(["READ", "READWRITE", "WRITE"]), BOUNDS, BOUNDS | st.sampled_from([b"", b"\0"])).filter(
+        lambda grant: grant[2] in (b"", b"\0") or grant[1] < grant[2]
+    ),
+    max_size=4,
+)
+
+
+def test_user_browses_exactly_the_granted_ranges(tmp_path: Path, page: Browser) -> None:
+    with Cluster(tmp_path, 1, flags=FLAGS) as cluster:
+        (member,) = cluster.members
+        put_all(member, KEYS)
+        call(member, "auth/user/add", name="root", password="secret")
+        call(member, "auth/user/grant", user="root", role="root")
+        call(member, "auth/enable")
+        token = call(member, "auth/authenticate", name="root", password="secret")["token"]
+        numbers = count()
+
+        def as_root(method: str, **fields: Any) -> None:
+            address = f"http://{member.endpoint}/v3/{method}"
+            request = urllib.request.Request(address, json.dumps(fields).encode(), {"Authorization": token})
+            urllib.request.urlopen(request, timeout=TIMEOUT).close()
+
+        def title(key: bytes) -> str:
+            return key.decode(errors="backslashreplace")
+
+        def rows(kind: str) -> list[list[str]]:
+            selected = f"[...document.querySelectorAll('.row-{kind}')]"
+            return list(page.evaluate(f"{selected}.map(row => [row.title, row.querySelector('a')?.innerText])"))
+
+        @settings(max_examples=8)
+        @given(GRANTS)
+        @example([("READ", b"app/config/", b"app/config0")])
+        @example([("READ", b"app/d/x", b""), ("READ", b"app/config/", b"app/d/"), ("READ", b"bd/y", b"\0")])
+        def check(grants: list[tuple[str, bytes, bytes]]) -> None:
+            user = f"user{next(numbers)}"
+            as_root("auth/user/add", name=user, password="secret")
+            readable: set[bytes] = set()
+            for index, (kind, start, end) in enumerate(grants):
+                role = f"{user}-{index}"
+                permission = {"permType": kind, "key": encoded(start), "range_end": encoded(end)}
+                as_root("auth/role/add", name=role)
+                as_root("auth/role/grant", name=role, perm=permission)
+                as_root("auth/user/grant", user=user, role=role)
+                if kind != "WRITE":
+                    readable |= {key for key in KEYS if key == start or (key > start and (end == b"\0" or key < end))}
+            page.evaluate("document.querySelector('[title=\"Log out\"]')?.click()")
+            log_in(page, user, "secret")
+            expect(page, f"{KEY_COUNT}?.startsWith('{len(readable)} key')")
+            expand = "document.querySelectorAll('[aria-expanded=false]')[0]?.click()"
+            expect(page, f"({expand}, document.querySelectorAll('.row-key').length === {len(readable)})")
+            assert [name for name, _ in rows("key")] == [title(key) for key in sorted(readable)]
+            prefixes = Counter(title(key[: slash.end()]) for key in readable for slash in re.finditer(b"/", key))
+            assert {name: int(number) for name, number in rows("folder")} == prefixes
+            if readable:  # the last range is live too
+                as_root("kv/deleterange", key=encoded(max(readable)))
+                expect(page, f"{KEY_COUNT}.startsWith('{len(readable) - 1} key') && {FRESHNESS} === 'current'")
+                as_root("kv/put", key=encoded(max(readable)))
+
+        visit(page, member, "keys")
+        check()
+        assert page.evaluate("problems") == []
