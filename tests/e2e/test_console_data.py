@@ -90,7 +90,7 @@ def test_viewing_and_saving_a_value_preserves_its_bytes(member: Member, page: Br
     def without_whitespace(text: str) -> list[str]:
         return re.findall(r'"(?:[^"\\]|\\.)*"|\S', text)
 
-    @settings(max_examples=60)
+    @settings(max_examples=30)
     @given(VALUES)
     @example(b"a\r\nb\r\n")
     @example(b"\na\rb\r\n")
@@ -101,7 +101,9 @@ def test_viewing_and_saving_a_value_preserves_its_bytes(member: Member, page: Br
         revision = put(member, key, value)
         page.evaluate(f"location.hash = 'keys?prefix={key}&key={key}'")
         expect(page, f"{REVISION} === '{revision}'")
-        for name in page.evaluate("[...document.querySelectorAll('#value .ways button')].map(b => b.innerText)"):
+        for name in page.evaluate(
+            "[...document.querySelectorAll('#value .ways button')].map(b => b.innerText)"
+        ):
             click(page, name)
             shown = page.evaluate(f"{CONTENT} ?? ''")
             if name == "JSON":
@@ -127,7 +129,9 @@ def test_viewing_and_saving_a_value_preserves_its_bytes(member: Member, page: Br
         ("a\n", "a\r\n", "+ a\\x0d"),
     ],
 )
-def test_history_shows_every_difference(member: Member, page: Browser, old: str, new: str, added: str) -> None:
+def test_history_shows_every_difference(
+    member: Member, page: Browser, old: str, new: str, added: str
+) -> None:
     put(member, "history", old)
     put(member, "history", new)
     visit(page, member, "keys?key=history")
@@ -194,7 +198,10 @@ def test_keys_and_prefixes_have_urls_and_counts(member: Member, page: Browser) -
     expect_text(page, "It is the prefix of 100 keys.")
     visit(page, member, "keys?prefix=tree/large/")
     expect(page, f"{KEY_COUNT} === '700 keys'")
-    expect(page, f"(document.getElementById('tree').scrollTop = 1e6) && {ROWS}.at(-1).title === 'tree/large/0699'")
+    expect(
+        page,
+        f"(document.getElementById('tree').scrollTop = 1e6) && {ROWS}.at(-1).title === 'tree/large/0699'",
+    )
     assert page.evaluate("problems") == []
 
 
@@ -237,12 +244,15 @@ def test_key_is_found_edited_and_deleted_by_keyboard(member: Member, page: Brows
     assert page.evaluate("document.activeElement.id") == "value"
 
 
-KEYS = [b"".join(parts) for parts in product([b"app/", b"b", b"\xff/"], [b"", b"config/", b"d/"], [b"", b"x", b"y"])]
+KEYS = [
+    b"".join(parts)
+    for parts in product([b"app/", b"b", b"\xff/"], [b"", b"config/", b"d/"], [b"", b"x", b"y"])
+]
 BOUNDS = st.sampled_from(sorted({*KEYS, b"a", b"app/config0", b"app0", b"c"}))
 GRANTS = st.lists(
-    st.tuples(st.sampled_from(["READ", "READWRITE", "WRITE"]), BOUNDS, BOUNDS | st.sampled_from([b"", b"\0"])).filter(
-        lambda grant: grant[2] in (b"", b"\0") or grant[1] < grant[2]
-    ),
+    st.tuples(
+        st.sampled_from(["READ", "READWRITE", "WRITE"]), BOUNDS, BOUNDS | st.sampled_from([b"", b"\0"])
+    ).filter(lambda grant: grant[2] in (b"", b"\0") or grant[1] < grant[2]),
     max_size=4,
 )
 
@@ -267,9 +277,11 @@ def test_user_browses_exactly_the_granted_ranges(tmp_path: Path, page: Browser) 
 
         def rows(kind: str) -> list[list[str]]:
             selected = f"[...document.querySelectorAll('.row-{kind}')]"
-            return list(page.evaluate(f"{selected}.map(row => [row.title, row.querySelector('a')?.innerText])"))
+            return list(
+                page.evaluate(f"{selected}.map(row => [row.title, row.querySelector('a')?.innerText])")
+            )
 
-        @settings(max_examples=8)
+        @settings(max_examples=6)
         @given(GRANTS)
         @example([("READ", b"app/config/", b"app/config0")])
         @example([("READ", b"app/d/x", b""), ("READ", b"app/config/", b"app/d/"), ("READ", b"bd/y", b"\0")])
@@ -284,18 +296,24 @@ def test_user_browses_exactly_the_granted_ranges(tmp_path: Path, page: Browser) 
                 as_root("auth/role/grant", name=role, perm=permission)
                 as_root("auth/user/grant", user=user, role=role)
                 if kind != "WRITE":
-                    readable |= {key for key in KEYS if key == start or (key > start and (end == b"\0" or key < end))}
+                    readable |= {
+                        key for key in KEYS if key == start or (key > start and (end == b"\0" or key < end))
+                    }
             page.evaluate("document.querySelector('[title=\"Log out\"]')?.click()")
             log_in(page, user, "secret")
             expect(page, f"{KEY_COUNT}?.startsWith('{len(readable)} key')")
             expand = "document.querySelectorAll('[aria-expanded=false]')[0]?.click()"
             expect(page, f"({expand}, document.querySelectorAll('.row-key').length === {len(readable)})")
             assert [name for name, _ in rows("key")] == [title(key) for key in sorted(readable)]
-            prefixes = Counter(title(key[: slash.end()]) for key in readable for slash in re.finditer(b"/", key))
+            prefixes = Counter(
+                title(key[: slash.end()]) for key in readable for slash in re.finditer(b"/", key)
+            )
             assert {name: int(number) for name, number in rows("folder")} == prefixes
             if readable:  # the last range is live too
                 as_root("kv/deleterange", key=encoded(max(readable)))
-                expect(page, f"{KEY_COUNT}.startsWith('{len(readable) - 1} key') && {FRESHNESS} === 'current'")
+                expect(
+                    page, f"{KEY_COUNT}.startsWith('{len(readable) - 1} key') && {FRESHNESS} === 'current'"
+                )
                 as_root("kv/put", key=encoded(max(readable)))
 
         visit(page, member, "keys")

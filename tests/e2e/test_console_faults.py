@@ -54,7 +54,9 @@ _numbers = count(100)
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("faults"), 3, flags=["--enable-ui", "--enable-v2", *FLAGS]) as running:
+    with Cluster(
+        tmp_path_factory.mktemp("faults"), 3, flags=["--enable-ui", "--enable-v2", *FLAGS]
+    ) as running:
         yield running
 
 
@@ -110,12 +112,16 @@ def change_data(member: Member, view: str) -> str:
             call(member, "lease/grant", ID=number, TTL=3600)
             put(member, f"{marker}/{number:x}", "", lease=number)
         case "machines":
-            wait_until("an order", lambda: member.http("/v3/machine/call", order_request(marker, "tea", 1, 3600)))
+            wait_until(
+                "an order", lambda: member.http("/v3/machine/call", order_request(marker, "tea", 1, 3600))
+            )
     return marker
 
 
 @pytest.mark.parametrize("view", VIEWS)
-def test_view_agrees_with_the_api_or_is_marked_and_recovers(cluster: Cluster, page: Browser, view: str) -> None:
+def test_view_agrees_with_the_api_or_is_marked_and_recovers(
+    cluster: Cluster, page: Browser, view: str
+) -> None:
     fragment, without_quorum = VIEWS[view]
     cluster.wait_healthy()
     leader = cluster.leader()
@@ -125,7 +131,11 @@ def test_view_agrees_with_the_api_or_is_marked_and_recovers(cluster: Cluster, pa
         expect(page, f"{FRESHNESS} === 'current' && {VIEW_AND_PLAYER}.includes('{text}')", scaled(seconds))
 
     def expect_marked() -> None:
-        expect(page, f"{FRESHNESS} === 'stale' && document.getElementById('stale').innerText", scaled(STALE_SECONDS))
+        expect(
+            page,
+            f"{FRESHNESS} === 'stale' && document.getElementById('stale').innerText",
+            scaled(STALE_SECONDS),
+        )
         assert "Healthy" not in page.evaluate(TEXT)
 
     text = change_data(leader, view)
@@ -167,7 +177,9 @@ def test_keys_are_read_without_a_quorum_and_marked_as_possibly_stale(cluster: Cl
     expect(page, f"{FRESHNESS} === 'current'")
 
 
-def test_save_that_times_out_has_an_unknown_outcome_and_can_be_repeated(cluster: Cluster, page: Browser) -> None:
+def test_save_that_times_out_has_an_unknown_outcome_and_can_be_repeated(
+    cluster: Cluster, page: Browser
+) -> None:
     cluster.wait_healthy()
     leader = cluster.leader()
     first, second = (member for member in cluster.members if member is not leader)

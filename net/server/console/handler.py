@@ -94,7 +94,7 @@ class Console:
         """Return the response to a request under ``/ui``."""
         if not self._enabled:
             return plain_error(404, "404 page not found")
-        if request.path in ("/ui", "/ui/") or request.path in _scripts():
+        if request.path in ("/ui", "/ui/") or request.path.startswith(SCRIPTS_PATH):
             return self._document(world, request)
         if CONSOLE_HEADER not in request.headers:
             return plain_error(403, "this endpoint is internal to the console; open /ui")
@@ -140,7 +140,9 @@ class Console:
     def _document(self, world: World, request: Request) -> Response:
         if request.method not in ("GET", "HEAD"):
             return plain_error(405, "Method Not Allowed", [("Allow", "GET")])
-        if request.path in _scripts():
+        if request.path.startswith(SCRIPTS_PATH):
+            if request.path not in _scripts():
+                return plain_error(404, "404 page not found")
             javascript = ("Content-Type", "text/javascript; charset=utf-8")
             return Response(200, [javascript, *_PRIVATE], _scripts()[request.path])
         nonce = f"{world.rng.stream('secret/console').getrandbits(128):032x}"

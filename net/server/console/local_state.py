@@ -101,5 +101,7 @@ async def summarize_leases(node: Node, may_read: Callable[[bytes], bool], limit:
                 await trio.lowlevel.checkpoint()
         if len(readable) == len(keys):
             leases.append((lease.id, len(keys), min(keys, default=b"")))
-    listed = [ListedLease(str(lease_id), count, key) for lease_id, count, key in heapq.nsmallest(limit, leases)]
+    listed = [
+        ListedLease(str(lease_id), count, key) for lease_id, count, key in heapq.nsmallest(limit, leases)
+    ]
     return LeaseSummary(listed, len(leases), heapq.nsmallest(limit, names), len(names))

@@ -22,13 +22,15 @@ export class Conflict extends Error {
 export function showNotice(text, kind = "") {
   const dismiss = () => byId("notice").replaceChildren();
   clearTimeout(noticeTimer);
-  byId("notice").replaceChildren(h("p", { class: kind }, text, kind !== "good" && button("Dismiss", dismiss)));
+  byId("notice").replaceChildren(
+    h("p", { class: kind }, text, kind !== "good" && button("Dismiss", dismiss)),
+  );
   if (kind === "good") noticeTimer = setTimeout(dismiss, NOTICE_MS);
 }
 
 function describeError(action, error) {
   if (error.isDefinite) return `${action} failed: ${error.message}.`;
-  return `${action}: outcome unknown (${error.message}). The change may have been applied, or be applied later.`;
+  return `${action}: outcome unknown (${error.message}). It may have taken effect, or do so later.`;
 }
 
 /** Make a change that needs no dialog. `action` names it, as in "Promoting n4". */
@@ -60,7 +62,14 @@ function confirmationField(expected, submit) {
   }
   submit.disabled = true;
   const input = h("input", { autocomplete: "off", spellcheck: "false", oninput });
-  return h("label", {}, "This cannot be undone. Type ", h("b", { class: "mono" }, expected), " to confirm:", input);
+  return h(
+    "label",
+    {},
+    "This cannot be undone. Type ",
+    h("b", { class: "mono" }, expected),
+    " to confirm:",
+    input,
+  );
 }
 
 /**
@@ -85,7 +94,7 @@ export function changeInDialog({ title, content, label, action, act, confirmatio
   function report(error) {
     let text = describeError(action, error);
     if (hasUnknownAttempt && error.isDefinite) {
-      text = `${action}: outcome unknown for an earlier attempt. This attempt was rejected: ${error.message}.`;
+      text = `${action}: outcome unknown for an earlier attempt. This one was rejected: ${error.message}.`;
     }
     hasUnknownAttempt ||= !error.isDefinite;
     const kind = hasUnknownAttempt ? "warn" : "bad";
@@ -97,7 +106,9 @@ export function changeInDialog({ title, content, label, action, act, confirmatio
     event.preventDefault();
     if (isPending) return;
     isPending = true;
-    outcome.replaceChildren(h("p", { class: "quiet" }, `${action} ... Closing this dialog does not undo it.`));
+    outcome.replaceChildren(
+      h("p", { class: "quiet" }, `${action} ... Closing this dialog does not undo it.`),
+    );
     try {
       await act();
       if (isOpen()) dialog.close();

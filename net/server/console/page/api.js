@@ -114,7 +114,10 @@ export function callWithLeader(method, message, signal) {
 
 /** Yield the results of a streaming method once the stream has ended. Throws the stream's error, if any. */
 export async function* callStreaming(method, message, timeoutMs) {
-  const { blob } = await request(`/v3/${method}`, { body: JSON.stringify(message), bodyTimeoutMs: timeoutMs });
+  const { blob } = await request(`/v3/${method}`, {
+    body: JSON.stringify(message),
+    bodyTimeoutMs: timeoutMs,
+  });
   const reader = blob.stream().pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
   for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {

@@ -29,7 +29,7 @@ function editorFor(bytes) {
   return {
     text: escapeBytes(bytes, "\n\t"),
     encode: unescapeBytes,
-    hint: "The value is binary or has carriage returns. \\xNN stands for one byte, and \\x5c for a backslash.",
+    hint: "The value is binary or has carriage returns. \\xNN is one byte, and \\x5c is a backslash.",
   };
 }
 
@@ -77,7 +77,8 @@ export function editKey(kv) {
     // An earlier attempt with an unknown outcome may have stored the value.
     if (succeeded || (current && (current.value ?? "") === value)) return;
     expected = current;
-    if (!current) throw new Conflict("the key has been deleted", note("Save again to create it, without a lease."));
+    if (!current)
+      throw new Conflict("the key has been deleted", note("Save again to create it, without a lease."));
     throw new Conflict("the key has been modified", storedValue(current, "Save again to overwrite it."));
   }
 

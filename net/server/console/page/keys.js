@@ -101,11 +101,17 @@ class KeysView {
       if (key) this.tree.reveal(key);
     }
     const { store, doubt } = await openStore(signal);
-    const listings = await readIfChanged(store, previous?.listings, [api.name, prefix, this.tree.choice], () => {
-      return this.tree.load(prefix, (path, wanted) => api.list(store, path, wanted));
-    });
+    const listings = await readIfChanged(
+      store,
+      previous?.listings,
+      [api.name, prefix, this.tree.choice],
+      () => {
+        return this.tree.load(prefix, (path, wanted) => api.list(store, path, wanted));
+      },
+    );
     const isSameKey = previous?.place.api === api && previous.place.key === key;
-    const details = key && (await api.readKey(store, key, this.#revisions, isSameKey ? previous.details : null));
+    const details =
+      key && (await api.readKey(store, key, this.#revisions, isSameKey ? previous.details : null));
     return { place, store, listings, details, doubt: doubt || listings.doubt };
   }
 
@@ -122,7 +128,11 @@ class KeysView {
       total === 0 && emptyNote(place, store),
       this.tree.render(place.prefix, listings, wanted.key),
     );
-    const keyPanel = h("div", { class: "panel value", id: "value", tabindex: "-1" }, this.#renderKey(data, wanted));
+    const keyPanel = h(
+      "div",
+      { class: "panel value", id: "value", tabindex: "-1" },
+      this.#renderKey(data, wanted),
+    );
     return h("section", { class: wanted.key ? "split key-open" : "split" }, treePanel, keyPanel);
   }
 
@@ -130,7 +140,12 @@ class KeysView {
     if (!wanted.key) return note("Select a key to see its value, history and lease.");
     const back = h("a", { class: "back", href: linkToPlace({ key: "" }) }, "Back to keys");
     if (wanted.key !== place.key || wanted.api !== place.api) return [note("Loading ..."), back];
-    const header = h("header", { class: "row between" }, h("h2", { class: "mono" }, escapeBytes(place.key)), back);
+    const header = h(
+      "header",
+      { class: "row between" },
+      h("h2", { class: "mono" }, escapeBytes(place.key)),
+      back,
+    );
     return [header, place.api.renderKey(details, () => this.#showOlder())];
   }
 

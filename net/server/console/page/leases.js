@@ -63,7 +63,8 @@ function queueCard({ name, kvs, count: contenders }, times) {
   const attributes = { class: "card contest", "data-contest": escapeBytes(name) };
   const link = h("a", { href: linkTo("keys", { prefix: `${name}/` }) }, escapeBytes(name || "/"));
   const title = h("h3", { class: "mono" }, link);
-  if (!kvs) return h("article", attributes, title, note("The holder is unknown: you may not read all of its keys."));
+  if (!kvs)
+    return h("article", attributes, title, note("The holder is unknown: you may not read all of its keys."));
   const [holder, ...waiters] = kvs;
   const isElection = kvs.some((kv) => kv.value);
   const release = h("span", { class: "quiet" }, releaseNote(holder, times));
@@ -129,9 +130,17 @@ function render({ reading, times, limit, isPartial }, showMore) {
   }
 
   const cards = queues.map((queue) => queueCard(queue, times));
-  const noCards = [`There are no locks or elections${scope}. Try: `, h("code", {}, "tercetctl lock demo"), "."];
+  const noCards = [
+    `There are no locks or elections${scope}. Try: `,
+    h("code", {}, "tercetctl lock demo"),
+    ".",
+  ];
   const rows = leases.map((lease) => leaseRow(lease, times));
-  const leaseTable = h("div", { class: "panel scroll" }, table(["Lease", "Expires in, unless renewed", "Keys", ""], rows));
+  const leaseTable = h(
+    "div",
+    { class: "panel scroll" },
+    table(["Lease", "Expires in, unless renewed", "Keys", ""], rows),
+  );
   return [
     h("h1", {}, "Locks and elections"),
     cards.length ? h("section", { class: "cards" }, cards) : h("p", { class: "quiet panel" }, noCards),

@@ -84,14 +84,16 @@ function pathOf(points, values, top) {
   return commands.join("");
 }
 
-/** Return a chart. Each of `lines` is `{label, valueAt}`, where `valueAt` maps a point to a number or null. */
+/** Return a chart. Each line is `{label, valueAt}`, where `valueAt` maps a point to a number or null. */
 function chart(points, { name, title, format, lines }) {
   const series = lines.map((line) => points.map(line.valueAt));
   const highest = Math.max(0, ...series.flat());
   const unit = 10 ** Math.floor(Math.log10(highest || 1));
   const top = unit * [1, 2, 5, 10].find((factor) => factor * unit >= highest);
   const colorOf = (index) => `series-${index % COLORS}`;
-  const paths = series.map((values, index) => h("path", { d: pathOf(points, values, top), class: colorOf(index) }));
+  const paths = series.map((values, index) =>
+    h("path", { d: pathOf(points, values, top), class: colorOf(index) }),
+  );
   const legend = lines.map(({ label }, index) => {
     const last = series[index].at(-1);
     const value = h("b", {}, last === null ? "–" : format(last));
@@ -137,7 +139,12 @@ export function loadCharts(history, members, isStale) {
     "section",
     { class: "charts", id: "load", "aria-label": "Load" },
     chart(points, { name: "rate", title: "Requests", format: perSecond, lines: rates }),
-    chart(points, { name: "latency", title: "Request latency", format: elapsed, lines: [50, 90, 99].map(latency) }),
+    chart(points, {
+      name: "latency",
+      title: "Request latency",
+      format: elapsed,
+      lines: [50, 90, 99].map(latency),
+    }),
     chart(points, { name: "fsync", title: "WAL fsync, mean", format: elapsed, lines: fsyncs }),
     chart(points, { name: "lag", title: "Event loop lag, p99", format: elapsed, lines: lags }),
   );

@@ -95,7 +95,10 @@ class MachinesView {
     const title = h("h1", {}, "State machines");
     if (!machines.length) {
       const flag = h("code", {}, "--machine FILE.py:CLASS");
-      return [title, h("p", { class: "quiet panel" }, "There are no state machines. Start the members with ", flag, ".")];
+      return [
+        title,
+        h("p", { class: "quiet panel" }, "There are no state machines. Start the members with ", flag, "."),
+      ];
     }
     const buttons = machines.map((machine) => machineButton(machine, chosen));
     const problem = `The class on this member cannot be activated: ${chosen?.problem}`;

@@ -51,7 +51,9 @@ function stateFacts(member, status) {
 }
 
 function requestLeadership(member) {
-  change(`Asking the leader to hand over to ${nameOf(member)}`, () => request("/ui/lead", { body: member.id }));
+  change(`Asking the leader to hand over to ${nameOf(member)}`, () =>
+    request("/ui/lead", { body: member.id }),
+  );
 }
 
 function promote(member) {
@@ -96,10 +98,17 @@ function memberCard(member, status) {
   const badge = h("span", { class: `badge ${role}` }, role === "leader" ? "♛ leader" : role);
   const here = member.id === status.responder && h("span", { class: "here" }, "serves this page");
   const advice = "This member is unreachable. If it does not recover, check its log and replace it.";
-  const alarms = member.alarms.map((alarm) => h("p", { class: "alarm" }, h("b", {}, alarm), " ", ALARMS[alarm]));
+  const alarms = member.alarms.map((alarm) =>
+    h("p", { class: "alarm" }, h("b", {}, alarm), " ", ALARMS[alarm]),
+  );
   return h(
     "article",
-    { id: `member-${member.id}`, class: `card member ${role}`, "data-member": nameOf(member), "data-role": role },
+    {
+      id: `member-${member.id}`,
+      class: `card member ${role}`,
+      "data-member": nameOf(member),
+      "data-role": role,
+    },
     h("header", {}, h("h3", {}, member.name || "not started yet"), badge),
     h("p", { class: "mono quiet" }, member.client_urls[0] ?? member.peer_urls[0], here),
     member.state ? stateFacts(member, status) : h("p", {}, advice),
@@ -125,9 +134,12 @@ function severityOf(status) {
 }
 
 function summary(status, isStale) {
-  const responder = status.members.find((member) => member.id === status.responder) ?? { id: status.responder };
+  const responder = status.members.find((member) => member.id === status.responder) ?? {
+    id: status.responder,
+  };
   const term = status.leader ? `term ${status.term}` : "no leader";
-  const details = `As seen from ${nameOf(responder)} · ${plural(status.members.length, "member")} · ${term}`;
+  const members = plural(status.members.length, "member");
+  const details = `As seen from ${nameOf(responder)} · ${members} · ${term}`;
   return h(
     "section",
     { class: `summary ${isStale ? "unknown" : severityOf(status)}`, id: "summary" },
@@ -137,7 +149,9 @@ function summary(status, isStale) {
 }
 
 function eventList(events) {
-  const items = events.map(({ time, text, kind }) => h("li", { class: kind }, h("time", {}, timeOfDay(time)), text));
+  const items = events.map(({ time, text, kind }) =>
+    h("li", { class: kind }, h("time", {}, timeOfDay(time)), text),
+  );
   const snapshot = button("Take a snapshot", () => save("Saving the snapshot", saveSnapshot));
   const empty = note("No events yet. Membership, leader and alarm changes appear here.");
   return h(

@@ -11,7 +11,7 @@ const NO_CONTENT = 204;
 /** The player opens at its last step if the URL names a later one. */
 const LAST_STEP = "#999999999";
 
-/** Return a blob URL for the player. Its scripts get this page's nonce, which the security policy requires. */
+/** Return the player's blob URL. Its scripts get this page's nonce, as the security policy demands. */
 async function addressOfPlayer(blob) {
   const player = new DOMParser().parseFromString(await blob.text(), "text/html");
   const { nonce } = document.querySelector("script");
@@ -54,7 +54,9 @@ export function openRaft({ signal }) {
       return { address, mark: headers.get("X-Tercet-Mark") };
     }
     const mark = previous?.mark ?? "";
-    const { status, headers, blob } = await request(`/ui/raft/view?since=${encodeURIComponent(mark)}`, { signal });
+    const { status, headers, blob } = await request(`/ui/raft/view?since=${encodeURIComponent(mark)}`, {
+      signal,
+    });
     if (status === NO_CONTENT) return { address, mark };
     const view = JSON.parse(await blob.text());
     const player = byId("player")?.contentWindow.tercet;

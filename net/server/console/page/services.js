@@ -84,7 +84,8 @@ async function readRegistry(store) {
 /** `totalWeight` is null if it is unknown. */
 function instanceRow(entry, totalWeight) {
   const address = h("td", { class: "mono" }, abbreviate(entry.address, 200));
-  if (entry.problem) return h("tr", {}, address, h("td", { colspan: 3, class: "warn" }, `Skipped: ${entry.problem}.`));
+  if (entry.problem)
+    return h("tr", {}, address, h("td", { colspan: 3, class: "warn" }, `Skipped: ${entry.problem}.`));
   const weight = [`Weight ${entry.weight}`];
   if (totalWeight !== null) {
     const percent = (100 * entry.weight) / totalWeight;
@@ -122,7 +123,13 @@ function servicePanel(name, entries, isComplete) {
 }
 
 function introduction({ services, gap }) {
-  if (gap) return h("p", { class: "alarm" }, h("b", {}, "Incomplete: "), `${gap} The shares of traffic are unknown.`);
+  if (gap)
+    return h(
+      "p",
+      { class: "alarm" },
+      h("b", {}, "Incomplete: "),
+      `${gap} The shares of traffic are unknown.`,
+    );
   if (!services.size) {
     const command = h("code", {}, "tercetctl register web 127.0.0.1:8080");
     return h("p", { class: "quiet panel" }, "There are no services. Try: ", command, ".");

@@ -33,6 +33,7 @@ export class Store {
   rangesOf(prefix) {
     const prefixEnd = endOfPrefix(prefix);
     const clipped = this.grants.map(({ start, end }) => ({
+      // biome-ignore lint/complexity/useMathMinMax: these are strings
       start: start > prefix ? start : prefix,
       end: end !== UNBOUNDED && isBefore(end, prefixEnd) ? end : prefixEnd,
     }));

@@ -56,7 +56,7 @@ function barRow(bar, measure, total, kind) {
     h("small", {}, bar.detail),
   );
   const figure = h("span", {}, `${measure.format(value)} `, h("small", {}, `${Math.round(percent)}%`));
-    return h("li", { class: kind }, name, figure, meter(percent));
+  return h("li", { class: kind }, name, figure, meter(percent));
 }
 
 /** Return a bar chart. The full width stands for the cluster's total. */
@@ -127,8 +127,14 @@ function render({ response, requestedAt }) {
   const { members, total } = response;
   const responded = members.filter((member) => !member.error).length;
   const scope = `The minute before ${timeOfDay(requestedAt)}, ${responded} of ${members.length} members`;
-  const summary = `${scope}: about ${plural(requestsOf(total), "request")} and ${size(trafficBytesOf(total))}`;
-  const title = h("div", { class: "row between" }, h("h1", {}, "Busiest clients and prefixes"), note(summary));
+  const requests = plural(requestsOf(total), "request");
+  const summary = `${scope}: about ${requests} and ${size(trafficBytesOf(total))}`;
+  const title = h(
+    "div",
+    { class: "row between" },
+    h("h1", {}, "Busiest clients and prefixes"),
+    note(summary),
+  );
   const clients = (response.clients ?? []).map(clientBar);
   const prefixes = (response.prefixes ?? []).map(prefixBar);
   const charts = [

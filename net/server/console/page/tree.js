@@ -176,7 +176,8 @@ export class Tree {
       else if (row.isDirectory) this.#activate(row);
     } else if (event.key === "ArrowLeft") {
       if (row.isOpen) this.#activate(row);
-      else if (row.depth) this.#moveTo(this.#rows.findLastIndex((other, at) => at < index && other.depth < row.depth));
+      else if (row.depth)
+        this.#moveTo(this.#rows.findLastIndex((other, at) => at < index && other.depth < row.depth));
     } else {
       return;
     }

@@ -111,7 +111,9 @@ async function readKey(store, key, revisions, previous) {
   if (!head) return { key, isReadable, kv: null, longerKeys: await store.count(key) };
   const isUnchanged = previous?.kv?.mod_revision === head.mod_revision;
   const kv = isUnchanged ? previous.kv : await store.get(key);
-  const display = isUnchanged ? previous.display : new ValueDisplay(bytesOf(kv.value), previous?.display?.preferred);
+  const display = isUnchanged
+    ? previous.display
+    : new ValueDisplay(bytesOf(kv.value), previous?.display?.preferred);
   const history = await readHistory(store, kv, revisions, previous?.history ?? []);
   return { key, kv, display, history, lease: await describeLease(store, kv.lease) };
 }

@@ -57,7 +57,9 @@ function hexDump(bytes) {
     const digits = Array.from(part, hexOfByte);
     const left = digits.slice(0, 8).join(" ").padEnd(23);
     const right = digits.slice(8).join(" ").padEnd(23);
-    lines.push(`${offset.toString(16).padStart(8, "0")}  ${left}  ${right}  ${part.replace(/[^ -~]/g, "·")}`);
+    const position = offset.toString(16).padStart(8, "0");
+    const characters = part.replace(/[^ -~]/g, "·");
+    lines.push(`${position}  ${left}  ${right}  ${characters}`);
   }
   return lines.join("\n");
 }
