@@ -155,6 +155,38 @@ def test_conflict_keeps_the_typed_text_and_the_line_endings(member: Member, page
     assert stored(member, "shared") == b"mine\r\n"
 
 
+def test_new_key_does_not_replace_an_existing_one(member: Member, page: Browser) -> None:
+    put(member, "new/taken", "")
+    visit(page, member, "keys?prefix=new/")
+    allow_changes(page)
+    click(page, "New key")
+    page.type("taken")
+    page.press("Enter")
+    expect_text(page, "Creating the key failed: the key already exists", OUTCOME)
+    page.type("\\xff")
+    page.press("Enter")
+    expect(page, "location.hash === '#keys?prefix=new/&key=new/taken%FF'")
+    assert stored(member, b"new/taken\xff") == b""
+
+
+def test_typed_text_survives_a_new_login(tmp_path: Path, page: Browser) -> None:
+    with Cluster(tmp_path, 1, flags=FLAGS) as cluster:
+        (member,) = cluster.members
+        put(member, "key", "old")
+        call(member, "auth/user/add", name="root", password="secret")
+        call(member, "auth/user/grant", user="root", role="root")
+        call(member, "auth/enable")
+        visit(page, member, "keys?key=key")
+        log_in(page, "root", "secret")
+        allow_changes(page)
+        click(page, "Edit")
+        replace_text(page, "typed")
+        page.evaluate("import('/ui/scripts/session.js').then(module => { module.session.token = 'old.1'; })")
+        log_in(page, "root", "secret")
+        click(page, "Save")
+        expect(page, f"{CONTENT} === 'typed'")
+
+
 def test_election_leader_is_found_among_more_leases_than_are_shown(member: Member, page: Browser) -> None:
     largest = 2**63 - 1
     for lease in (*range(1, 301), largest):
@@ -165,7 +197,7 @@ def test_election_leader_is_found_among_more_leases_than_are_shown(member: Membe
     visit(page, member, "leases")
     expect_text(page, "Leader: first")
     assert page.evaluate("document.querySelector('[data-contest=election] .queue').innerText") == "second"
-    for text in ("Held by lease 7fffffffffffffff", "301 leases", "The first 25 of 301"):
+    for text in ("Held by lease 7fffffffffffffff", "Leases 301", "The first 25 of 301"):
         assert text in page.evaluate(TEXT)
 
 

@@ -1,6 +1,6 @@
-"""What the console reads from the serving member's own state, which needs no quorum.
+"""The console's reads of the serving member's own state, which need no quorum.
 
-etcd's API tells a user's permissions only through the log, and finds the locks and elections only with one
+etcd's API reports a user's permissions only through the log, and finds the locks and elections only with one
 request per lease. IDs, revisions and indexes are decimal strings, because JavaScript's numbers have 53 bits.
 """
 
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -29,7 +30,7 @@ _VISITS_PER_STEP: Final = 1000
 
 
 class ReadStatus(msgspec.Struct):
-    """What the page must know before it reads the member's data."""
+    """The member's position and the user's permissions, which the page loads before any data."""
 
     is_current: bool  # whether the state includes every write that was acknowledged before the request
     revision: str
@@ -59,13 +60,11 @@ async def confirm_state(clock: Clock, node: Node) -> bool:
     """Wait until the node has applied all acknowledged writes. Return False if no quorum confirms that."""
     if not node.leader_id:
         return False
-    with clock.timeout(CONFIRM_SECONDS):
-        try:
-            await wait_for(node.read_index)
-        except RpcError:
-            return False
-        return True
-    return False
+    is_confirmed = False
+    with clock.timeout(CONFIRM_SECONDS), suppress(RpcError):
+        await wait_for(node.read_index)
+        is_confirmed = True
+    return is_confirmed
 
 
 def read_status(node: Node, user: str, *, is_current: bool, has_v2: bool) -> ReadStatus:

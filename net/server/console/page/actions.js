@@ -3,9 +3,14 @@
 
 import { button, byId, h } from "./dom.js";
 import { refresh } from "./screen.js";
+import { session } from "./session.js";
 
 const NOTICE_MS = 6000;
 let noticeTimer = 0;
+/** The user who opened the dialog. */
+let dialogOwner = "";
+/** Whether the dialog is hidden until the next login. */
+let isDialogSuspended = false;
 
 /** A change that has had no effect, because the data is not what the user saw. */
 export class Conflict extends Error {
@@ -56,6 +61,25 @@ export async function save(action, act) {
   }
 }
 
+function discardDialog() {
+  isDialogSuspended = false;
+  byId("dialog").close();
+  byId("dialog").replaceChildren();
+}
+
+/** Hide the dialog during a login, and show it again, with its text, if the same user logs in. */
+export function adaptDialogToSession() {
+  const dialog = byId("dialog");
+  if (session.needsLogin) {
+    isDialogSuspended = dialog.open;
+    dialog.close();
+  } else if (isDialogSuspended) {
+    isDialogSuspended = false;
+    if (dialogOwner === "" || dialogOwner === session.user) dialog.showModal();
+    else discardDialog();
+  }
+}
+
 function confirmationField(expected, submit) {
   function oninput(event) {
     submit.disabled = event.target.value !== expected;
@@ -79,7 +103,7 @@ function confirmationField(expected, submit) {
  * @param {*} options.content The dialog's text and fields.
  * @param {string} options.label Of the submit button.
  * @param {string} options.action As for `change`.
- * @param {() => Promise<*>} options.act Makes the change. The user may repeat it.
+ * @param {(hasUnknownAttempt: boolean) => Promise<*>} options.act Makes the change. The user may repeat it.
  * @param {string} [options.confirmation] What the user must type, for an irreversible change.
  */
 export function changeInDialog({ title, content, label, action, act, confirmation }) {
@@ -88,8 +112,6 @@ export function changeInDialog({ title, content, label, action, act, confirmatio
   const outcome = h("div", { id: "outcome", role: "alert" });
   let isPending = false;
   let hasUnknownAttempt = false;
-  // The user can close the dialog, and open another, while a request is pending.
-  const isOpen = () => dialog.open && outcome.isConnected;
 
   function report(error) {
     let text = describeError(action, error);
@@ -98,8 +120,9 @@ export function changeInDialog({ title, content, label, action, act, confirmatio
     }
     hasUnknownAttempt ||= !error.isDefinite;
     const kind = hasUnknownAttempt ? "warn" : "bad";
-    if (isOpen()) outcome.replaceChildren(h("p", { class: kind }, text), error.details ?? "");
-    else showNotice(text, kind);
+    outcome.replaceChildren(h("p", { class: kind }, text), error.details ?? "");
+    // The user can close the dialog, and open another, while a request is pending.
+    if (!dialog.open || !outcome.isConnected) showNotice(text, kind);
   }
 
   async function onsubmit(event) {
@@ -110,8 +133,8 @@ export function changeInDialog({ title, content, label, action, act, confirmatio
       h("p", { class: "quiet" }, `${action} ... Closing this dialog does not undo it.`),
     );
     try {
-      await act();
-      if (isOpen()) dialog.close();
+      await act(hasUnknownAttempt);
+      if (outcome.isConnected) discardDialog();
       showNotice(`${action} succeeded.`, "good");
     } catch (error) {
       report(error);
@@ -125,5 +148,6 @@ export function changeInDialog({ title, content, label, action, act, confirmatio
   const proof = confirmation ? confirmationField(confirmation, submit) : null;
   const buttons = h("div", { class: "row end" }, close, submit);
   dialog.replaceChildren(h("form", { onsubmit }, heading, content, proof, outcome, buttons));
+  dialogOwner = session.user;
   dialog.showModal();
 }

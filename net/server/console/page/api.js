@@ -106,7 +106,7 @@ export function call(method, message, signal) {
   return requestJson(`/v3/${method}`, { body: JSON.stringify(message), signal });
 }
 
-/** Like `call`, but a member without a leader rejects the call at once, with a definite error. */
+/** Like `call`, but a member without a leader rejects the call immediately, with a definite error. */
 export function callWithLeader(method, message, signal) {
   const headers = { "Grpc-Metadata-hasleader": "true" };
   return requestJson(`/v3/${method}`, { body: JSON.stringify(message), signal, headers });

@@ -65,7 +65,7 @@ function patchChildren(parent, wantedNodes) {
 }
 
 /**
- * Give `parent` these children. A node with the same position, tag and ID is updated in place, which keeps
+ * Give `parent` these children. A node with the same position, tag and ID is reused, which keeps
  * the focus, the selection, typed text and scroll positions. If the focused element is removed, the focus
  * moves to its replacement or to the surrounding region.
  */

@@ -91,7 +91,7 @@ export function editKey(kv) {
   });
 }
 
-/** Ask for confirmation, and delete the key of a `KeyValue`. */
+/** After a confirmation, delete the key of a `KeyValue`. */
 export function deleteKey(kv) {
   let expected = kv;
 
@@ -119,11 +119,12 @@ export function createKey(prefix) {
   name.value = escapeBytes(prefix);
   const area = valueField("");
 
-  async function act() {
+  async function act(hasUnknownAttempt) {
     const key = unescapeBytes(name.value);
     const put = { key: btoa(key), value: btoa(encodeText(area.value)) };
     const { succeeded, current } = await applyIfUnchanged(put.key, null, { request_put: put });
-    if (!succeeded && (current.value ?? "") !== put.value) {
+    const wasCreatedEarlier = hasUnknownAttempt && (current?.value ?? "") === put.value;
+    if (!succeeded && !wasCreatedEarlier) {
       throw new Conflict("the key already exists", storedValue(current, "Choose another name."));
     }
     location.hash = linkTo("keys", { prefix: key.startsWith(prefix) ? prefix : "", key });

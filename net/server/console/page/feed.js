@@ -27,7 +27,7 @@ export class Feed {
   /**
    * Start to load.
    * @param {(previous: ?object, signal: AbortSignal) => Promise<object>} load Returns the data. If the data
-   *   may be stale, its field `doubt` says why. `previous` is null after an error, because the member may
+   *   may be stale, its field `doubt` has the reason. `previous` is null after an error, because the member may
    *   have restarted with other data.
    * @param {number} intervalMs From the start of one load to the next; at most 2000.
    * @param {AbortSignal} signal Stops the feed.
@@ -36,7 +36,7 @@ export class Feed {
     this.#run(load, intervalMs, signal);
   }
 
-  /** A sentence that says why the data may not be current; "" if it is current. */
+  /** A sentence that explains why the data may not be current; "" if it is current. */
   get staleness() {
     if (this.error) return `The last request failed: ${this.error.message}. Retrying.`;
     const isSilent = Date.now() - this.#receivedAt > SILENCE_MS;

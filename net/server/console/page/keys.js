@@ -50,12 +50,11 @@ function apiSwitch(current) {
 }
 
 function toolbar({ api, prefix }, store) {
-  const label = "Go to a key or prefix/";
   const field = { id: "goto", type: "search", autocomplete: "off", spellcheck: "false" };
   return h(
     "form",
     { class: "row", onsubmit: goToTypedName },
-    h("input", { ...field, placeholder: label, "aria-label": label }),
+    h("input", { ...field, placeholder: "Key or prefix/", "aria-label": "Go to a key or a prefix" }),
     store.hasV2 && apiSwitch(api),
     session.allowsChanges && api === v3 && button("New key", () => createKey(prefix), { id: "create" }),
   );

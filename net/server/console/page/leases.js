@@ -6,7 +6,7 @@ import { callWithLeader, mapConcurrently, requestJson } from "./api.js";
 import { abbreviate, bytesOf, endOfPrefix, escapeBytes } from "./bytes.js";
 import { button, h, meter, note, table } from "./dom.js";
 import { Feed } from "./feed.js";
-import { count, duration, hexadecimal, plural } from "./format.js";
+import { count, duration, hexadecimal } from "./format.js";
 import { linkTo } from "./route.js";
 import { refresh } from "./screen.js";
 import { session } from "./session.js";
@@ -145,7 +145,7 @@ function render({ reading, times, limit, isPartial }, showMore) {
     h("h1", {}, "Locks and elections"),
     cards.length ? h("section", { class: "cards" }, cards) : h("p", { class: "quiet panel" }, noCards),
     rest(queue_count),
-    h("h1", {}, "Leases ", h("small", { id: "lease-count" }, plural(lease_count, "lease"), scope)),
+    h("h1", {}, "Leases ", h("small", {}, count(lease_count), scope)),
     rows.length > 0 && leaseTable,
     rest(lease_count),
   ];

@@ -1,5 +1,6 @@
 // The page's shell: it opens the view that the URL names, and has the controls and the keyboard shortcuts.
 
+import { adaptDialogToSession } from "./actions.js";
 import { followCluster } from "./cluster.js";
 import { button, byId, h, patch } from "./dom.js";
 import { openKeys } from "./keys.js";
@@ -74,6 +75,7 @@ function openSession() {
   sessionEnd.abort();
   sessionEnd = new AbortController();
   clusterFeed = followCluster(sessionEnd.signal);
+  adaptDialogToSession();
   drawControls();
   openView();
 }

@@ -51,7 +51,7 @@ function stateFacts(member, status) {
 }
 
 function requestLeadership(member) {
-  change(`Asking the leader to hand over to ${nameOf(member)}`, () =>
+  change(`Requesting a leadership transfer to ${nameOf(member)}`, () =>
     request("/ui/lead", { body: member.id }),
   );
 }

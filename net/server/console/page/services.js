@@ -65,7 +65,7 @@ function parseEntry(kv) {
   return { ...entry, problem: "the value is not a weight from 1 to 255, or JSON with a weight and tags" };
 }
 
-/** Return the entries by service, and a `gap` that says why some may be missing, or "". */
+/** Return the entries by service, and a `gap` that explains why some may be missing, or "". */
 async function readRegistry(store) {
   const entries = [];
   let gap = store.coversPrefix(PREFIX) ? "" : `Your roles do not allow you to read all of ${PREFIX}.`;

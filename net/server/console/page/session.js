@@ -19,7 +19,7 @@ export function startSession(user, token) {
   session.onChange();
 }
 
-/** Discard the token and ask for a login. */
+/** Discard the token and require a login. */
 export function endSession() {
   if (session.needsLogin) return;
   sessionStorage.clear();
