@@ -19,7 +19,7 @@ from tercet.sim.cluster import member_names
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import LEADER, Fault
 from tercet.sim.faults.knobs import KNOBS
-from tercet.sim.faults.triggers import SELF
+from tercet.sim.faults.triggers import OTHER, SELF
 from tercet.sim.violation import Checker
 
 from .plan import Plan, RunResult, without_impossible_faults
@@ -74,8 +74,18 @@ def _slow_restarts(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fa
     return [Fault(at, "slow-disk", 3400, (nodes[0],), rng.choice((200, 500))), *kills]
 
 
+def _early_change(rng: random.Random, nodes: Sequence[str], at: int) -> list[Fault]:
+    """Add a member right after an election, while slow disks delay the new leader's first commit."""
+    return [
+        *(Fault(at, "slow-disk", 2000, (name,), 100) for name in nodes),
+        Fault(at, "move-leader", 0, (OTHER,), event="entry appended"),
+        Fault(at, "grow", 2000, (), 1, event="leader elected", lag=rng.randint(0, 60)),
+    ]
+
+
 _SCENARIOS: Final[Mapping[str, Scenario]] = {
     **SCENARIOS,
+    "early-change": _early_change,
     "long-stale-log": _long_stale_log,
     "lost-acknowledgments": _lost_acknowledgments,
     "paused-leader": _paused_leader,
@@ -88,7 +98,7 @@ _BY_RULE: Final[Mapping[str, tuple[str, ...]]] = {
     "commit": ("lost-acknowledgments", "commit-lag", "long-stale-log"),
     "election": ("unapplied-change", "split-vote"),
     "leader lease": ("stale-reader", "rolling-crash"),
-    "membership": ("membership-churn", "commit-lag"),
+    "membership": ("early-change", "membership-churn", "commit-lag"),
     "read": ("paused-leader", "stale-leader", "commit-lag"),
     "read linearizability": ("paused-leader", "commit-lag"),
     "snapshot": ("two-snapshots", "left-behind"),
@@ -174,12 +184,15 @@ def _with_scenario(original: Plan, scenario: str, rng: random.Random) -> Plan:
     knobs = knobs_for_faults(faults, (scenario,))
     knobs["election_timeout_ms"] = KNOBS["election_timeout_ms"][0]
     knobs["limits.max_append_entries"] = 1  # so that a follower acknowledges each entry separately
+    workloads = ["register"]
+    if any(fault.kind == "grow" for fault in faults):
+        workloads.append("members")  # without its settings, a young cluster may reject every change
     plan = Plan(
         seed=original.seed,
         nodes=original.nodes,
         seconds=_SECONDS,
         clients=rng.choice((4, 8)),
-        workloads=("register",),
+        workloads=tuple(workloads),
         pause_ms=rng.choice((200, 600)),
         schedule=tuple(sorted(faults, key=lambda fault: fault.at)),
         knobs=knobs,

@@ -73,5 +73,5 @@ async def run_revoked_reads(feature: FeatureClient) -> None:
     if enabled and status != (True, revision + 1):
         raise Indeterminate("another client changed users or temporarily disabled authentication")
     leaked = [response for response in responses if enabled and _SECRET.decode() in repr(response)]
-    text = f"user {admin.user} read a value that was written after its permission was revoked: {leaked}"
+    text = f"user {admin.user} read a value that was written after its permission was revoked"
     feature.check(not leaked, text, violates="no reads after revocation")
