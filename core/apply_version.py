@@ -27,7 +27,7 @@ __all__ = [
     "encode_activation",
 ]  # fmt: skip
 
-#: The version of an empty log, and of data imported from etcd. Only development builds had lower ones.
+#: The version of an empty log, and of data imported from etcd.
 INITIAL: Final = 3
 #: The versions that this build can apply. docs/operations.md lists what each one changed.
 SUPPORTED: Final = range(INITIAL, INITIAL + 1)

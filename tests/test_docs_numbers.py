@@ -1,0 +1,258 @@
+"""Check the numbers in the prose of the documentation against the constants from which they come.
+
+Each function below returns phrases of one page, formatted from the code. The page must contain each of them,
+apart from line breaks. ``test_docs.py`` checks the tables that have a "Value" column.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from tercet.core.mvcc import changelog, chunks, incremental, range_counts
+from tercet.core.raft.state import Config
+from tercet.core.wire import peer
+from tercet.core.wire.http2.limits import Http2Limits
+from tercet.jepsen_like.campaign import plan
+from tercet.net import connection_limits, member, process, request_memory, response_memory, work_budget
+from tercet.net.auth import jwt, passwords
+from tercet.net.background import corruption_check, lease_expiry
+from tercet.net.client.rpc import batcher
+from tercet.net.config import MemberConfig, SharedLimits
+from tercet.net.node import persist, read_index
+from tercet.net.node.node import Limits
+from tercet.net.peers import pings, snapshot_send, transport
+from tercet.net.peers import server as peer_server
+from tercet.net.real import backend, poller
+from tercet.net.server import limits as server_limits
+from tercet.net.server import read_scheduler
+from tercet.net.server.grpc import connection, large_requests
+from tercet.net.server.http import protocol, uploads
+from tercet.net.server.services import (
+    auth,
+    cluster,
+    declare,
+    dispatch,
+    machine_export,
+    range_stream,
+    snapshots,
+    traffic,
+    watch,
+    watch_hub,
+    watcher,
+    write_queue,
+)
+from tercet.net.server.traffic import keys, monitor, sampler, summary
+from tercet.net.statemachine import requests
+from tercet.net.storage import committer, defrag_schedule, quota, record_chunks
+from tercet.net.telemetry import log_queue, trace_writer
+from tercet.sim import run, simulation
+from tercet.sim.world import backend as simulated_backend
+
+DOCS = Path(__file__).parent.parent / "docs"
+MEMBER = MemberConfig()
+SHARED = SharedLimits()
+HTTP2 = Http2Limits()
+NODE = Limits(request_timeout=7.0, max_request_bytes=MEMBER.max_request_bytes)
+
+
+def size(byte_count: int) -> str:
+    """Format a size in the largest unit that it fills, such as "24 MiB"."""
+    for unit, unit_bytes in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
+        if byte_count >= unit_bytes:
+            return f"{byte_count / unit_bytes:g} {unit}"
+    return f"{byte_count} bytes"
+
+
+def seconds(duration: float) -> str:
+    return f"{duration:g} s"
+
+
+def milliseconds(duration: float) -> str:
+    """Format a duration that is given in seconds, such as "100 ms"."""
+    return f"{duration * 1000:g} ms"
+
+
+def limits_phrases() -> list[str]:
+    stall = response_memory.STALL_SECONDS
+    stall_check = stall / response_memory.CHECKS
+    burst = stall + response_memory._CREDIT_CHECKS * stall_check
+    progress = size(response_memory.PROGRESS_BYTES)
+    window = HTTP2.initial_window
+    windows = [size(window * large_requests.WINDOW_GROWTH**step) for step in range(4)]
+    grace = range_stream._GRACE_SECONDS
+    return [
+        f"{connection_limits.CLIENTS_MAX:,}, and {connection_limits.SCRAPERS_MAX} for metrics",
+        f"{HTTP2.max_streams:,} per connection, {watch._MAX_WATCHES:,} per stream",
+        f"{milliseconds(work_budget.SLICE_SECONDS)} per iteration",
+        f"Queued expensive requests | {size(read_scheduler.QUEUED_BYTES_MAX)} |",
+        f"| {declare.CALLS_MAX:,} ({auth._PASSWORD_CALLS_MAX:,} with a password)",
+        f"with a password), {size(dispatch.REQUEST_BYTES_MAX)} |",
+        f"exports of state machines | {snapshots.VIEWS_MAX}, {machine_export.EXPORTS_MAX} |",
+        f"(#writes) | {size(write_queue.QUEUED_BYTES_MAX)} |",
+        f"(#requests-and-proposals) | {size(NODE.waiting_bytes)} |",
+        f"not applied | {NODE.apply_gap:,} |",
+        f"Calls to the leader | {SHARED.peer_calls} per method",
+        f"wait for the leader | {SHARED.pending_renewals:,} |",
+        f"{SHARED.watcher_events:,} queued events",
+        f"Password hashing | {passwords._CONCURRENT_HASHES} at a time",
+        f"v2 passwords | {jwt._CACHE_MAX:,} each",
+        f"commands and queries | {size(requests.QUEUED_BYTES_MAX)} each",
+        f"entries ({MEMBER.snapshot_count:,}) or {size(committer.RELEASE_BYTES)}",
+        f"`--quota-backend-bytes` ({size(quota.DEFAULT_QUOTA_BYTES)})",
+        f"rejected when {quota._V2_SHARE:.0%} of it",
+        f"the quota plus {size(backend._HEAP_BYTES + 2 * backend._MAP_MARGIN_BYTES)}",
+        f"{grace:g} to {2 * grace:g} seconds later",
+        f"caches have a budget of {size(MEMBER.value_cache_bytes + committer.RELEASE_BYTES)}",
+        f"keeps up to {size(committer.SNAPSHOT_RETENTION_BYTES)} of log",
+        f"reads less than {progress} in this time",
+        f"seen it read, for up to {seconds(stall + stall_check)}",
+        f"such a client counts for up to {seconds(burst)}",
+        f"keeps its memory for about {seconds(stall)}",
+        f"gRPC message above {size(window)}, and",
+        f"WebSocket message above {size(uploads.SMALL_BODY_BYTES)}",
+        f"round trip above {windows[0]}, and another above {windows[1]}, {windows[2]} and {windows[3]}",
+        f"sends less than {progress} in {seconds(stall)}",
+        f"never delay a request of up to {size(window + request_memory.FREE_BYTES)}",
+        f"hold {size(request_memory.MEMBER_BYTES)} together",
+        f"and then by about {seconds(stall + stall_check)}",
+        f"only per connection, at {size(HTTP2.max_streams * window)}",
+        f"commits every {milliseconds(committer._URGENT_SECONDS)} instead",
+        f"instead of every {milliseconds(committer.COMMIT_SECONDS)}",
+        f"have written {size(write_queue.BACKLOG_BYTES // write_queue._COMMIT_SHARE)} since",
+        f"expensive requests; then those over {size(read_scheduler._SMALL_BYTES)}",
+        f"their requests; then those over {size(dispatch._SMALL_BYTES)}",
+        f"watchers of more than {watch_hub._MANY_EVENTS:,} events",
+        f"in chunks of {chunks.CHUNK_RECORDS}",
+        f"watchers, at most {watch._MAX_WATCHES:,}",
+        f"the first is {transport.BACKOFF_INITIAL} |",
+        f"ping each peer every {seconds(pings.PING_SECONDS)}",
+        f"after {seconds(peer_server.IDLE_SECONDS)} of silence",
+        f"by adding {size(server_limits._GRPC_OVERHEAD_BYTES)}",
+        f"The default holds {MEMBER.max_uncommitted_bytes // MEMBER.max_request_bytes} requests",
+        f"batches are split near {size(peer.BATCH_BYTES)}",
+        f"in-flight window of {size(MEMBER.max_inflight_bytes)}",
+        f"no progress for {seconds(server_limits.ServerLimits().stall_seconds)}",
+        f"closed after {protocol.IDLE_SECONDS:g} to {seconds(1.5 * protocol.IDLE_SECONDS)}",
+        f"Queued events (or {size(watcher._MAX_PENDING_BYTES)})",
+        f"Calls per batch (or {size(batcher.BYTES_MAX)};",
+    ]
+
+
+def storage_phrases() -> list[str]:
+    delay = defrag_schedule._DELAY_MS / 1000
+    reclaimable = size(defrag_schedule._RECLAIMABLE_BYTES_MIN)
+    block = changelog._BLOCK_REVISIONS
+    return [
+        f"the applied state | Every {milliseconds(committer.COMMIT_SECONDS)}",
+        f"every {seconds(committer.QUIET_COMMIT_SECONDS)} while writes are few",
+        f"Chunks of about {size(chunks.CHUNK_BYTES)}",
+        f"only the newest {size(MEMBER.value_cache_bytes)}",
+        f"a range over more than {incremental.PAGE_KEYS:,} keys",
+        f"is sent {size(connection._PIECE_BYTES)} at a time",
+        f"for the last {range_counts._LISTS} lists",
+        f"A watch on at most {incremental.PAGE_KEYS:,} keys",
+        f"in blocks of {block * block} or {block} revisions",
+        f"entries ({MEMBER.snapshot_count:,}) or {size(committer.RELEASE_BYTES)}",
+        f"a tail of {MEMBER.snapshot_catchup_entries:,} entries",
+        f"up to {size(committer.TAIL_BYTES)}, so that",
+        f"{MEMBER.compaction_batch_limit:,} at a time",
+        f"with pauses of {milliseconds(MEMBER.compaction_sleep_interval)}",
+        f"cleans at most {record_chunks._REWRITES} chunks",
+        f"deletes at most {record_chunks._REWRITES * record_chunks._DELETES_PER_REWRITE:,} that",
+        f"waits up to {seconds(SHARED.watch_stall_ms / 1000)} for a client",
+        f"up to {seconds(SHARED.watch_retention_ms / 1000)} in all",
+        f"at least {defrag_schedule._RECLAIMABLE_PERCENT_MIN}% of its file and at least {reclaimable}",
+        f"the live data plus {reclaimable}",
+        f"starts {delay:g} to {seconds(2 * delay)} after",
+        f"pauses for {defrag_schedule._PAUSE_FACTOR} times as long",
+        f"size in use plus {size(MEMBER.wal_segment_bytes + backend._DEFRAGMENT_MARGIN_BYTES)}",
+        f"retries after about {seconds(defrag_schedule._RETRY_FACTOR * delay)}",
+        f"when {size(write_queue.BACKLOG_BYTES)} have accumulated",
+        f"commits {3600 / committer.COMMIT_SECONDS:,.0f} times per hour",
+        f"The default is {size(quota.DEFAULT_QUOTA_BYTES)}",
+        f"a warning if that takes more than {seconds(member.SAVE_SECONDS)}",
+    ]
+
+
+def operations_phrases() -> list[str]:
+    election = MEMBER.election_timeout_ms / 1000
+    checkpoint_minutes = f"{MEMBER.lease_checkpoint_interval / 60:g} minutes"
+    return [
+        f"connected for {seconds(cluster.HEALTHY_SECONDS)}",
+        f"once it has {cluster.READY_FRACTION:.0%} of the leader's log",
+        f"the election timeout, {election:g} to {seconds(2 * election)} by default",
+        f"If a WAL write takes {seconds(persist.STALL_SECONDS)}",
+        f"has stalled for {seconds(process.MISSED_PINGS * process.PING_SECONDS)}",
+        f"output falls {size(log_queue.QUEUE_CHARACTERS_MAX)} behind",
+        f"waits up to {seconds(log_queue.FLUSH_SECONDS)} for the queued records",
+        f"disk falls {size(trace_writer._UNWRITTEN_BYTES_MAX)} behind",
+        f"in batches of up to {size(Config(node_id=1).max_append_bytes)}",
+        f"{size(write_queue.QUEUED_BYTES_MAX)} of writes are waiting",
+        f"{size(NODE.waiting_bytes)} of writes from its own clients",
+        f"{NODE.apply_gap:,} committed entries left to apply. Up to {2 * NODE.apply_gap:,},",
+        f"{size(MEMBER.max_uncommitted_bytes)} of its proposals are uncommitted",
+        f"outbound connections | {connection_limits.RESERVED_DESCRIPTORS} |",
+        f"to {connection_limits.PEERS_MAX} | | Metrics connections",
+        f"to {connection_limits.SCRAPERS_MAX} | | Client connections",
+        f"The remainder, up to {connection_limits.CLIENTS_MAX:,}",
+        f"a pause of more than {seconds(lease_expiry._PAUSE_SECONDS)}",
+        f"at most {lease_expiry._EXTENSIONS_MAX} times between",
+        f"leases longer than {checkpoint_minutes} every {checkpoint_minutes}",
+        f"sends at most {size(snapshot_send.BYTES_PER_SECOND)}/s",
+        f"serves {snapshot_send.TRANSFERS_MAX} followers at a time",
+        f"checks every {seconds(corruption_check.DEFAULT_SECONDS)}",
+        f"at most {incremental.PAGE_KEYS:,} rows or about {size(incremental.PAGE_BYTES)}",
+        f"grows to {corruption_check.PAUSE_FACTOR} times",
+        f"lags by more than {seconds(corruption_check._CATCH_UP_SECONDS)}",
+        f"the first {summary._ROWS} rows by requests and the first {summary._ROWS} by bytes",
+        f"the {monitor.CALLS_LISTED} largest and the {monitor.CALLS_LISTED} slowest",
+        f"does not respond within {seconds(traffic.TIMEOUT_SECONDS)}",
+        f"keys, up to {size(keys.KEY_BYTES_MAX)}",
+        f"{sampler.SAMPLES_MIN:g} to {sampler.SAMPLES_MAX:g} samples per second",
+        f"more than {size(monitor.LARGE_BYTES)} or {milliseconds(monitor.SLOW_SECONDS)}",
+    ]
+
+
+def architecture_phrases() -> list[str]:
+    return [
+        f"{simulated_backend.VIEWS_MAX} views can be open. | The estimate",
+        f"Each poller gets at most {milliseconds(poller.YIELD_SECONDS)}",
+        f"A budget allows {milliseconds(work_budget.SLICE_SECONDS)}",
+        f"At most {read_index.ROUNDS_IN_FLIGHT} rounds are in flight",
+        f"round is retried after {seconds(read_index.RETRY_SECONDS)}",
+        f"built in steps of {size(incremental.PAGE_BYTES)}",
+        f"committed to the backend every {milliseconds(committer.COMMIT_SECONDS)}",
+        f"are collected for {seconds(committer.QUIET_COMMIT_SECONDS)}",
+        f"waits up to {seconds(simulation._BOOT_SECONDS)} for a leader",
+        f"serve requests within {seconds(run._HEAL_SECONDS)}",
+        f"members have {seconds(run._HEAL_SECONDS)} to finish",
+        f"another {seconds(run._HEAL_SECONDS)} to converge",
+        f"corruption check every {seconds(plan._CORRUPT_CHECK_SECONDS)}",
+        f"{plan._DRILL_FRACTION:.0%} of the runs end by",
+    ]
+
+
+PAGES: dict[str, Callable[[], list[str]]] = {
+    "reference/limits.md": limits_phrases,
+    "storage.md": storage_phrases,
+    "operations.md": operations_phrases,
+    "architecture.md": architecture_phrases,
+}
+
+
+def missing_phrases(page: str) -> list[str]:
+    text = " ".join((DOCS / page).read_text().split())
+    return [phrase for phrase in PAGES[page]() if phrase not in text]
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_numbers_in_the_prose_match_the_code(page: str) -> None:
+    assert missing_phrases(page) == []
+
+
+def test_number_check_detects_a_changed_constant(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(committer, "TAIL_BYTES", 17 << 20)
+    assert missing_phrases("storage.md") == ["up to 17 MiB, so that"]
