@@ -48,6 +48,7 @@ plugins:
 
 nav:
   - Overview: index.md
+  - Install: install.md
   - For operators:
       - Deploy on three hosts: deploy.md
       - Deploy with systemd or containers: packaging/README.md

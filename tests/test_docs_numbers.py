@@ -189,7 +189,7 @@ def operations_phrases() -> list[str]:
         f"output falls {size(log_queue.QUEUE_CHARACTERS_MAX)} behind",
         f"waits up to {seconds(log_queue.FLUSH_SECONDS)} for the queued records",
         f"disk falls {size(trace_writer._UNWRITTEN_BYTES_MAX)} behind",
-        f"in batches of up to {size(Config(node_id=1).max_append_bytes)}",
+        f"in batches of up to {size(Config(node_id=1, voters=(1,)).max_append_bytes)}",
         f"{size(write_queue.QUEUED_BYTES_MAX)} of writes are waiting",
         f"{size(NODE.waiting_bytes)} of writes from its own clients",
         f"{NODE.apply_gap:,} committed entries left to apply. Up to {2 * NODE.apply_gap:,},",
