@@ -12,7 +12,9 @@ ROOT = Path(__file__).parent.parent
 #: The extra of each guide, or None if the base package is enough.
 EXTRAS: dict[str, str | None] = {
     "docs/auth.md": None,
+    "docs/campaigns.md": "testing",
     "docs/client.md": None,
+    "docs/console.md": None,
     "docs/course/index.md": None,
     "docs/deploy.md": None,
     "docs/discovery-tutorial.md": None,
@@ -29,10 +31,13 @@ EXTRAS: dict[str, str | None] = {
     "docs/state-machines.md": "testing",
     "docs/statefulset.md": None,
     "docs/sync-client.md": None,
+    "docs/teaching.md": None,
+    "docs/testing.md": "testing",
     "docs/tutorial.md": "testing",
     "docs/web-application.md": "testing",
     "docs/zh/course/index.md": None,
     "docs/zh/lab.md": None,
+    "docs/zh/teaching.md": None,
     "examples/README.md": "testing",
     "examples/booking.md": "testing",
 }
