@@ -23,8 +23,9 @@ from importlib import resources
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
-from urllib.parse import urljoin
-from urllib.request import urlopen
+from urllib.error import HTTPError
+from urllib.parse import unquote, urljoin
+from urllib.request import HTTPBasicAuthHandler, HTTPPasswordMgrWithPriorAuth, OpenerDirector, build_opener
 
 __all__ = ["PyodideMissing", "core_script", "fetch_pyodide", "zip_modules"]
 
@@ -36,6 +37,7 @@ _FILES: Final = (
 _WHEEL: Final = "msgspec-0.23.0-cp314-cp314-pyemscripten_2026_0_wasm32.whl"
 _WHEEL_SHA256: Final = "1836f50ad87e7c56600b648a1b75c3bbcce62835cb1f489435fc5fee8d068831"
 _PYPI: Final = "https://pypi.org/simple"
+_INDEX_HINT: Final = "set PIP_INDEX_URL to use another index (pip.conf and uv.toml are not read)"
 _TIMEOUT_SECONDS: Final = 30
 
 #: The files of each package that what-if branches need. Unlisted parent packages are bundled empty.
@@ -93,19 +95,34 @@ def _fetch_runtime(directory: Path) -> None:
 
 def _download_wheel() -> bytes:
     """Return msgspec's wheel from a package index (PEP 503). An environment that uv creates has no pip."""
-    index = os.environ.get("PIP_INDEX_URL") or os.environ.get("UV_DEFAULT_INDEX") or _PYPI
+    address = os.environ.get("PIP_INDEX_URL") or os.environ.get("UV_DEFAULT_INDEX") or _PYPI
+    index = re.sub("//[^/]*@", "//", address).rstrip("/")  # without credentials, which no error may print
     try:
-        with urlopen(f"{index.rstrip('/')}/msgspec/", timeout=_TIMEOUT_SECONDS) as listing:
+        opener = _opener(address, index)
+        with opener.open(f"{index}/msgspec/", timeout=_TIMEOUT_SECONDS) as listing:
             link = re.search(rf'href="([^"#]*{re.escape(_WHEEL)})["#]', listing.read().decode())
         if link is None:
-            raise PyodideMissing(f"the package index does not list {_WHEEL}")
-        with urlopen(urljoin(listing.url, link[1]), timeout=_TIMEOUT_SECONDS) as response:
+            raise PyodideMissing(f"{index} does not list {_WHEEL}; {_INDEX_HINT}")
+        with opener.open(urljoin(listing.url, link[1]), timeout=_TIMEOUT_SECONDS) as response:
             wheel: bytes = response.read()
     except (OSError, HTTPException, ValueError) as problem:
-        raise PyodideMissing(f"cannot download msgspec ({problem}); PIP_INDEX_URL selects a mirror") from None
+        if isinstance(problem, HTTPError):
+            problem.close()
+        raise PyodideMissing(f"cannot download msgspec from {index} ({problem}); {_INDEX_HINT}") from None
     if hashlib.sha256(wheel).hexdigest() != _WHEEL_SHA256:
         raise PyodideMissing(f"the downloaded {_WHEEL} has the wrong SHA-256 digest")
     return wheel
+
+
+def _opener(address: str, index: str) -> OpenerDirector:
+    """Return an opener that sends the credentials in ``address``, if any, only to the host of ``index``."""
+    passwords = HTTPPasswordMgrWithPriorAuth()
+    if credentials := re.search("//([^/]*)@", address):
+        user, _, password = credentials[1].partition(":")
+        passwords.add_password(
+            None, urljoin(index, "/"), unquote(user), unquote(password), is_authenticated=True
+        )
+    return build_opener(HTTPBasicAuthHandler(passwords))
 
 
 def _run(*command: str) -> None:

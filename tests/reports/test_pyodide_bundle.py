@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from base64 import b64decode
+from base64 import b64decode, b64encode
 from collections.abc import Iterator
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
@@ -87,6 +87,37 @@ def test_wheel_is_downloaded_and_verified_without_pip(
     with pytest.raises(PyodideMissing, match="does not list msgspec"):
         fetch_pyodide(cache)
     assert not (cache / "msgspec.whl").exists()
+
+
+def test_private_index_gets_the_credentials_and_errors_omit_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    authorizations: list[str | None] = []
+
+    class Handler(SimpleHTTPRequestHandler):
+        def do_GET(self) -> None:
+            authorizations.append(self.headers["Authorization"])
+            self.send_error(403)
+
+    for name in ("js", "asm.mjs", "asm.wasm"):
+        (tmp_path / f"pyodide.{name}").touch()
+    (tmp_path / "pyodide-lock.json").touch()
+    (tmp_path / "python_stdlib.zip").touch()
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        address = f"127.0.0.1:{server.server_port}/simple"
+        monkeypatch.setenv("PIP_INDEX_URL", f"http://ana:secret%21@{address}")
+        monkeypatch.setenv("no_proxy", "127.0.0.1")
+        thread = Thread(target=server.serve_forever, args=(0.01,))
+        thread.start()
+        try:
+            with pytest.raises(PyodideMissing) as raised:
+                fetch_pyodide(tmp_path)
+        finally:
+            server.shutdown()
+            thread.join()
+    assert authorizations == [f"Basic {b64encode(b'ana:secret!').decode()}"]
+    assert f"from http://{address} (HTTP Error 403" in str(raised.value)
+    assert "secret" not in str(raised.value)
 
 
 @needs_browser
