@@ -100,7 +100,6 @@
 "a message from {0} to {1} is delayed": "从 {0} 到 {1} 的消息延迟"
 "{0} stops: {1}": "{0} 停止：{1}"
 "{0} is down": "{0} 停机"
-"{0} is unreachable": "{0} 不可达"
 "{0} has closed its connections and refuses new ones": "{0} 已关闭其连接，并拒绝新的连接"
 "{0} is paused": "{0} 暂停"
 "{0} resumes": "{0} 恢复运行"
@@ -354,6 +353,13 @@
 "Live Raft trace": "实时 Raft 跟踪"
 "already running when the recording started": "记录开始时已在运行"
 "some steps were dropped; the recording resumes here": "部分步骤已丢弃；记录从这里恢复"
+"the recording resumes here, possibly after a restart": "记录从这里恢复，其间可能发生过重启"
+"{0} has no recorded steps from here": "{0} 从这里起没有已记录的步骤"
+"{0} is unreachable, and may have failed earlier": "{0} 不可达，故障可能发生得更早"
+"? unknown": "? 未知"
+"In a live trace: no steps are recorded. It may be down, or running.": "在实时记录中：没有已记录的步骤。它可能已停机，也可能仍在运行。"
+"not recorded": "未记录"
+"the recording lacks the entries up to index {0}": "记录中没有索引 {0} 及之前的条目"
 
 # differences from the paper
 "Differs from the paper": "与论文不同"

@@ -17,6 +17,7 @@ import msgspec
 
 from tercet.core.command import HEADER, Command
 from tercet.core.raft import NO_EFFECTS
+from tercet.core.raft.membership import meta_of
 from tercet.core.raft.state import RaftState
 from tercet.core.raft.types import (
     AppendRequest,
@@ -198,6 +199,7 @@ def _summary(state: RaftState) -> Effects:
         soft_state=SoftState(state.role, state.leader_id, state.current_term),  # type: ignore[arg-type]
         install=SnapshotMeta(base, log.term_at(base), state.configuration.voters) if base else None,
         entries=log.entries(base + 1, log.last_index),
+        configuration=meta_of(state.configuration, base, log.term_at(base) if base else 0),
     )
 
 

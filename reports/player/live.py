@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from tercet.core.trace import Step, Trace
+from tercet.core.trace import Note, Step, Trace
 
 from ..trace.view import StepView, View, view_of
 from .page import Play, render_page
@@ -20,6 +20,7 @@ _TITLE = "Live Raft trace"
 _HIDE_WHAT_IF = "<style>#what-if, #pop { display: none !important }</style>"
 _STARTED_TITLE = "already running when the recording started"
 _RESUMED_TITLE = "some steps were dropped; the recording resumes here"
+_RETURNED_TITLE = "the recording resumes here, possibly after a restart"
 
 
 class LivePlayer:
@@ -38,18 +39,21 @@ class LivePlayer:
 def live_view(trace: Trace) -> View:
     """Return the view of a recording. Checkpoints (at the start and after gaps) are not shown as events."""
     view = view_of(trace, title=_TITLE)
-    steps, started = list(view.steps), set[int]()
+    steps = list(view.steps)
+    next_titles: dict[int, str] = {}  # by member, for its next checkpoint
     for index, record in enumerate(trace.records):
-        if isinstance(record, Step) and record.sequence == 0:
-            steps[index] = _checkpoint_view(
-                steps[index], record, _RESUMED_TITLE if record.node in started else _STARTED_TITLE
-            )
-            started.add(record.node)
-    return msgspec.structs.replace(view, steps=tuple(steps), facts=())
+        if isinstance(record, Note):
+            next_titles[record.node] = _RETURNED_TITLE
+        elif isinstance(record, Step):
+            if record.sequence == 0:
+                title = next_titles.get(record.node, _STARTED_TITLE)
+                steps[index] = _checkpoint_view(steps[index], record, title)
+            next_titles[record.node] = _RESUMED_TITLE
+    return msgspec.structs.replace(view, steps=tuple(steps), facts=(), has_gaps=True)
 
 
 def _checkpoint_view(step: StepView, record: Step, title: str) -> StepView:
     """Rewrite a checkpoint step so that its log prefix does not appear as an installed snapshot."""
     hard = record.effects.hard_state
     change = step.change if hard is None else {**step.change, "commit": hard.commit_index}
-    return msgspec.structs.replace(step, title=title, details=(), kind="start", change=change)
+    return msgspec.structs.replace(step, title=title, details=(), differences=(), kind="start", change=change)

@@ -105,6 +105,7 @@ class View(msgspec.Struct, frozen=True):
     steps: tuple[StepView, ...]
     flights: tuple[InFlightMessage, ...]
     origin_ns: int = 0  # the time that is shown as 0
+    has_gaps: bool = False  # a member without steps may be running, and a log without its start may be whole
 
 
 class _Node:

@@ -199,7 +199,7 @@ def test_page_reports_a_member_going_down_and_recovering(cluster: Cluster, page:
     page.wait(f"{inner}.body.textContent.includes('n3 is unreachable')")
     page.open(f"http://{cluster.members[1].endpoint}/ui#raft")  # n2 has no recording of n3
     down = f"{inner}?.querySelector('.node[data-role=down]')"
-    page.wait(f"{down}?.getBoundingClientRect().width > 0 && {down}.textContent.includes('down')")
+    page.wait(f"{down}?.getBoundingClientRect().width > 0 && {down}.textContent.includes('unknown')")
     page.press("1")
     page.wait("document.querySelector('[data-member=n3]')?.dataset.role === 'unreachable'")
     page.wait(f"{TEXT}.includes('Degraded: 2 of 3 voters up; the next failure')")

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 
 from tercet.core.raft.types import Effects, Entry, HardState, Role, SnapshotMeta, SoftState, Tick
-from tercet.core.trace import Header, Step, Trace
+from tercet.core.trace import Header, Note, Step, Trace, mark_down
 from tercet.reports.i18n import catalog
 from tercet.reports.player.live import LivePlayer, live_view
+
+from .browser import Browser, needs_browser
 
 
 def checkpoint(node: int, time: int, last: int, commit: int) -> Step:
@@ -37,3 +40,29 @@ def test_page_accepts_view_updates() -> None:
     trace = Trace(Header(members=((1, "n1"),)), (checkpoint(1, 1, 90, 90),), False)
     assert b"window.tercet" in LivePlayer().page(trace)
     assert len(json.loads(LivePlayer().view(trace))["steps"]) == 1
+
+
+@needs_browser
+def test_page_shows_what_is_not_recorded_as_unknown_and_keeps_its_step_in_updates(tmp_path: Path) -> None:
+    header = Header(members=((1, "n1"), (2, "n2")))
+    end = Note(2, 2, "crash", "{0} has no recorded steps from here", ("n2",))
+    later = [checkpoint(1, 10**9 * number, 100 * number, 100 * number) for number in range(1, 6)]
+    records = mark_down([checkpoint(2, 1, 90, 90), end, *later])
+    file = tmp_path / "live.html"
+    file.write_bytes(LivePlayer().page(Trace(header, records, False)))
+    with Browser(tmp_path / "profile", 1366, 768) as page:
+        page.open(file.as_uri())
+        page.evaluate("tercet.go('#2')")
+        board = page.evaluate("document.getElementById('boards').textContent")
+        assert "unknown" in board
+        assert "down" not in board
+        assert "not recorded" in board
+        assert "snapshot" not in board
+
+        page.evaluate("tercet.go('#4')")
+        first_row = "document.querySelector('.log .member').innerText"
+        assert "commit 300" in page.evaluate(first_row)
+        without_oldest = LivePlayer().view(Trace(header, tuple(later[1:]), False))
+        page.evaluate(f"tercet.show({without_oldest.decode()})")
+        assert "commit 300" in page.evaluate(first_row)
+        assert page.evaluate("problems") == []

@@ -1,11 +1,13 @@
 """Merge the flight recordings of all members into one trace of the last few minutes.
 
 A recording is transferred only if it has grown. The recording of an unreachable member is retained, because
-its last steps are usually the most interesting.
+its last steps are usually the most interesting. The time at which a member failed is not known. Notes mark
+where its recording ends, and when it was first found to be unreachable.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
 from typing import Final, Protocol
 
@@ -24,6 +26,8 @@ __all__ = ["RECORDING", "Player", "Recording", "Recordings"]
 #: The name of the peer call.
 RECORDING: Final = "console/recording"
 TIMEOUT_SECONDS: Final = 2.0
+_RECORDING_ENDS: Final = "{0} has no recorded steps from here"
+_UNREACHABLE: Final = "{0} is unreachable, and may have failed earlier"
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -52,7 +56,10 @@ class _MemberRecording:
     def __init__(self) -> None:
         self.count = -1
         self.steps: list[Step] = []
+        #: The time of the first of the failed requests since the last response, in ns.
         self.unreachable_since: int | None = None
+        #: The time of the last step before each interruption of ``steps``, in ns.
+        self.interruptions: list[int] = []
 
     def merge(self, found: Recording, sent_ns: int, now_ns: int) -> None:
         """Merge a recording, correcting for clock skew if it exceeds the round-trip time."""
@@ -64,8 +71,23 @@ class _MemberRecording:
             skew = 0
         fresh = [msgspec.structs.replace(step, time_ns=step.time_ns - skew) for step in found.steps]
         old = [step for step in self.steps if not fresh or step.time_ns < fresh[0].time_ns]
+        # The recordings do not overlap if the member has restarted, or has discarded the steps in between.
+        if fresh and old and len(old) == len(self.steps):
+            self.interruptions.append(old[-1].time_ns)
         self.steps = [*old, *fresh][-STEPS_MAX:]
+        self.interruptions = [time_ns for time_ns in self.interruptions if time_ns >= self.steps[0].time_ns]
         self.count = found.count
+
+    def notes(self, member_id: int, name: str, first_ns: int | None) -> Iterator[Note]:
+        """Yield notes about the missing steps. ``first_ns`` starts the trace; None if it has no steps."""
+        for time_ns in self.interruptions:
+            yield Note(member_id, time_ns, "crash", _RECORDING_ENDS, (name,))
+        if self.unreachable_since is None:
+            return
+        last_ns = self.steps[-1].time_ns if self.steps else first_ns
+        if last_ns is not None:
+            yield Note(member_id, last_ns, "crash", _RECORDING_ENDS, (name,))
+        yield Note(member_id, self.unreachable_since, "crash", _UNREACHABLE, (name,))
 
 
 class Recordings:
@@ -125,32 +147,33 @@ class Recordings:
         since = max(began, default=0)
         steps = [one for one in steps if one.time_ns >= since or not is_heartbeat(one.event, one.effects)]
         records: list[Record] = list(_drop_unmatched(steps, self._unreachable()))
-        first_ns = min((step.time_ns for step in steps), default=0)
+        first_ns = min((step.time_ns for step in steps), default=None)
         for member, known in self._known.items():
-            if known.unreachable_since is not None:
-                # A member without a recording is shown as unreachable throughout the trace.
-                time_ns = known.unreachable_since if known.steps or not steps else first_ns
-                records.append(Note(member, time_ns, "crash", "{0} is unreachable", (names[member],)))
+            records += known.notes(member, names[member], first_ns)
         return mark_down(sorted(records, key=lambda record: record.time_ns))
 
-    def _unreachable(self) -> set[int]:
-        return {member for member, known in self._known.items() if known.unreachable_since is not None}
+    def _unreachable(self) -> dict[int, int]:
+        """Return since when each unreachable member is known to be so, in ns."""
+        times = {member: known.unreachable_since for member, known in self._known.items()}
+        return {member: time_ns for member, time_ns in times.items() if time_ns is not None}
 
 
-def _drop_unmatched(steps: list[Step], unreachable: set[int]) -> list[Step]:
+def _drop_unmatched(steps: list[Step], unreachable: dict[int, int]) -> list[Step]:
     """Drop sent messages whose arrival was not recorded, so that they are not shown as lost."""
     arrived = {_encode(step.event.message) for step in steps if isinstance(step.event, Receive)}
 
-    def known(messages: tuple[Message, ...]) -> tuple[Message, ...]:
-        return tuple(one for one in messages if one.to in unreachable or _encode(one) in arrived)
+    def known(messages: tuple[Message, ...], time_ns: int) -> tuple[Message, ...]:
+        # An earlier message may have arrived after the receiver's recording was last fetched.
+        absent = {member for member, since_ns in unreachable.items() if since_ns <= time_ns}
+        return tuple(message for message in messages if message.to in absent or _encode(message) in arrived)
 
     return [
         msgspec.structs.replace(
             step,
             effects=msgspec.structs.replace(
                 step.effects,
-                send=known(step.effects.send),
-                send_after_persist=known(step.effects.send_after_persist),
+                send=known(step.effects.send, step.time_ns),
+                send_after_persist=known(step.effects.send_after_persist, step.time_ns),
             ),
         )
         for step in steps

@@ -26,6 +26,8 @@ export class Lanes {
     this.lanes = timeline.nodes.map(() => []);
     /** By stop: its entry in `MARKS`, or undefined. */
     this.marks = stops.map(({ step }) => MARKS[timeline.steps[step]?.kind]);
+    /** The label of a span in which the member takes no steps. */
+    this.downLabel = timeline.hasGaps ? "? unknown" : "down";
     /** A text that changes when the strip must be painted again. */
     this.paintKey = "";
     /** In pixels, as of the last painting: the left edge of the strip, and the width of a stop. */
@@ -102,7 +104,7 @@ export class Lanes {
     if (color === "leader") {
       context.fillRect(left, top, width, 3);
     }
-    const label = translate(color === "down" ? "down" : ["term {0}", term]);
+    const label = translate(color === "down" ? this.downLabel : ["term {0}", term]);
     if (term !== null && width > context.measureText(label).width + 8) {
       context.fillText(label, left + 4, top + 12);
     }

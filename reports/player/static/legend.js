@@ -63,6 +63,7 @@ function sections() {
     [role("leader"), translate("leader")],
     [member({ seat: MEMBERSHIP.indexOf("learner") }), translate("A learner, which does not vote")],
     [member({ up: false }), translate("Down. Its term and its faded log are the last known ones.")],
+    [text("? unknown"), translate("In a live trace: no steps are recorded. It may be down, or running.")],
     [member({ clock: [7, 10] }), translate("The election timer. It expires when the ring is full.")],
     [member({}, true), translate("The member that takes this step")],
     [text("joint"), translate("It needs majorities of the old and the new voters.")],

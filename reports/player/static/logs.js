@@ -75,7 +75,7 @@ export function drawLogs(box, timeline, states, step) {
       element(row, "span", { class: "rest" }, "…");
     }
     if (state.base > first) {
-      drawSnapshot(row, state.base, state.base - first, cellWidth);
+      drawSnapshot(row, state.base, state.base - first, cellWidth, timeline.hasGaps);
     }
     const firstNew = isActive && current.change?.add ? current.change.cut : Infinity;
     for (let position = Math.max(first, state.base); position < state.last; position++) {
@@ -91,14 +91,21 @@ export function drawLogs(box, timeline, states, step) {
   }
 }
 
-/** Append a cell for a snapshot up to index `base`, which spans `cells` entries. */
-export function drawSnapshot(row, base, cells, cellWidth) {
+/**
+ * Append a cell for the log up to index `base`, which spans `cells` entries. In a trace with gaps, the member
+ * may still have these entries. In other traces, a snapshot has replaced them.
+ */
+export function drawSnapshot(row, base, cells, cellWidth, hasGaps = false) {
+  const title = hasGaps
+    ? translate(["the recording lacks the entries up to index {0}", base])
+    : translate(["a snapshot replaces the entries up to index {0}", base]);
+  const label = hasGaps ? translate("not recorded") : translate(["snapshot up to {0}", base]);
   const attributes = {
     class: "cell snapshot",
     style: `width:${cells * (cellWidth + GAP) - GAP}px`,
-    title: translate(["a snapshot replaces the entries up to index {0}", base]),
+    title,
   };
-  element(row, "div", attributes, cells > 1 ? translate(["snapshot up to {0}", base]) : `… ${base}`);
+  element(row, "div", attributes, cells > 1 ? label : `… ${base}`);
 }
 
 /** Append the cell of a log entry. */

@@ -28,9 +28,12 @@ function shapePath(state, radius) {
   return polygonPath(4, radius * 1.16, 0);
 }
 
-function roleText(state) {
+function roleText(state, hasGaps) {
   if (state.up) {
     return ROLES[state.role];
+  }
+  if (hasGaps) {
+    return "? unknown";
   }
   return state.started || state.crashed ? "✕ down" : "not started";
 }
@@ -151,7 +154,7 @@ export class Member {
     const vote = translate(state.vote >= 0 ? ["voted {0}", this.timeline.nameOf(state.vote)] : "no vote");
     const detail = layout.isSlim ? term : vote;
     this.term.textContent = state.crashed && !state.started ? "" : term;
-    this.role.textContent = translate(roleText(state));
+    this.role.textContent = translate(roleText(state, this.timeline.hasGaps));
     this.detail.textContent = state.started ? detail : "";
     this.drawBadge(state, layout);
   }

@@ -36,6 +36,23 @@ function initialStep(steps) {
   return step;
 }
 
+/**
+ * Return the index of a step among the steps of a newer view, or else of the most similar one. Indexes change
+ * because a recording discards old heartbeats, and times change slightly with the estimate of clock skew.
+ */
+function findStep(steps, wanted) {
+  let best = 0;
+  let bestDistance = Infinity;
+  steps.forEach(({ node, kind, time_ns }, index) => {
+    const distance = Math.abs(time_ns - wanted.time_ns);
+    if (node === wanted.node && kind === wanted.kind && distance < bestDistance) {
+      best = index;
+      bestDistance = distance;
+    }
+  });
+  return best;
+}
+
 export class Player {
   /** @type {Play | null} null while the list of lessons is shown. */
   play = null;
@@ -133,15 +150,18 @@ export class Player {
     document.querySelector("footer").hidden = play === null;
   }
 
-  /** Replace the view with a newer one of the same members. A cursor at the end stays at the end. */
+  /** Replace the view with a newer one of the same members. The cursor stays at the end, or at its event. */
   replaceView(view) {
     this.play.view = view;
     if (this.isBranch) {
       return;
     }
-    const step = this.isAtEnd ? Infinity : this.stop.step;
+    const step = this.isAtEnd ? Infinity : findStep(view.steps, this.timeline.steps[this.stop.step]);
     this.showViews([view]);
     this.goToStep(step);
+    if (this.isPlaying) {
+      this.playNext(); // moving the cursor has cancelled the animation
+    }
   }
 
   /** Create a board for each view, and the stops. The caller must then move the cursor. */

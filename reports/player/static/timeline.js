@@ -87,6 +87,8 @@ export class Timeline {
     this.nodes = view.nodes;
     this.steps = view.steps;
     this.flights = view.flights;
+    /** Whether steps and log entries can be missing, as in a live recording. */
+    this.hasGaps = view.has_gaps;
     /** The time of each step, in ns since the view's origin. */
     this.times = view.steps.map((step) => step.time_ns - view.origin_ns);
     /** The members' states before every `KEYFRAME_STEPS`-th step. */

@@ -6,10 +6,13 @@ import base64
 import json
 from typing import Any
 
+import pytest
+
 from tercet.core.raft.types import Role
 from tercet.core.trace import Conditions, Note, Step, read_trace
 from tercet.net.server.console.handler import ENDPOINTS
 from tercet.reports.player.live import live_view
+from tercet.reports.trace.view import View
 from tercet.sim.cluster import Cluster
 from tercet.sim.world.world import SimWorld
 
@@ -126,12 +129,48 @@ def test_live_trace_shows_the_election_and_the_unreachable_member() -> None:
         trace = read_trace(body)
         assert status == 200
         notes = [record for record in trace.records if isinstance(record, Note)]
-        assert [note.text.format(*note.arguments) for note in notes] == [f"{leader} is unreachable"]
+        assert [note.text.format(*note.arguments) for note in notes] == [
+            f"{leader} has no recorded steps from here",
+            f"{leader} is unreachable, and may have failed earlier",
+        ]
         assert notes[0].conditions == Conditions(down=(notes[0].node,))
         happened = [record for record in trace.records if isinstance(record, Step) and record.sequence]
         roles = [(record.node, record.effects.soft_state) for record in happened]
         assert len({node for node, state in roles if state is not None and state.role == Role.LEADER}) == 2
         assert len(live_view(trace).steps) == len(trace.records)
+
+    in_cluster(test, enable_ui=True)
+
+
+def most_leaders(view: View) -> int:
+    """Return the largest number of members that the player draws as leaders in one step."""
+    states: list[dict[str, Any]] = [{} for _ in view.nodes]
+    most = 0
+    for step in view.steps:
+        for member in step.downs:
+            states[member]["up"] = False
+        states[step.node].update(step.change)
+        leaders = [state for state in states if state.get("up") and state.get("role") == Role.LEADER]
+        most = max(most, len(leaders))
+    return most
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_live_trace_does_not_show_a_killed_leader_during_the_next_election(restarts: bool) -> None:
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        leader = await leader_of(sim, cluster)
+        follower = next(name for name in cluster.names if name != leader)
+        await get(sim, follower, "/ui/raft/trace")
+        sim.kill(leader)
+        await leader_of(sim, cluster, leader)
+        if restarts:
+            sim.restart(leader)
+        await sim.sleep(5)
+        _, _, body = await get(sim, follower, "/ui/raft/trace")
+        view = live_view(read_trace(body))
+        assert most_leaders(view) == 1
+        titles = [step.title for step in view.steps]
+        assert ("the recording resumes here, possibly after a restart" in titles) == restarts
 
     in_cluster(test, enable_ui=True)
 

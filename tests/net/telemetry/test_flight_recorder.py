@@ -75,6 +75,9 @@ def test_state_summary_is_recorded_after_gap(lives: dict[int, list[Row]]) -> Non
     assert last.sequence == 0
     assert last.effects.hard_state is not None
     assert last.effects.hard_state.commit_index == state.commit_index > 0
+    # The gap may have hidden a change such as the promotion of a learner.
+    assert last.effects.configuration is not None
+    assert last.effects.configuration.voters == state.configuration.voters
 
 
 @pytest.mark.parametrize(("size", "is_retained"), [(500, True), (1_000_000, False)])
