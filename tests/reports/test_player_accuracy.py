@@ -196,6 +196,17 @@ def test_url_of_a_branch_opens_at_the_same_stop(page: Browser) -> None:
 
 
 @needs_browser
+def test_only_a_member_with_an_election_timer_is_offered_its_timeout(page: Browser) -> None:
+    run = play_lesson(load_lesson("replication"))
+    with showing(page, play_view(run), run.trace):
+        page.evaluate("tercet.go('#replication/15')")
+        for role in ("leader", "follower"):
+            page.evaluate(f"document.querySelector('.node[data-role={role}]').{_CLICK}")
+            assert "it crashes" in text_of(page, "#pop")
+            assert ("election timeout" in text_of(page, "#pop")) == (role == "follower")
+
+
+@needs_browser
 def test_legend_explains_the_symbols_in_both_languages(page: Browser) -> None:
     run = play_lesson(load_lesson("membership"))
     meaning = "document.querySelector('#legend {}').closest('dt').nextElementSibling.textContent"

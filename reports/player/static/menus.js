@@ -13,14 +13,16 @@ import { translate } from "./i18n.js";
 import { STALLS } from "./member.js";
 import { shortLabel } from "./messages.js";
 import { page } from "./page.js";
+import { LEADER, MEMBERSHIP } from "./timeline.js";
 
 // In these commands, {0} is a member or a message, and {1} is the ID of a read.
 const HOST_EVENTS = [
   ["it crashes", "crash {0}"],
   ["it is isolated", "cut {0}"],
 ];
+const ELECTION_TIMEOUT = ["its election timeout expires", "campaign {0}"];
 const MEMBER_EVENTS = [
-  ["its election timeout expires", "campaign {0}"],
+  ELECTION_TIMEOUT,
   ...HOST_EVENTS,
   ["a client writes through it", "propose {0} new"],
   ["a client reads from it", "read {0} {1}"],
@@ -124,12 +126,14 @@ function linkMenu(timeline, step, [first, second]) {
 }
 
 function memberMenu(timeline, step, member) {
-  const { up, stalls } = timeline.statesAt(step)[member];
+  const { up, role, seat, stalls } = timeline.statesAt(step)[member];
   let events = MEMBER_EVENTS;
   if (!up) {
     events = DOWN_MEMBER_EVENTS;
   } else if (stalls.includes("process")) {
     events = HOST_EVENTS;
+  } else if (role === LEADER || MEMBERSHIP[seat] !== "voter") {
+    events = MEMBER_EVENTS.filter((event) => event !== ELECTION_TIMEOUT); // it never starts an election
   }
   const endings = stalls.map((component) => STALLS[component].ending);
   const name = timeline.nameOf(member);
