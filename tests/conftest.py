@@ -4,7 +4,7 @@
 (``CI=true``) the test fails instead, so that no test is skipped silently.
 
 ``make test`` installs only ``BASIC_PROGRAMS``. A test that needs any other program gets the marker
-``ecosystem``, and ``make test-ecosystem`` runs it.
+``ecosystem``, and ``make test-ecosystem`` runs it. So does a test with the marker ``costly``.
 
 Property tests have no deadline, so results do not depend on the speed of the host. They are derandomized in
 continuous integration and use new random examples elsewhere.
@@ -45,7 +45,7 @@ MARKERS = {
     "ecosystem": (
         "tests with software that `make test` does not install; platform fallbacks, guides and long searches",
         (
-            "examples/test_webapp.py",
+            "examples/",
             "tests/e2e/test_adoption.py",
             "tests/e2e/test_patroni.py",
             "tests/e2e/test_platforms.py",
@@ -76,6 +76,7 @@ MARKERS = {
             "tests/sim/model/test_random.py",
         ),
     ),
+    "costly": ("tests of the second tier that take long, and reach little code that the first does not", ()),
     "scan": ("tests that use the `scan` fixture of tests/seeds.py", ()),
     "slow": (
         "other test files that take more than a few seconds",
@@ -110,6 +111,7 @@ MARKERS = {
 }
 
 _running: pytest.Item | None = None
+_is_verbose = False
 
 hypothesis.settings.register_profile(
     "tercet",
@@ -127,6 +129,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    global _is_verbose
+    _is_verbose = config.get_verbosity() > 0
     config.pluginmanager.register(Durations(config))
     config.pluginmanager.register(StoredSeeds(config))
     os.environ["PATH"] += (
@@ -148,7 +152,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         for name, (_, prefixes) in MARKERS.items():
             if item.nodeid.startswith(prefixes) or (name == "e2e" and item.get_closest_marker("needs")):
                 item.add_marker(name)
-        if not BASIC_PROGRAMS.issuperset(_needed_programs(item)):
+        if item.get_closest_marker("costly") or not BASIC_PROGRAMS.issuperset(_needed_programs(item)):
             item.add_marker("ecosystem")
         group = next(
             (name for name, files in SERIAL.items() if item.nodeid.startswith(files)), str(item.path)
@@ -172,6 +176,12 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     _running = item
     if missing := [program for program in _needed_programs(item) if shutil.which(program) is None]:
         missing_program(f"not installed: {', '.join(missing)}")
+
+
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """Omit what each simulated test has covered, unless ``-v`` is given. It would bury the result."""
+    if not _is_verbose:
+        report.user_properties = [pair for pair in report.user_properties if pair[0] != "tercet summary"]
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

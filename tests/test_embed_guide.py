@@ -65,6 +65,7 @@ def stack() -> Iterator[ExitStack]:
         yield found
 
 
+@pytest.mark.costly
 def test_three_embedded_members_vote_and_a_killed_one_recovers(folder: Path, stack: ExitStack) -> None:
     programs = {name: Program(folder, name, stack) for name in ("n1", "n2", "n3")}
     lines = [program.read_line() for program in programs.values()]
@@ -74,5 +75,6 @@ def test_three_embedded_members_vote_and_a_killed_one_recovers(folder: Path, sta
     assert Program(folder, "n1", stack).read_line() == "n1 votes for ann: 4"
 
 
+@pytest.mark.costly
 def test_example_test_from_the_guide_passes(folder: Path) -> None:
     assert "1 passed" in run_pytest(folder, "test_votes.py")

@@ -54,6 +54,7 @@ def compose() -> dict[str, Any]:
     return dict(yaml.safe_load((PACKAGING / "compose.yaml").read_text()))
 
 
+@pytest.mark.costly
 def test_systemd_unit_is_well_formed_and_starts_a_member() -> None:
     parser = configparser.ConfigParser(strict=False, interpolation=None)
     parser.read(PACKAGING / "tercet.service")
@@ -141,6 +142,7 @@ def test_sample_config_has_only_known_keys_and_parses() -> None:
     assert startup.config.auto_compaction_retention == 3600.0
 
 
+@pytest.mark.costly
 @pytest.mark.needs("etcdctl")
 def test_backup_service_saves_a_snapshot_and_keeps_the_last_48(tmp_path: Path) -> None:
     assert dict(settings_of(PACKAGING / "tercet-backup.service"))["TimeoutStartSec"] == "30min"  # < 1 hour
@@ -213,6 +215,7 @@ def run_without_testing_extra(
     return subprocess.run([sys.executable, "-c", program, *arguments], capture_output=True, text=True)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("arguments", [("--version",), ("cluster", "--help")])
 def test_server_and_client_load_without_the_testing_extra(arguments: tuple[str, ...]) -> None:
     done = run_without_testing_extra(*arguments)
@@ -225,6 +228,7 @@ def test_help_works_without_the_testing_extra_and_simulate_names_it() -> None:
     assert "install Tercet with the 'testing' extra" in done.stderr
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("command", ["check", "fuzz"])
 def test_command_that_needs_the_testing_extra_names_it(command: str) -> None:
     done = run_without_testing_extra(command, "--help")

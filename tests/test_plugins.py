@@ -32,6 +32,7 @@ def run(tests: Path, *arguments: str, ci: str = "") -> str:
     return subprocess.run(command, cwd=tests.parent, env=environment, capture_output=True, text=True).stdout
 
 
+@pytest.mark.costly
 def test_outdated_seed_falls_back_to_a_scan_and_is_replaced(tests: Path) -> None:
     (tests / "test_a.py").write_text(
         "def test_a(scan):\n    assert any(print('try', seed) or seed == 2 for seed in scan(range(1, 9)))\n"
@@ -41,6 +42,7 @@ def test_outdated_seed_falls_back_to_a_scan_and_is_replaced(tests: Path) -> None
     assert json.loads((tests / "seeds.json").read_text()) == {"tests/test_a.py::test_a": 2}
 
 
+@pytest.mark.costly
 def test_longest_file_starts_first_and_removed_files_are_forgotten(tests: Path) -> None:
     for name in "ab":
         (tests / f"test_{name}.py").write_text("def test_it(): pass\n")
@@ -50,6 +52,7 @@ def test_longest_file_starts_first_and_removed_files_are_forgotten(tests: Path) 
     assert "tests/test_removed.py" not in json.loads((tests / "durations.json").read_text())
 
 
+@pytest.mark.costly
 def test_missing_program_is_summarized_in_one_line_and_fails_in_ci(tests: Path) -> None:
     (tests / "test_a.py").write_text(
         "import pytest\npytestmark = pytest.mark.needs('absent')\ndef test_a(): pass\ndef test_b(): pass\n"

@@ -37,6 +37,7 @@ def examples(name: str) -> list[str]:
     return [textwrap.dedent(example) for example in found]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", NAMES)
 def test_every_public_name_has_an_example_that_runs(name: str) -> None:
     found = examples(name)
@@ -48,6 +49,7 @@ def test_every_public_name_has_an_example_that_runs(name: str) -> None:
 GUIDE = Path(__file__).parent.parent / "docs" / "client.md"
 
 
+@pytest.mark.costly
 def test_client_guide_snippets_run() -> None:
     first, *blocks = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
     assert len(blocks) >= 5
@@ -57,6 +59,7 @@ def test_client_guide_snippets_run() -> None:
     run_snippet(GUIDE.name, f"{main}\nawait main()")
 
 
+@pytest.mark.costly
 def test_sync_client_guide_snippets_run() -> None:
     blocks = re.findall(r"```python\n(.*?)```", GUIDE.with_name("sync-client.md").read_text(), re.DOTALL)
     assert len(blocks) >= 5

@@ -59,6 +59,7 @@ async def test_order(world):
 """
 
 
+@pytest.mark.costly
 def test_replay_command_finds_the_hash_seed_and_then_names_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -111,6 +112,7 @@ def test_count():
 """
 
 
+@pytest.mark.costly
 def test_timeout_of_pytest_ends_the_search_at_once(tmp_path: Path) -> None:
     (tmp_path / "test_slow.py").write_text(TIMEOUT)
     output = run_pytest(tmp_path, "-p", "pytest_timeout")

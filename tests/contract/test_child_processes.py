@@ -156,7 +156,9 @@ EXEC = """
 import os, subprocess, sys
 from subprocess import PIPE
 
-final = "import signal, sys; signal.signal(15, lambda *_: sys.exit(5)); print(flush=True); input()"
+# One long wait would miss a signal that arrives just before its system call.
+final = "import signal, sys, time; signal.signal(15, lambda *_: sys.exit(5)); print(flush=True)"
+final += "; [time.sleep(0.05) for _ in range(2000)]"
 entry = "import os, sys; os.execvp(sys.executable, ['python', '-c', sys.argv[1]])"
 with subprocess.Popen([sys.executable, "-c", entry, final], stdin=PIPE, stdout=PIPE) as child:
     child.stdout.readline()

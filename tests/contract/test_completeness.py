@@ -9,6 +9,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, get_type_hints
 
+import pytest
+
 from tercet.net import world as interfaces
 from tercet.net.world import World
 
@@ -62,6 +64,7 @@ def _contract_tests() -> Iterator[Callable[[Machine], None]]:
                 yield test
 
 
+@pytest.mark.costly
 def test_every_method_of_the_world_has_a_contract_test() -> None:
     used: set[str] = set()
 

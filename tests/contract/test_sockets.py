@@ -65,6 +65,7 @@ def fails(code: int) -> Iterator[None]:
     assert raised.value.errno == code
 
 
+@pytest.mark.costly
 @contract
 async def test_sockets_are_half_closeable_streams(sockets: Sockets) -> None:
     async def streams() -> tuple[trio.SocketStream, trio.SocketStream]:

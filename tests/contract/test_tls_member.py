@@ -19,6 +19,7 @@ from ..net.tls.certificates import Authority
 from .conftest import Machine
 
 
+@pytest.mark.costly
 def test_member_serves_only_authenticated_tls_clients(machine: Machine, tmp_path: Path) -> None:
     authority = Authority(tmp_path, fixed_size=True)
     pair, alice = authority.sign("member", hosts=["127.0.0.1"]), authority.sign("alice")

@@ -51,6 +51,7 @@ def failure(cluster: Cluster, *command: str) -> str:
     return output
 
 
+@pytest.mark.costly
 @pytest.mark.needs("etcdctl")
 def test_every_member_enforces_permissions_for_etcdctl(cluster: Cluster) -> None:
     for member in cluster.members:
@@ -64,6 +65,7 @@ def test_every_member_enforces_permissions_for_etcdctl(cluster: Cluster) -> None
         assert cluster.etcdctl(*at, *_ROOT, "get", "other") == "other\nsecret\n"
 
 
+@pytest.mark.costly
 @pytest.mark.needs("etcdctl")
 def test_users_and_roles_survive_a_restart(cluster: Cluster) -> None:
     member = cluster.members[1]
@@ -75,6 +77,7 @@ def test_users_and_roles_survive_a_restart(cluster: Cluster) -> None:
     assert "permission denied" in failure(cluster, *at, *_ALICE, "get", "other")
 
 
+@pytest.mark.costly
 @pytest.mark.needs("etcdctl")
 def test_gateway_accepts_tokens(cluster: Cluster) -> None:
     url = f"http://{cluster.members[0].endpoint}/v3"

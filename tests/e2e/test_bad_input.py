@@ -45,6 +45,7 @@ def last_line(text: str) -> str:
     return next((line for line in reversed(lines) if line.startswith("tercet: ")), lines[-1])
 
 
+@pytest.mark.costly
 def test_unknown_flag_prints_usage_and_exits_with_2(tmp_path: Path) -> None:
     done = run("-nope", cwd=tmp_path)
     assert done.returncode == 2
@@ -52,6 +53,7 @@ def test_unknown_flag_prints_usage_and_exits_with_2(tmp_path: Path) -> None:
     assert len(done.stderr.splitlines()) < 10, "the error scrolls out of sight"
 
 
+@pytest.mark.costly
 def test_invalid_configuration_prints_one_line_and_exits_with_1(tmp_path: Path) -> None:
     done = run("--election-timeout", "100", cwd=tmp_path)
     assert (done.returncode, done.stdout) == (1, "")
@@ -61,6 +63,7 @@ def test_invalid_configuration_prints_one_line_and_exits_with_1(tmp_path: Path) 
     )
 
 
+@pytest.mark.costly
 def test_version_is_printed_on_the_first_line(tmp_path: Path) -> None:
     done = run("--version", cwd=tmp_path)
     assert (done.returncode, done.stdout.splitlines()[0]) == (0, "etcd Version: 3.7.4")
@@ -71,6 +74,7 @@ def test_unknown_command_is_reported(tmp_path: Path) -> None:
     assert (done.returncode, done.stderr) == (1, "tercet: unknown command 'nonsense'; see 'tercet --help'\n")
 
 
+@pytest.mark.costly
 def test_campaign_reports_an_unreachable_cluster_without_a_traceback(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     args = ("--endpoints", f"{HOST}:{port}", "--seeds", "1..1", "--seconds", "0.1")
@@ -81,6 +85,7 @@ def test_campaign_reports_an_unreachable_cluster_without_a_traceback(tmp_path: P
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.costly
 def test_port_in_use_is_reported(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind((HOST, 0))
@@ -98,6 +103,7 @@ def test_port_in_use_is_reported(tmp_path: Path) -> None:
     assert not (tmp_path / "default.etcd").exists()
 
 
+@pytest.mark.costly
 def test_file_in_place_of_a_data_directory_is_reported(tmp_path: Path) -> None:
     (tmp_path / "data" / "member").mkdir(parents=True)
     (tmp_path / "data" / "member" / "wal").touch()
@@ -107,6 +113,7 @@ def test_file_in_place_of_a_data_directory_is_reported(tmp_path: Path) -> None:
     assert "--data-dir=data must be a directory" in done.stderr.splitlines()[-1]
 
 
+@pytest.mark.costly
 def test_data_directory_of_another_cluster_is_rejected(tmp_path: Path) -> None:
     with Cluster(tmp_path / "one", 1, token="one") as first:
         assert put(first.members[0], "mine")
@@ -123,6 +130,7 @@ def test_data_directory_of_another_cluster_is_rejected(tmp_path: Path) -> None:
         assert count(first.members[0]) == 1
 
 
+@pytest.mark.costly
 def test_member_with_lost_data_is_rejected_while_the_others_serve(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3) as cluster:
         first, second, lost = cluster.members
@@ -137,12 +145,14 @@ def test_member_with_lost_data_is_rejected_while_the_others_serve(tmp_path: Path
         assert count(first) == 2
 
 
+@pytest.mark.costly
 def test_joining_an_unreachable_cluster_fails(tmp_path: Path) -> None:
     done = run("--initial-cluster-state", "existing", cwd=tmp_path)
     assert done.returncode == 1
     assert "could not retrieve cluster information from the given URLs" in last_line(done.stderr)
 
 
+@pytest.mark.costly
 def test_corrupt_record_in_the_middle_of_the_wal_prevents_startup(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1) as cluster:
         member = cluster.members[0]
@@ -164,6 +174,7 @@ def test_corrupt_record_in_the_middle_of_the_wal_prevents_startup(tmp_path: Path
         assert segment.read_bytes() == bytes(data)  # the corrupt file is left unchanged
 
 
+@pytest.mark.costly
 def test_torn_wal_tail_is_truncated_and_earlier_writes_are_served(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -189,6 +200,7 @@ def test_torn_wal_tail_is_truncated_and_earlier_writes_are_served(
         assert count(member) == 19
 
 
+@pytest.mark.costly
 def test_full_disk_stops_the_member_without_losing_writes(tmp_path: Path) -> None:
     directory = tmp_path / "disk"
     directory.mkdir()

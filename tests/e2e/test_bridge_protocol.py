@@ -162,6 +162,7 @@ class Bridges(RuleBasedStateMachine):
         self.program.close()
 
 
+@pytest.mark.costly
 def test_interleaved_calls_signals_cancellations_forks_and_exits(cluster: Cluster) -> None:
     options = settings(
         max_examples=int(os.environ.get("BRIDGE_EXAMPLES", "5")),
@@ -173,6 +174,7 @@ def test_interleaved_calls_signals_cancellations_forks_and_exits(cluster: Cluste
     run_state_machine_as_test(lambda: Bridges(cluster), settings=options)  # type: ignore[no-untyped-call]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("operation", "handler"), [("lock", "raise"), ("next", "raise"), ("get", "call"), ("get", "join")]
 )

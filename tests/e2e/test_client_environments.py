@@ -69,6 +69,7 @@ def test_pickling_a_client_raises_an_error_with_advice(cluster: Cluster) -> None
     asyncio.run(check_asyncio())
 
 
+@pytest.mark.costly
 def test_call_works_in_atexit_and_raises_in_finalizers(cluster: Cluster) -> None:
     program = """
         import atexit
@@ -153,6 +154,7 @@ def test_daemon_that_reuses_descriptors_gets_no_wakeup_of_its_parent(cluster: Cl
     assert run_program(cluster, program) == ["b'first'"]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("before", ["", "tercet.connect_sync"])
 def test_under_gevent_calls_raise_with_advice(cluster: Cluster, before: str) -> None:
     program = f"""
@@ -165,6 +167,7 @@ def test_under_gevent_calls_raise_with_advice(cluster: Cluster, before: str) -> 
     assert ["without monkey patching" in error for error in run_program(cluster, program)] == [True, True]
 
 
+@pytest.mark.costly
 @pytest.mark.skipif(sys.platform != "linux", reason="forks without Python's hooks")
 def test_child_forked_without_hooks_uses_no_thread_or_seed_of_its_parent(cluster: Cluster) -> None:
     """uWSGI forks its workers like this. The child must not send a name lookup to a thread of the parent."""
@@ -192,6 +195,7 @@ def test_child_forked_without_hooks_uses_no_thread_or_seed_of_its_parent(cluster
     assert run_program(cluster, program) == ["1 False"]
 
 
+@pytest.mark.costly
 def test_notebook_keeps_its_clients_across_cells(cluster: Cluster) -> None:
     arguments = f"{cluster.endpoints!r}, timeout={TIMEOUT}"
     cells = [
@@ -329,6 +333,7 @@ def test_error_survives_pickle_and_copy(error: Exception) -> None:
         assert vars(other) == vars(error)
 
 
+@pytest.mark.costly
 def test_worker_process_returns_results_and_errors(cluster: Cluster) -> None:
     program = """
         import multiprocessing

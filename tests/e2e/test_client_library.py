@@ -41,6 +41,7 @@ def connect(cluster: Cluster) -> tercet.Client:
     return tercet.connect(cluster.endpoints, timeout=TIMEOUT)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("recipe", "acquisitions"), [("lock", 300), ("election", 40), ("semaphore", 40)])
 async def test_four_contending_clients_never_overlap(
     cluster: Cluster, recipe: str, acquisitions: int
@@ -404,6 +405,7 @@ def test_sync_client_runs_transactions_locks_and_watches_from_threads(cluster: C
         assert db.get("sync/optimistic") == "8"
 
 
+@pytest.mark.costly
 async def test_serializable_reads_return_the_members_state(cluster: Cluster) -> None:
     async with tercet.connect(cluster.members[0].endpoint, timeout=TIMEOUT) as db:
         await db.put("local/a", "1")  # this member has applied what it acknowledges

@@ -91,6 +91,7 @@ def assert_foreign_pages_are_rejected(port: int) -> None:
         assert status(target, request, headers | rebound | {"Origin": f"http://{rebound['Host']}"}) == 421
 
 
+@pytest.mark.costly
 @pytest.mark.needs("etcdctl")
 def test_cluster_prints_a_banner_serves_and_persists_its_data(tmp_path: Path, port: int) -> None:
     launcher = Launcher(tmp_path, port)

@@ -59,6 +59,7 @@ class Writer:
         response.read()
 
 
+@pytest.mark.costly
 def test_idle_clients_leave_descriptors_for_the_wal_and_peers(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 2, flags=["--unsafe-no-fsync"])
     for member in cluster.members:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+import pytest
+
 from .processes import Cluster, Member, wait_until
 from .test_state_machines import ctl
 
@@ -45,6 +47,7 @@ def call(member: Member, request: dict[str, str]) -> object:
     return wait_until("a call succeeds", lambda: member.http("/v3/machine/call", request))["result"]
 
 
+@pytest.mark.costly
 def test_diverged_state_machine_raises_the_alarm_and_a_restore_recovers(tmp_path: Path) -> None:
     (tmp_path / "raffle.py").write_text(SOURCE)
     flags = ("--machine", f"{tmp_path}/raffle.py:Raffle", "--corrupt-check-time", "200ms")

@@ -108,6 +108,7 @@ def test_no_acknowledged_write_is_lost_when_a_member_is_killed(tmp_path: Path, v
             assert all(held[key] == encode(key) for key in acknowledged)
 
 
+@pytest.mark.costly
 def test_data_survives_a_restart_of_all_members(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3) as cluster:
         for number in range(50):
@@ -127,6 +128,7 @@ def test_data_survives_a_restart_of_all_members(tmp_path: Path) -> None:
             assert len(stored(member)) == 50
 
 
+@pytest.mark.costly
 def test_sigterm_shuts_down_gracefully_with_status_0(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1) as cluster:
         member = cluster.members[0]

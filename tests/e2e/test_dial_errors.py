@@ -41,6 +41,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
@@ -105,6 +106,7 @@ def test_top_names_the_missing_certificate(cluster: Cluster, monkeypatch: pytest
     wait_until(output, lambda: NO_CERTIFICATE in output())
 
 
+@pytest.mark.costly
 def test_members_and_clients_connect_to_link_local_addresses_with_a_zone(tmp_path: Path) -> None:
     namespace = ["unshare", "--map-root-user", "--net", "--pid", "--kill-child", "sh", "-ec"]
     setup = "ip link set lo up; ip address add fe80::1/64 dev lo nodad"

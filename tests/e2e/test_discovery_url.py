@@ -54,6 +54,7 @@ def discovery_cluster(directory: Path, size: int, url: str) -> Cluster:
     return cluster
 
 
+@pytest.mark.costly
 def test_extra_member_becomes_a_proxy_or_exits_when_the_cluster_is_full(service: str, tmp_path: Path) -> None:
     put(f"{service}/three/_config/size", str(SIZE))
     cluster = discovery_cluster(tmp_path, SIZE + 2, f"{service}/three")
@@ -80,6 +81,7 @@ def test_extra_member_becomes_a_proxy_or_exits_when_the_cluster_is_full(service:
         cluster.kill_all()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("url", "reason"), [("", "100: Key not found (/discovery"), ("host/token", "need http://HOST")]
 )

@@ -7,6 +7,8 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
+import pytest
+
 from .processes import TIMEOUT, Cluster, Member, wait_until
 
 
@@ -28,6 +30,7 @@ def restart_as(member: Member, version: str) -> None:
     member.start()
 
 
+@pytest.mark.costly
 def test_cluster_downgrades_one_minor_version_and_upgrades_again(tmp_path: Path) -> None:
     flags = ("--downgrade-check-time", "200ms", "--reported-version", "3.7.4")
     with Cluster(tmp_path, 3, flags=flags) as cluster:

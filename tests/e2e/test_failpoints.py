@@ -12,6 +12,7 @@ from .processes import HOST, TIMEOUT, Cluster, free_ports, set_failpoint, wait_u
 pytestmark = pytest.mark.needs("etcdctl")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "name",
     ["raftBeforeSave", "raftAfterSave", "beforeCommit", "afterCommit", "compactBeforeSetFinishedCompact"],

@@ -54,6 +54,7 @@ def etcdctl(address: str, *args: str, stdin: str = "") -> str:
     return done.stdout + done.stderr
 
 
+@pytest.mark.costly
 def test_proxy_forwards_every_call_type_and_survives_a_member_failure(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3) as cluster, proxy(cluster) as address:
         watch = subprocess.Popen(
@@ -130,6 +131,7 @@ def test_proxies_with_one_resolver_prefix_list_each_other_while_alive(tmp_path: 
         wait_until("the killed proxy is no longer listed", lambda: listed(address) == [address])
 
 
+@pytest.mark.costly
 def test_proxy_forwards_auth_tokens(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster, proxy(cluster) as address:
         for args in (("user", "add", "root:r"), ("auth", "enable")):
@@ -139,6 +141,7 @@ def test_proxy_forwards_auth_tokens(tmp_path: Path) -> None:
         assert "authentication failed" in etcdctl(address, "put", "k", "v", "--user=root:wrong")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("words", "output"), [
     (("--resolver-prefix", "x"), "invalid resolver-ttl 0"),
     (("--resolver-ttl", "4"), 'invalid resolver-prefix ""'),
@@ -162,6 +165,7 @@ def test_proxy_client_certificate_must_have_no_common_name(tmp_path: Path) -> No
     assert "cert has non empty Common Name (somebody)" in log.read_text()
 
 
+@pytest.mark.costly
 def test_proxy_supports_tls_to_clients_and_members(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     server, nameless = authority.sign("server", hosts=[HOST]), authority.sign("")
@@ -177,6 +181,7 @@ def test_proxy_supports_tls_to_clients_and_members(tmp_path: Path) -> None:
         assert etcdctl(f"https://{address}", *tls, "get", "k", "--print-value-only") == "v\n"
 
 
+@pytest.mark.costly
 def test_proxy_syncs_endpoints_orders_reads_and_logs_messages(tmp_path: Path) -> None:
     flags = (
         "--endpoints-auto-sync-interval=100ms", "--experimental-serializable-ordering=true",

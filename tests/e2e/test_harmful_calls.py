@@ -61,6 +61,7 @@ def supervised(cluster: Cluster) -> Iterator[list[int]]:
         thread.join()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("how", "status"), [
     ("exit", 3),
     pytest.param("block", 14, marks=pytest.mark.skipif(sys.platform != "linux", reason="needs POSIX timers")),

@@ -32,6 +32,7 @@ def busy(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[subprocess.
             process.kill()
 
 
+@pytest.mark.costly
 def test_sigint_exits_without_a_traceback(busy: subprocess.Popen[str]) -> None:
     os.killpg(busy.pid, signal.SIGINT)  # signal the whole process group, as a terminal does
     _, stderr = busy.communicate(timeout=TIMEOUT)

@@ -65,6 +65,7 @@ def test_guide_commands_work_on_a_member_without_the_class(cluster: Cluster) -> 
     assert ctl(cluster, "machine reset-time") == "OK\n"
 
 
+@pytest.mark.costly
 def test_tercetctl_pages_prints_json_and_explains_errors(cluster: Cluster) -> None:
     first = json.loads(ctl(cluster, "machine timers shop --limit 1 -w json"))
     assert first["timers"][0]["arguments"] == ["bob", 2]
@@ -93,6 +94,7 @@ def test_snapshot_status_reports_the_same_size_as_inspect(cluster: Cluster, tmp_
     assert '"Machine" : shop' in run("tercetutl", "snapshot", "status", file, "-w", "fields")
 
 
+@pytest.mark.costly
 def test_metrics_count_calls_errors_and_time_by_method(cluster: Cluster) -> None:
     def total(name: str, method: str) -> float:
         text = ""

@@ -70,16 +70,19 @@ def listed(cluster: Cluster) -> dict[str, dict[str, Any]]:
     return {row.get("name", ""): row for row in rows}
 
 
+@pytest.mark.costly
 @pytest.mark.needs("etcdctl")
 def test_cluster_grows_to_three_under_load_with_strict_reconfig_check(tmp_path: Path) -> None:
     assert run_scenario(grow, tmp_path, largest=3).numbers["members"] == 3
 
 
+@pytest.mark.costly
 def test_no_write_is_lost_with_a_leader_transfer_every_500_ms(tmp_path: Path) -> None:
     report = run_scenario(move_leaders, tmp_path, wanted=7, every=0.5)
     assert report.numbers["moves"] == 7
 
 
+@pytest.mark.costly
 @pytest.mark.needs("etcdctl")
 def test_learners_replace_a_follower_and_a_leader_that_lost_their_disks(tmp_path: Path) -> None:
     report = run_scenario(replace, tmp_path)
@@ -88,6 +91,7 @@ def test_learners_replace_a_follower_and_a_leader_that_lost_their_disks(tmp_path
     assert 0 < numbers["leader_unavailable_ms"] <= report.longest_unavailable_ms < 10_000
 
 
+@pytest.mark.costly
 def test_follower_catches_up_after_an_interrupted_snapshot_transfer(tmp_path: Path) -> None:
     numbers = run_scenario(catch_up, tmp_path, megabytes=10).numbers
     assert numbers["cuts"] == 1
@@ -96,6 +100,7 @@ def test_follower_catches_up_after_an_interrupted_snapshot_transfer(tmp_path: Pa
     assert numbers["snapshots_begun"] == numbers["snapshots_received"] >= 1, "the transfer must resume"
 
 
+@pytest.mark.costly
 @pytest.mark.needs("etcdctl")
 def test_learner_is_promoted_and_a_dead_member_is_replaced(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3, flags=[NO_STRICT_RECONFIG]) as cluster:
@@ -123,6 +128,7 @@ def test_learner_is_promoted_and_a_dead_member_is_replaced(tmp_path: Path) -> No
         assert "the member has been permanently removed from the cluster" in dead.log
 
 
+@pytest.mark.costly
 @pytest.mark.needs("etcdctl")
 def test_leader_without_quorum_proposes_only_its_backlog_and_recovers(tmp_path: Path) -> None:
     """The leader stays in its role for 45 s after the other member stops."""
@@ -170,6 +176,7 @@ def try_promote(cluster: Cluster, member_id: str) -> str:
         return ""
 
 
+@pytest.mark.costly
 def test_leader_transfers_leadership_before_shutdown(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3, flags=["--election-timeout=5000"]) as cluster:  # no election by timeout
         leader = cluster.leader()

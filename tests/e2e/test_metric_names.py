@@ -74,6 +74,7 @@ def test_every_etcd_metric_is_exported_or_documented_as_missing(tmp_path: Path) 
     assert differ == {}
 
 
+@pytest.mark.costly
 def test_metric_values_reflect_the_workload(tmp_path: Path) -> None:
     """Check values, because matching names do not prove that the metrics are updated."""
     text = scrape(tmp_path, "tercet", 1)

@@ -16,6 +16,7 @@ from .processes import HOST, TIMEOUT, Cluster, environment, free_ports, wait_unt
 READY = "ready to serve client requests"
 
 
+@pytest.mark.costly
 def test_log_is_written_to_every_configured_output(tmp_path: Path) -> None:
     one, two = tmp_path / "one.log", tmp_path / "two.log"
     with Cluster(tmp_path / "data", flags=[f"--log-outputs={one},stdout,{two}"]) as cluster:
@@ -36,6 +37,7 @@ def test_member_warns_about_a_library_that_runs_in_pure_python(
         assert "google-crc32c runs in pure Python" not in cluster.members[0].log
 
 
+@pytest.mark.costly
 def test_console_log_format_is_tab_separated(tmp_path: Path) -> None:
     with Cluster(tmp_path, flags=["--log-format=console"]) as cluster:
         cluster.members[0].stop()
@@ -61,6 +63,7 @@ def test_invalid_log_flags_fail_at_startup(flags: list[str], words: str) -> None
     assert words in done.stderr
 
 
+@pytest.mark.costly
 def test_readiness_is_logged_and_sent_to_systemd_only_with_a_quorum(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -88,6 +91,7 @@ def test_readiness_is_logged_and_sent_to_systemd_only_with_a_quorum(
             cluster.kill_all()
 
 
+@pytest.mark.costly
 def test_http_and_metrics_can_use_separate_ports(tmp_path: Path) -> None:
     """With separate gRPC, HTTP and metrics listeners, each serves only its own protocol."""
     http, metrics = free_ports(2)
@@ -120,6 +124,7 @@ def test_unsafe_no_fsync_logs_a_warning_and_serves(tmp_path: Path) -> None:
         assert member.http("/v3/kv/range", {"key": "YQ=="})["kvs"][0]["value"] == "Yg=="
 
 
+@pytest.mark.costly
 def test_log_level_can_be_raised_at_runtime(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         member = cluster.members[0]
@@ -133,6 +138,7 @@ def test_log_level_can_be_raised_at_runtime(tmp_path: Path) -> None:
         assert "received signal" not in member.log and "closed etcd server" not in member.log
 
 
+@pytest.mark.costly
 def test_force_new_cluster_recovers_from_a_single_survivor(tmp_path: Path) -> None:
     """After the permanent loss of 2 of 3 members, the survivor keeps its data and accepts writes."""
     with Cluster(tmp_path, 3) as cluster:

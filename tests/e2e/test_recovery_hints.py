@@ -113,6 +113,7 @@ def test_member_with_lost_data_rejoins_with_the_suggested_commands(tmp_path: Pat
         assert get(member, "key") == b"value"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("source", ["file", "variables"])
 def test_suggested_commands_work_with_mutual_tls_a_learner_and_settings_that_are_not_flags(
     tmp_path: Path, source: str
@@ -154,6 +155,7 @@ def test_suggested_commands_work_with_mutual_tls_a_learner_and_settings_that_are
         assert get(member, "key") == b"value"
 
 
+@pytest.mark.costly
 def test_corrupt_member_is_identified_and_replaced_after_a_full_restart(tmp_path: Path) -> None:
     """The initial corruption check must not blame the healthy members for one member's bad byte."""
     flags = ["--experimental-initial-corrupt-check", "--strict-reconfig-check=false"]  # no waiting

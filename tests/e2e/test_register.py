@@ -71,6 +71,7 @@ def register(cluster: Cluster, flags: str, *command: str, prefix: Sequence[str] 
             job.kill()
 
 
+@pytest.mark.costly
 def test_sigterm_deregisters_then_drains_then_signals_the_command_and_returns_its_status(
     cluster: Cluster,
 ) -> None:
@@ -99,6 +100,7 @@ def test_other_signals_are_forwarded_and_the_exit_of_the_command_deregisters(clu
         assert job.wait(TIMEOUT) == 7 and not is_registered(cluster)
 
 
+@pytest.mark.costly
 def test_unregistered_command_is_not_drained_and_is_killed_after_the_grace_period(cluster: Cluster) -> None:
     with register(cluster, "--check=exec:false --drain=1h --grace-period=200ms", *SERVER) as job:
         job.number()
@@ -106,6 +108,7 @@ def test_unregistered_command_is_not_drained_and_is_killed_after_the_grace_perio
         assert job.wait(TIMEOUT) == 137
 
 
+@pytest.mark.costly
 def test_suspended_command_is_resumed_so_that_it_handles_the_stop_signal(cluster: Cluster) -> None:
     with register(cluster, "--drain=0 --grace-period=1h", "sh", "-c", "echo $$; kill -STOP $$") as job:
         stat = Path(f"/proc/{job.number()}/stat")
@@ -114,6 +117,7 @@ def test_suspended_command_is_resumed_so_that_it_handles_the_stop_signal(cluster
         assert job.wait(TIMEOUT) == 143
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("stderr", ["full", "full and non-blocking", "without a reader", "closed"])
 def test_unusable_stderr_affects_neither_the_registration_nor_the_stop(cluster: Cluster, stderr: str) -> None:
     script = f"""
@@ -163,6 +167,7 @@ def test_server_behind_a_shell_is_stopped_gracefully_too(cluster: Cluster) -> No
         assert job.wait(TIMEOUT) == 143
 
 
+@pytest.mark.costly
 def test_command_inherits_stdin_and_nohup_and_does_not_outlive_the_supervisor(cluster: Cluster) -> None:
     script = "kill -HUP $$; read line; echo $line; echo $$; exec sleep 600"
     with register(cluster, "--check=exec:false", "sh", "-c", script, prefix=["nohup"]) as job:
@@ -173,6 +178,7 @@ def test_command_inherits_stdin_and_nohup_and_does_not_outlive_the_supervisor(cl
         wait_until("the command has exited", lambda: has_exited(pid))
 
 
+@pytest.mark.costly
 def test_orphans_are_reaped_without_losing_the_status_of_a_check(cluster: Cluster, tmp_path: Path) -> None:
     check, pids = tmp_path / "check", tmp_path / "pids"
     check.write_text(f"#!/bin/sh\nsleep 0.02 &\necho $! >> {pids}\nexit 1\n")
@@ -186,6 +192,7 @@ def test_orphans_are_reaped_without_losing_the_status_of_a_check(cluster: Cluste
         assert "registered" not in job.communicate(timeout=TIMEOUT)[1]
 
 
+@pytest.mark.costly
 def test_supervisor_that_is_cut_off_waits_for_its_lease_to_expire(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster, register(cluster, "--ttl=2 --drain=1ms", "sleep", "600") as job:
         job.wait_for("registered")
@@ -216,6 +223,7 @@ def test_invalid_command_line_names_the_problem(
     assert message in capfd.readouterr().err
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("program", "status"), [("/nonexistent", 127), ("/", 126)])
 def test_command_that_cannot_start_gets_the_status_of_a_shell(
     cluster: Cluster, program: str, status: int

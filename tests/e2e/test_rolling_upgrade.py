@@ -14,6 +14,8 @@ from itertools import count, cycle
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tercet.core.apply_version import SUPPORTED, describe
 
 from . import next_build
@@ -110,6 +112,7 @@ def state(member: Member) -> dict[str, Any]:
     }
 
 
+@pytest.mark.costly
 def test_rolling_upgrade_keeps_members_equal_and_activates_the_version_last(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 3, flags=FLAGS)
     first, second, last = members = cluster.members

@@ -92,6 +92,7 @@ def test_joining_an_etcd_cluster_fails_with_an_explanation(tmp_path: Path) -> No
         assert not joiner.data_dir.exists()
 
 
+@pytest.mark.costly
 def test_gateway_body_limit_follows_the_request_size(tmp_path: Path) -> None:
     value = base64.b64encode(bytes(BODY_BYTES_MAX)).decode()
     with Cluster(tmp_path, flags=("--max-request-bytes=33554432",)) as cluster:

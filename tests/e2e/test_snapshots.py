@@ -111,6 +111,7 @@ def restore_with_etcdctl(snapshot: Path, cluster: Cluster) -> None:
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("source", "restoring", "target"),
     [
@@ -183,6 +184,7 @@ def _without_ttl(text: str) -> str:
     return re.sub(r'"ttl":\d+', '"ttl":0', text)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("target", ["tercet", "etcd"])
 def test_bump_revision_skips_revisions_that_clients_have_seen(tmp_path: Path, target: str) -> None:
     snapshot = tmp_path / "snapshot.db"
@@ -202,6 +204,7 @@ def test_bump_revision_skips_revisions_that_clients_have_seen(tmp_path: Path, ta
         assert json.loads(cluster.etcdctl("put", "key/2", "x", "-w", "json"))["header"]["revision"] == 1008
 
 
+@pytest.mark.costly
 def test_backend_hash_matches_etcd_for_the_same_history(tmp_path: Path) -> None:
     cluster = single_member(tmp_path / "both", "etcd")
     found = []
@@ -217,6 +220,7 @@ def test_backend_hash_matches_etcd_for_the_same_history(tmp_path: Path) -> None:
     assert found[0] == found[1]
 
 
+@pytest.mark.costly
 def test_three_members_restore_from_one_snapshot_and_agree(tmp_path: Path) -> None:
     snapshot = tmp_path / "snapshot.db"
     with single_member(tmp_path / "source", "tercet") as source:
@@ -277,6 +281,7 @@ def test_invalid_restores_fail_with_etcd_error_messages(tmp_path: Path) -> None:
         restore_with_tercet(tmp_path / "good.db", target)
 
 
+@pytest.mark.costly
 def test_snapshot_is_consistent_under_concurrent_writes(tmp_path: Path) -> None:
     """Two keys are always written in one transaction, so they must match in every snapshot."""
     with single_member(tmp_path / "source", "tercet") as cluster:

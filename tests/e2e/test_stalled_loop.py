@@ -6,6 +6,8 @@ import signal
 import sys
 from pathlib import Path
 
+import pytest
+
 from .processes import Cluster, wait_until
 
 STALL_MESSAGE = "the event loop has stalled for 3 s"
@@ -23,6 +25,7 @@ main()
 """
 
 
+@pytest.mark.costly
 def test_stalled_member_logs_the_stall_and_exits_on_a_second_signal(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
     member = cluster.members[0]

@@ -26,6 +26,7 @@ def kill_when(process: subprocess.Popen[bytes], directory: Path, pattern: str) -
     process.wait()
 
 
+@pytest.mark.costly
 def test_second_process_on_a_data_directory_exits_and_the_first_serves(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         first = cluster.members[0]
@@ -49,6 +50,7 @@ def test_second_process_on_a_data_directory_exits_and_the_first_serves(tmp_path:
         assert first.http("/v3/kv/range", {"key": "YQ=="})["count"] == "1"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("appearing", _FIRST_START_PATHS)
 def test_member_killed_during_its_first_start_can_start_again(tmp_path: Path, appearing: str) -> None:
     cluster = Cluster(tmp_path)
@@ -78,6 +80,7 @@ def snapshot(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory / "snapshot.db"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("appearing", _RESTORE_PATHS)
 def test_interrupted_restore_is_never_served_as_complete(
     tmp_path: Path, snapshot: Path, appearing: str

@@ -71,6 +71,7 @@ def test_guide_example_works_and_survives_a_crash_and_a_restore(tmp_path: Path, 
         assert ctl(cluster.members[0], "call", "counter.read", "ann") == "3\n"
 
 
+@pytest.mark.costly
 def test_synchronous_client_gets_results_typed_errors_and_events_across_a_crash(tmp_path: Path) -> None:
     with (
         Cluster(tmp_path, flags=("--machine", f"{Meter.__module__}:Meter")) as cluster,
@@ -102,6 +103,7 @@ class Hostile(tercet.StateMachine):
 """
 
 
+@pytest.mark.costly
 def test_calls_that_loop_or_sleep_are_interrupted(tmp_path: Path) -> None:
     (tmp_path / "hostile.py").write_text(_HOSTILE)
     flags = ("--machine", f"{tmp_path}/hostile.py:Hostile", "--machine-call-timeout", "100ms")
@@ -118,6 +120,7 @@ def test_calls_that_loop_or_sleep_are_interrupted(tmp_path: Path) -> None:
         assert db.call("hostile.add") == 1
 
 
+@pytest.mark.costly
 def test_class_that_cannot_read_the_state_is_reported_and_the_member_runs(
     tmp_path: Path, machine: str
 ) -> None:
@@ -170,6 +173,7 @@ def interpreters() -> list[str]:
     return [sys.executable, *(one for one in others if one and not run([one, *check]).returncode)]
 
 
+@pytest.mark.costly
 def test_no_command_is_lost_or_repeated_when_killed_members_return_on_another_python(tmp_path: Path) -> None:
     (tmp_path / "budget.py").write_text(_BUDGET)
     flags = ("--machine", f"{tmp_path}/budget.py:Budget", "--corrupt-check-time", "300ms")

@@ -212,6 +212,7 @@ def test_forked_child_reconnects_and_leaves_the_state_of_its_parent_alone(cluste
     assert subprocess.check_output(command, text=True, timeout=2 * TIMEOUT) == "child 1 False child\n"
 
 
+@pytest.mark.costly
 def test_health_check_and_report_are_plain_functions(db: tercet.SyncClient) -> None:
     healthy, reports = threading.Event(), list[str]()
     healthy.set()

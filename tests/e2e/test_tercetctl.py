@@ -96,6 +96,7 @@ def test_watch_runs_a_command_for_each_event(cluster: Cluster) -> None:
     assert done.stderr == f'command ["sh" "-c" {json.dumps(script)}] error (exit status 3)\n'
 
 
+@pytest.mark.costly
 def test_lock_is_held_while_its_command_runs(cluster: Cluster) -> None:
     holder = spawn(cluster, "lock", "ctl/lock")
     key = line(holder).strip()
@@ -121,6 +122,7 @@ def test_lock_terminates_its_command_when_the_key_is_deleted(cluster: Cluster) -
     assert (holder.returncode, error) == (1, "Error: session expired\n")
 
 
+@pytest.mark.costly
 def test_lock_does_not_run_its_command_when_the_key_was_deleted_during_the_wait(cluster: Cluster) -> None:
     output_of(cluster, "put", "ctl/gone/holder", "x")
     waiter = spawn(cluster, "lock", "ctl/gone", "--", "echo", "ran")
@@ -130,6 +132,7 @@ def test_lock_does_not_run_its_command_when_the_key_was_deleted_during_the_wait(
     assert waiter.communicate(timeout=TIMEOUT) == ("", "Error: session expired\n")
 
 
+@pytest.mark.costly
 def test_elect_exits_when_the_leader_key_is_deleted(cluster: Cluster) -> None:
     leader = spawn(cluster, "elect", "ctl/deposed", "me")
     output_of(cluster, "del", line(leader).strip())
@@ -207,6 +210,7 @@ def test_snapshot_save_status_and_restore(cluster: Cluster, tmp_path: Path) -> N
     assert output_of(cluster, "defrag", "--data-dir", restored, program=UTL) == ""
 
 
+@pytest.mark.costly
 def test_snapshot_status_rejects_an_invalid_file(cluster: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "garbage.db"
     file.write_bytes(b"no database" * 1000)

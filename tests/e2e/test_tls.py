@@ -36,6 +36,7 @@ def etcdctl(*args: str, long_timeout: bool = True) -> subprocess.CompletedProces
     )  # fmt: skip
 
 
+@pytest.mark.costly
 def test_mutual_tls_between_members_and_with_clients(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     member = authority.sign("member", hosts=[HOST])
@@ -72,6 +73,7 @@ def test_mutual_tls_between_members_and_with_clients(tmp_path: Path) -> None:
         assert cluster.members[0].http("/version")["etcdserver"] == "3.7.4"
 
 
+@pytest.mark.costly
 def test_cluster_forms_with_peer_auto_tls(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3, flags=["--peer-auto-tls"], peer_scheme="https") as cluster:
         assert cluster.etcdctl("put", "a", "1") == "OK\n"
@@ -90,6 +92,7 @@ def test_cluster_forms_with_peer_auto_tls(tmp_path: Path) -> None:
             assert b"HTTP" not in plain.recv(1000)
 
 
+@pytest.mark.costly
 def test_peer_with_a_disallowed_common_name_is_rejected(tmp_path: Path) -> None:
     """A member whose common name does not match ``--peer-cert-allowed-cn`` never joins."""
     authority = Authority(tmp_path)
@@ -150,6 +153,7 @@ def test_member_serves_http_https_and_unix_sockets_together(tmp_path: Path) -> N
         assert not secure.exists()
 
 
+@pytest.mark.costly
 def test_alpn_selects_http1_for_browsers_and_http2_for_grpc(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     pair = authority.sign("member", hosts=[HOST])
@@ -170,6 +174,7 @@ def test_alpn_selects_http1_for_browsers_and_http2_for_grpc(tmp_path: Path) -> N
             assert b"etcd_server_has_leader 1.0" in page.read()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("flags", "words"), [
     (["--cert-file=/nope", "--key-file=/nope"], "open /nope: no such file or directory"),
     (["--cert-file=/nope"], "KeyFile and CertFile must both be present[key: , cert: /nope]"),

@@ -75,6 +75,7 @@ def check(tmp_path_factory: pytest.TempPathFactory) -> Check:
     return run
 
 
+@pytest.mark.costly
 @EVERY_LAYOUT
 @pytest.mark.parametrize(("events", "expected"), [
     (STALE, "invalid"),
@@ -125,6 +126,7 @@ VALUES = [
 ]
 
 
+@pytest.mark.costly
 def test_distinct_edn_values_are_not_conflated(check: Check) -> None:
     for first in VALUES:
         for second in VALUES:

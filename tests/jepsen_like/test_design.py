@@ -36,6 +36,7 @@ def kinds_of(plan: Plan) -> set[str]:
     return {fault.kind for fault in plan.all_faults}
 
 
+@pytest.mark.costly
 @FIRST_SEEDS
 def test_opening_runs_use_every_feature_workload(first: int) -> None:
     opening = plans_from(first)[:OPENING_RUNS]
@@ -54,6 +55,7 @@ def test_covering_runs_use_every_size_workload_fault_and_knob(first: int) -> Non
     assert {fault.event for plan in plans for fault in plan.all_faults if fault.event} == {*EVENTS, "send"}
 
 
+@pytest.mark.costly
 @FIRST_SEEDS
 def test_covering_runs_use_every_scenario(first: int, monkeypatch: pytest.MonkeyPatch) -> None:
     labeled = {name: lambda *_, name=name: [Fault(0, name)] for name in SCENARIOS}

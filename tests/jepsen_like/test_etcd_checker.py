@@ -119,6 +119,7 @@ def mutated(history: History, rng: random.Random) -> History:
     return msgspec.structs.replace(history, operations=tuple(operations))
 
 
+@pytest.mark.costly
 @given(
     seed=st.integers(0, 10**9),
     count=st.integers(1, 6),
@@ -283,6 +284,7 @@ def test_contradiction_stands_if_search_without_watches_hits_the_limit() -> None
     assert (found.verdict, found.reason) == ("invalid", "no operation can have created revision 3")
 
 
+@pytest.mark.costly
 def test_100000_operations_need_no_search() -> None:
     found = check_etcd(etcd_history(100_000, 1))
     assert (found.verdict, found.steps) == ("valid", 0)

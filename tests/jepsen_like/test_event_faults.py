@@ -32,6 +32,7 @@ def test_tables_name_known_marks_reactions_and_kinds() -> None:
     assert all(step.kind in KINDS for steps in REACTIONS.values() for step in steps)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("event", ["log truncated", "learner promoted", "snapshot.receive.written"])
 def test_cause_leads_to_the_event_and_its_reaction(
     event: str, scan: Callable[[range], Iterator[int]]
@@ -46,6 +47,7 @@ def test_cause_leads_to_the_event_and_its_reaction(
     pytest.fail(f"no run reacted to {event}")
 
 
+@pytest.mark.costly
 def test_fault_hits_the_member_of_the_event_after_its_lag() -> None:
     moves = tuple(Fault(at, "move-leader", 0, (name,)) for at, name in ((100, "n1"), (600, "n2")))
     triggered = (
@@ -63,6 +65,7 @@ def test_fault_hits_the_member_of_the_event_after_its_lag() -> None:
     assert any(0 <= pause.at - time / 1e9 < 0.005 for time in record.result.elections)
 
 
+@pytest.mark.costly
 def test_lost_responses_make_outcomes_unknown() -> None:
     lost = (
         Fault(at, "drop-message", 0, (SELF, "c1"), event="send", peer="c1") for at in range(100, 2000, 300)
@@ -85,11 +88,13 @@ def test_triggers_are_stored_described_checked_and_shrunk() -> None:
             require_trusted(replace(plan, schedule=(replace(needed, **invalid),)), ())
 
 
+@pytest.mark.costly
 def test_every_plan_of_a_default_campaign_can_be_replayed() -> None:
     for plan in map(Design(Plan(seed=0)).plan, range(300)):
         require_trusted(plan, ())
 
 
+@pytest.mark.costly
 def test_replay_names_a_fault_that_did_not_fire(tmp_path: Path) -> None:
     plan = replace(QUIET, seconds=0.5, schedule=(Fault(0, "kill", 50, (SELF,), event="learner"),))
     (tmp_path / "plan.json").write_bytes(msgspec.json.encode(plan))
@@ -102,6 +107,7 @@ def test_run_that_fails_fast_stops_at_its_violation() -> None:
     assert outcome.virtual_seconds <= (outcome.violations[0].seconds or 0) + 0.051
 
 
+@pytest.mark.costly
 def test_pacing_limits_the_calls_and_still_checks() -> None:
     plan = replace(QUIET, workloads=("register", "watchers"), pause_ms=50)
     paced, _ = run_plan(replace(plan, pacing=Pacing(5.0, 2.0, ("watchers",))))
@@ -109,6 +115,7 @@ def test_pacing_limits_the_calls_and_still_checks() -> None:
     assert paced.operations < min(120, run_plan(plan)[0].operations / 2)
 
 
+@pytest.mark.costly
 def test_leader_transfers_leadership_in_a_graceful_shutdown_and_returns() -> None:
     outcome, _ = run_plan(replace(QUIET, schedule=(Fault(200, "shutdown", 0, ("leader",)),)))
     assert outcome.verdict == "valid", outcome.reason
@@ -129,6 +136,7 @@ def test_damaged_snapshot_reveals_a_missing_checksum(
     assert run_plan(plan)[0].verdict == "valid"
 
 
+@pytest.mark.costly
 def test_dropped_watch_events_violate_a_watch_guarantee(scan: Callable[[range], Iterator[int]]) -> None:
     """This planted bug once had an outdated signature, so a run found only its ``TypeError``."""
     plan = replace(QUIET, workloads=("watch",), mutation="slow-watch-drops-events")

@@ -44,6 +44,7 @@ def shrunk(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
+@pytest.mark.costly
 def test_shrinking_removes_workloads_and_operations_and_stops_at_the_violation(shrunk: Path) -> None:
     run = load_run(shrunk)
     plan = run.outcome.plan

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import random
 
+import pytest
+
 from tercet.jepsen_like.campaign.guided import GENERATION, GuidedSearch
 from tercet.jepsen_like.campaign.plan import Plan, RunResult, resolve_plan
 
@@ -35,6 +37,7 @@ def plans_of(count: int, order: random.Random) -> list[Plan]:
     return found
 
 
+@pytest.mark.costly
 def test_plans_favor_rare_marks_regardless_of_completion_order() -> None:
     count = 10 * GENERATION
     plans = plans_of(count, random.Random(1))

@@ -92,6 +92,7 @@ def test_etcd_passes_under_a_fault_schedule(tmp_path: Path) -> None:
     assert load_outcomes(tmp_path) == [outcome]
 
 
+@pytest.mark.costly
 @pytest.mark.needs("etcd")
 def test_rolling_restart_moves_each_member_in_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     moved: list[str] = []

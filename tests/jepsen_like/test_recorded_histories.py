@@ -23,6 +23,7 @@ def test_every_recorded_history_has_a_verdict() -> None:
     assert len(files) == 56
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", sorted(VERDICTS))
 def test_recorded_history_gets_its_known_verdict(name: str) -> None:
     history = read_history((DIRECTORY / name).read_bytes())
@@ -36,6 +37,7 @@ def test_recorded_history_gets_its_known_verdict(name: str) -> None:
     assert check_linearizable(found.core, model).verdict == "invalid", "the core must be invalid by itself"
 
 
+@pytest.mark.costly
 def test_recorded_histories_need_few_steps() -> None:
     steps = sum(check_history(read_history((DIRECTORY / n).read_bytes()), core=False).steps for n in VERDICTS)
     assert steps < 60_000  # about 0.5 µs per step

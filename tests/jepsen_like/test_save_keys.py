@@ -9,6 +9,7 @@ from tercet.jepsen_like.workloads.features.snapshot import save_keys
 from tercet.net.client.rpc import framing
 
 
+@pytest.mark.costly
 @tercet.simulate(members=1, clients=1, faults="none", seeds=1)
 async def test_download_may_take_longer_than_the_request_timeout(world: tercet.SimulatedWorld) -> None:
     async def work() -> None:

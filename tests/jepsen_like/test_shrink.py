@@ -18,6 +18,7 @@ NODES = ("n1", "n2", "n3")
 ALL = ",".join(parse_kinds("all"))
 
 
+@pytest.mark.costly
 @given(fault_schedules(ALL, NODES, seconds=15, min_size=2, max_size=12), st.integers(0, 1000))
 @settings(max_examples=60, deadline=None)
 def test_shrinking_keeps_the_two_faults_that_matter(schedule: Schedule, pick: int) -> None:

@@ -22,6 +22,7 @@ def test_campaign_can_be_closed_early() -> None:
     assert first.verdict == "valid", first.reason
 
 
+@pytest.mark.costly
 def test_harness_error_becomes_an_invalid_result() -> None:
     with Pool(1) as pool:
         outcome = pool.submit(Job(Plan(seed=1, workloads=("no such workload",)))).result().outcome

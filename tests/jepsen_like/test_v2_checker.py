@@ -61,12 +61,14 @@ def test_early_or_late_expiry_is_invalid() -> None:
     assert "still existed 3.900 s after its TTL" in late.reason
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", [2, 3, 6])
 def test_run_under_faults_is_valid(seed: int) -> None:
     outcome, _ = run_plan(Plan(seed=seed, workloads=("v2",), seconds=8.0))
     assert (outcome.verdict, outcome.reason) == ("valid", "")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("mutation", "checker", "plan"),
     [

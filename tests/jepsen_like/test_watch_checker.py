@@ -323,6 +323,7 @@ def sparsely_observed(seed: int) -> History:
     return History(tuple(operations), tuple(watches))
 
 
+@pytest.mark.costly
 def test_no_choice_among_indeterminate_writes_is_held_against_a_correct_watch() -> None:
     reasons = {seed: check_history(sparsely_observed(seed)).reason for seed in range(5000)}
     assert {seed: reason for seed, reason in reasons.items() if reason} == {}

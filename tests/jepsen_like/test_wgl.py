@@ -88,6 +88,7 @@ def agree(operations: list[Operation], model: Model) -> None:
         assert not by_brute_force(list(core), model), "the core must be invalid by itself"
 
 
+@pytest.mark.costly
 @given(histories(("read", "write")))
 @settings(max_examples=150, deadline=None)
 def test_registers_agree_with_brute_force(operations: list[Operation]) -> None:
@@ -193,6 +194,7 @@ def test_unknown_operation_is_rejected(name: str) -> None:
         check_linearizable([Operation(1, "dance", 1, 2, "ok")], MODELS[name])
 
 
+@pytest.mark.costly
 @given(histories(("read", "add")), st.integers(-1, 0))
 @settings(max_examples=150, deadline=None)
 def test_counters_agree_with_brute_force(operations: list[Operation], shift: int) -> None:

@@ -19,6 +19,7 @@ async def client(db, rng):
 """
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", [1, 2])
 def test_no_money_is_lost(seed: int) -> None:
     outcome, record = run_plan(Plan(seed=seed, seconds=4.0, clients=3, pause_ms=100, workloads=(str(BANK),)))
@@ -31,6 +32,7 @@ def test_no_money_is_lost(seed: int) -> None:
     assert custom and outcome.faults_fired["power-cut"]
 
 
+@pytest.mark.costly
 def test_transfer_without_a_transaction_is_detected(tmp_path: Path) -> None:
     file = tmp_path / "careless.py"
     file.write_text(BANK.read_text() + WITHOUT_TRANSACTION)
@@ -43,6 +45,7 @@ def test_transfer_without_a_transaction_is_detected(tmp_path: Path) -> None:
     assert run_plan(plan)[0].digest == outcome.digest
 
 
+@pytest.mark.costly
 def test_custom_checker_decides_the_verdict(tmp_path: Path) -> None:
     file = tmp_path / "strict.py"
     file.write_text(

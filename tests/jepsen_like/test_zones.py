@@ -91,6 +91,7 @@ def damage(rng: random.Random, operations: list[Operation]) -> None:
     ))  # fmt: skip
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", WITH_FAST_PATH)
 def test_fast_paths_agree_with_brute_force(name: str) -> None:
     model, seen = MODELS[name], Counter[str]()
@@ -120,6 +121,7 @@ def test_fast_paths_agree_with_brute_force(name: str) -> None:
     assert min(seen[verdict] for verdict in ("valid", "invalid", "unknown")) > seen.total() // 50
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", WITH_FAST_PATH)
 def test_unique_values_need_no_search_despite_concurrency_and_timeouts(name: str) -> None:
     operations = execute(random.Random(1), MODELS[name], 3000, spread=40, lost=0.1)

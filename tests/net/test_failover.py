@@ -38,6 +38,7 @@ async def seconds_until_elected(sim: SimWorld, cluster: Cluster, followers: list
     return waited
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("members", "seed"), [(3, 1), (3, 2), (5, 3)])
 def test_killed_leader_is_replaced_early_in_one_term(members: int, seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
@@ -50,6 +51,7 @@ def test_killed_leader_is_replaced_early_in_one_term(members: int, seed: int) ->
     in_cluster(test, members=members, seed=seed, **DEFAULTS)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("fault", "options"),
     [("pause", {}), ("crash", {}), ("kill", {"pre_vote": False}), ("kill", {"read_only_lease": True})],
@@ -67,6 +69,7 @@ def test_election_waits_for_the_timeout(fault: str, options: dict[str, Any]) -> 
     in_cluster(test, **(DEFAULTS | options))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("members", [3, 5])
 def test_flapping_links_do_not_depose_a_leader(members: int) -> None:
     """All of its connections are reset together, and stay down for several heartbeats."""
@@ -102,6 +105,7 @@ def test_followers_keep_a_connected_leader_whose_port_refuses_them() -> None:
     in_cluster(test, **DEFAULTS)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("fault", ["pause", "kill"])
 def test_forwarded_requests_end_once_a_new_leader_is_known(fault: str) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
@@ -135,6 +139,7 @@ def test_forwarded_requests_end_once_a_new_leader_is_known(fault: str) -> None:
     in_cluster(test, **DEFAULTS)
 
 
+@pytest.mark.costly
 def test_no_write_fails_during_leadership_transfers() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async def write(name: str) -> None:

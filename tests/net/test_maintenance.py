@@ -146,6 +146,7 @@ def test_slow_snapshot_download_fails_when_its_view_endangers_the_quota() -> Non
         in_cluster(test, members=1, quota_backend_bytes=10_000_000)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seconds", [0, 0.1, 0.2, 0.3, 0.5, 2])
 def test_snapshot_omits_compacted_records_at_any_stage_of_the_compaction(seconds: float) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:

@@ -65,6 +65,7 @@ async def write(client: RpcClient, count: int, acknowledged: list[bytes]) -> Non
         acknowledged.append(key)
 
 
+@pytest.mark.costly
 def test_leader_power_loss_keeps_acknowledged_writes_and_catches_up() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         acknowledged: list[bytes] = []
@@ -147,6 +148,7 @@ def test_restart_keeps_data_and_increments_incarnation() -> None:
     in_cluster(test, members=1)
 
 
+@pytest.mark.costly
 def test_simulation_is_deterministic_for_a_seed() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with cluster.client("c1") as client:

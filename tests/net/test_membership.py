@@ -124,6 +124,7 @@ def cut(sim: SimWorld, one: str, others: Sequence[str], amount: int = 1) -> None
         link.cut += amount
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_cluster_grows_and_shrinks_under_load(seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
@@ -212,6 +213,7 @@ def test_leader_removed_without_transfer_stays_two_election_timeouts(
     in_cluster(test, **LOOSE)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("removed_role", ["follower", "leader"])
 @pytest.mark.parametrize("delay", [0, 0.05])
 def test_last_voter_that_forgets_the_removal_still_gets_the_vote(
@@ -245,6 +247,7 @@ def test_last_voter_that_forgets_the_removal_still_gets_the_vote(
     in_cluster(test, members=2, **LOOSE)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("endpoint", ["n1", "n2"])
 def test_acknowledged_removal_of_the_second_voter_survives_a_power_cut(endpoint: str) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
@@ -316,6 +319,7 @@ def test_member_responds_to_its_own_removal_before_stopping() -> None:
     in_cluster(test, **LOOSE)
 
 
+@pytest.mark.costly
 def test_dead_member_is_replaced_by_empty_one() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)
@@ -359,6 +363,7 @@ def join_with_auto_promote(cluster: Cluster, name: str) -> None:
     cluster.join(name, cluster.names)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("members", [1, 3])
 def test_auto_promote_needs_no_credentials(members: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
@@ -452,6 +457,7 @@ def test_learner_serves_only_serializable_reads_until_promoted() -> None:
     in_cluster(test, **LOOSE)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", [1, 2])
 def test_frequent_leader_transfers_lose_no_write_and_stall_briefly(seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
@@ -483,6 +489,7 @@ def test_frequent_leader_transfers_lose_no_write_and_stall_briefly(seed: int) ->
     in_cluster(test, seed=seed)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_lagging_follower_gets_snapshot_and_watchers_miss_no_event(
     seed: int,
@@ -518,6 +525,7 @@ def test_lagging_follower_gets_snapshot_and_watchers_miss_no_event(
     in_cluster(test, seed=seed, **SMALL)
 
 
+@pytest.mark.costly
 def test_snapshot_transfer_resumes_after_connection_reset() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)
@@ -547,6 +555,7 @@ def log_count(sim: SimWorld, name: str, message: str) -> int:
     return sum(line[2] == message for line in sim.world_for(name).probe.lines)  # type: ignore[attr-defined]
 
 
+@pytest.mark.costly
 def test_slow_snapshot_load_under_writes_needs_no_second_snapshot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -576,6 +585,7 @@ def test_slow_snapshot_load_under_writes_needs_no_second_snapshot(
     in_cluster(test, **SMALL)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("point", ["committer.install.renamed", "committer.commit.before", "disk", "sync"])
 def test_member_catches_up_after_crash_during_snapshot_install(
     point: str,
@@ -603,6 +613,7 @@ def test_member_catches_up_after_crash_during_snapshot_install(
     in_cluster(test, **SMALL)
 
 
+@pytest.mark.costly
 def test_new_member_gets_snapshot_after_log_truncation() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with cluster.client("c1", (url("n1"),)) as client:
@@ -620,6 +631,7 @@ def test_new_member_gets_snapshot_after_log_truncation() -> None:
     in_cluster(test, **SMALL, **LOOSE)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_random_churn_crashes_and_transfers_lose_no_write(seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
@@ -755,6 +767,7 @@ def test_startup_defragments_above_threshold() -> None:
     in_cluster(test, members=1, bootstrap_defrag_threshold_megabytes=2)
 
 
+@pytest.mark.costly
 def test_request_of_32_mib_is_forwarded_replicated_and_sent_in_a_snapshot() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader = await leader_of(sim, cluster)

@@ -56,6 +56,7 @@ async def assert_no_stale_read(cluster: Cluster) -> None:
             await old.get(b"k", timeout=0.5)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "leader",
     [{"election_timeout_ms": 10_000}, {"election_timeout_ms": 8_000, "heartbeat_interval_ms": 400}],
@@ -78,6 +79,7 @@ def test_leader_with_a_longer_timeout_serves_no_stale_read(
     run_checked(simulation, test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("lease", [True, False])
 @pytest.mark.parametrize("restarts", [1, 2])
 def test_followers_keep_their_promise_across_restarts_with_a_shorter_timeout(
@@ -150,6 +152,7 @@ def test_leader_expires_a_v2_key_whose_path_exceeds_its_request_limit() -> None:
     run_checked(simulation, test)
 
 
+@pytest.mark.costly
 def test_member_stores_what_exceeds_its_own_quota_and_its_alarm_applies_to_all() -> None:
     simulation = mixed_cluster({}, n1={"quota_backend_bytes": 50_000})
     cluster = simulation.cluster
@@ -169,6 +172,7 @@ def test_member_stores_what_exceeds_its_own_quota_and_its_alarm_applies_to_all()
     run_checked(simulation, test)
 
 
+@pytest.mark.costly
 def test_leader_without_checkpoints_clears_those_of_its_predecessor_when_it_renews() -> None:
     """Otherwise the next leader would resume from the checkpoint, and expire the renewed lease early."""
     simulation = mixed_cluster({}, n1={"enable_lease_checkpoint": True, "lease_checkpoint_interval": 1.0})

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 FAILS_WHILE_IT_STOPS = """
 import os, signal, sys, trio
 from types import SimpleNamespace as Thing
@@ -26,6 +28,7 @@ sys.exit(process.run_command_line(["--data-dir", sys.argv[1]], {}))
 """
 
 
+@pytest.mark.costly
 def test_error_during_shutdown_is_reported_without_traceback(tmp_path: Path) -> None:
     command = [sys.executable, "-c", FAILS_WHILE_IT_STOPS, str(tmp_path / "data")]
     done = subprocess.run(command, capture_output=True, text=True)

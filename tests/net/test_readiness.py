@@ -71,6 +71,7 @@ def test_first_serializable_read_after_a_kill_has_the_acknowledged_write(size: i
     in_cluster(test, members=size)
 
 
+@pytest.mark.costly
 def test_simulation_finds_a_member_that_serves_before_its_replay() -> None:
     schedule = (Fault(1000, "power-cut-all", 300),)
     plan = Plan(

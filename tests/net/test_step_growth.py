@@ -353,6 +353,7 @@ def test_documented_steps_exist() -> None:
     assert [resolve_name(f"tercet.{name}") for name in documented()]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("scenario", [keys, revisions, leases, watchers, users, rows_and_timers])
 def test_only_documented_steps_grow_with_the_stored_data(scenario: Callable[[Run], Awaitable[None]]) -> None:
     known = [*documented(), "core.etcd.bbolt.writer._leaf_parts"]  # fills one page, of a fixed size

@@ -105,6 +105,7 @@ def partitions(names: list[str]) -> dict[str, Links]:
 # -- lessons ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("lesson", course(), ids=lambda lesson: lesson.name)
 def test_lesson_branch_respects_drawn_cuts_and_invariants(lesson: Lesson) -> None:
     """Branch at every stop, add each kind of partition in turn, and act like a student."""
@@ -149,6 +150,7 @@ def scripts() -> Iterator[object]:
         yield pytest.param("\n".join(blocks), id=file.stem)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("script", list(scripts()))
 def test_fork_restores_the_state_after_every_fault(script: str) -> None:
     transcript = Transcript(InteractionEnv(watch=True), without)
@@ -186,6 +188,7 @@ def test_vote_is_not_drawn_before_its_disk_write_completes() -> None:
     assert [flight for flight in view_of(extend(trace, "disk release 2")).flights if flight.sender == 1]
 
 
+@pytest.mark.costly
 def test_election_timeouts_in_a_branch_also_expire_the_lease() -> None:
     run = play_lesson(load_lesson("leases"))
     at = run.spans[2].end - 1
@@ -227,6 +230,7 @@ def simulated(kind: str) -> tuple[Trace, int]:
     return replace(trace, records=records), [type(record) for record in records].index(Note)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", [name for name, kind in KINDS.items() if kind.family == "partition"])
 def test_simulated_partition_is_drawn_and_inherited(kind: str) -> None:
     trace, at = simulated(kind)

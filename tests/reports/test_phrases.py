@@ -52,6 +52,7 @@ def untranslated(found: set[str]) -> set[str]:
     return found - catalog("zh").keys()
 
 
+@pytest.mark.costly
 def test_transcript_phrases_are_translated() -> None:
     found = {template for file in TRANSCRIPTS for template in view_templates(transcript_view(file))}
     assert len(found) > 100

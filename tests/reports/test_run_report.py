@@ -109,12 +109,14 @@ def test_log_table_collapses_repeated_messages() -> None:
     assert table.count("it is late <b>and 3 more</b>") == table.count("it is late") == 2
 
 
+@pytest.mark.costly
 def test_player_omits_replay_status_for_failed_run(run: Path) -> None:
     facts = dict(view_of(read_trace(load_run(run).trace)).facts)
     assert facts["verdict"].startswith("invalid (watch): Watch guarantee violated: ")
     assert "replay" not in facts
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("checker", ["crash", "divergence", "liveness", "invariants", "etcd", "a new one"])
 def test_report_renders_for_any_checker_without_trace(run: Path, checker: str) -> None:
     stored = load_run(run)

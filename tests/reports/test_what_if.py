@@ -44,6 +44,7 @@ def test_branch_from_any_step_replays_through_core(trace: Trace) -> None:
         assert verify(after.records).mismatches == ()
 
 
+@pytest.mark.costly
 def test_simulator_trace_can_be_branched() -> None:
     chunks: list[bytes] = []
     load.run(4, schedule=(), seconds=1.0, trace=chunks.append)

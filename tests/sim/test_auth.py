@@ -64,6 +64,7 @@ async def hashes(sim: SimWorld, cluster: Cluster) -> list[int]:
     raise AssertionError(f"members did not converge: {found}")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("snapshot_count", [100_000, 10])
 @pytest.mark.parametrize("seed", [1, 2])
 def test_members_converge_when_auth_is_enabled_while_one_lags(seed: int, snapshot_count: int) -> None:
@@ -132,6 +133,7 @@ async def write_as(sim: SimWorld, cluster: Cluster, name: str, done: trio.Event)
             await sim.sleep(0.2)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", [11, 12, 13])
 def test_members_converge_after_crashes_during_user_and_role_changes(seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
@@ -164,6 +166,7 @@ def test_members_converge_after_crashes_during_user_and_role_changes(seed: int) 
     in_cluster(test, seed=seed, snapshot_count=50)
 
 
+@pytest.mark.costly
 def test_token_is_immediately_valid_on_all_members() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with cluster.client("c1") as client:

@@ -31,10 +31,12 @@ def here() -> dict[int, str]:
     return {seed: toy.digest(seed) for seed in SEEDS}
 
 
+@pytest.mark.costly
 def test_rerun_in_same_process_has_same_digest(here: dict[int, str]) -> None:
     assert {seed: toy.digest(seed) for seed in reversed(SEEDS)} == here
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("hash_seed", ["0", "1", "4242"])
 def test_digest_is_independent_of_process_and_hash_seed(here: dict[int, str], hash_seed: str) -> None:
     assert _in_a_process(hash_seed, SEEDS[::-1]) == here
@@ -44,10 +46,12 @@ def test_different_seeds_have_different_digests(here: dict[int, str]) -> None:
     assert len(set(here.values())) == len(SEEDS)
 
 
+@pytest.mark.costly
 def test_full_log_does_not_change_digest(here: dict[int, str]) -> None:
     assert toy.digest(7, full_log=True) == here[7]
 
 
+@pytest.mark.costly
 def test_signals_do_not_change_digest(here: dict[int, str]) -> None:
     """Regression test: each timer signal used to wake an internal Trio task."""
     came = []
@@ -73,6 +77,7 @@ def _digest_with(python: str, workloads: str) -> str | None:
     return str(json.loads(found.stdout)["digest"])
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("workloads", ["txn", "machine-register,machines"])
 def test_digest_is_independent_of_python_version(workloads: str) -> None:
     names = (f"python3.{minor}" for minor in range(11, 20) if minor != sys.version_info.minor)

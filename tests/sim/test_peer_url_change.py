@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from tercet.core.errors import OutcomeUnknown
@@ -14,6 +15,7 @@ from ..simulated_cluster import in_cluster
 UPDATE = "/etcdserverpb.Cluster/MemberUpdate"
 
 
+@pytest.mark.costly
 def test_restarted_member_finds_peers_that_changed_urls() -> None:
     """It receives the leader's messages, but can respond only at the URL that the leader advertises."""
 

@@ -14,6 +14,7 @@ from ..seeds import Scan
 from .load import run
 
 
+@pytest.mark.costly
 def test_replaced_state_is_freed_without_garbage_collection(
     monkeypatch: pytest.MonkeyPatch, scan: Scan
 ) -> None:

@@ -28,6 +28,7 @@ from ..simulated_cluster import run_checked
 from . import load
 
 
+@pytest.mark.costly
 def test_three_members_serve_and_converge_without_faults() -> None:
     result, clients = load.run(1, schedule=())
     assert result.violations == []
@@ -35,6 +36,7 @@ def test_three_members_serve_and_converge_without_faults() -> None:
     assert result.faults_fired == {}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("nodes", [1, 5])
 def test_other_cluster_sizes_survive_a_power_cut(nodes: int) -> None:
     schedule = (Fault(1000, "power-cut", 1000, ("n1",)),)
@@ -44,6 +46,7 @@ def test_other_cluster_sizes_survive_a_power_cut(nodes: int) -> None:
     assert clients.completed > 100
 
 
+@pytest.mark.costly
 def test_runs_with_random_faults_pass_and_reproduce_across_processes() -> None:
     seeds = (11, 12)
     here = []
@@ -58,6 +61,7 @@ def test_runs_with_random_faults_pass_and_reproduce_across_processes() -> None:
     assert there.stdout.split()[::-1] == here
 
 
+@pytest.mark.costly
 def test_acknowledged_writes_survive_power_loss_on_all_members() -> None:
     schedule = (Fault(2000, "power-cut-all", 1000), Fault(4000, "power-cut-all", 500))
     result, clients = load.run(3, schedule=schedule)
@@ -66,6 +70,7 @@ def test_acknowledged_writes_survive_power_loss_on_all_members() -> None:
     assert clients.completed > 100
 
 
+@pytest.mark.costly
 def test_recorded_trace_verifies() -> None:
     parts: list[bytes] = []
     schedule = (Fault(1500, "kill", 500, ("leader",)), Fault(3000, "isolate-leader", 1500, ("leader",)))
@@ -81,6 +86,7 @@ def test_recorded_trace_verifies() -> None:
     assert kinds == {"fault", "heal"}
 
 
+@pytest.mark.costly
 def test_member_exception_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     original: Callable[..., Any] = Node._iterate
 
@@ -116,6 +122,7 @@ def _invoke(*arguments: str) -> Any:
     return CliRunner().invoke(sim_commands.run, ["--seconds", "1", "--clients", "2", *arguments])
 
 
+@pytest.mark.costly
 def test_written_schedule_replays_with_same_digest(tmp_path: Path) -> None:
     file = tmp_path / "faults.json"
     drawn = _invoke("--seed", "3", "--json", "--write-schedule", str(file))
@@ -127,6 +134,7 @@ def test_written_schedule_replays_with_same_digest(tmp_path: Path) -> None:
     assert _invoke("--seeds", "1..2", "--write-schedule", str(file)).exit_code == 2
 
 
+@pytest.mark.costly
 def test_command_prints_one_json_object_per_seed() -> None:
     found = _invoke("--seeds", "1..2", "--faults", "none", "--json")
     assert found.exit_code == 0, found.output
@@ -136,6 +144,7 @@ def test_command_prints_one_json_object_per_seed() -> None:
     assert needed <= set(rows[0])
 
 
+@pytest.mark.costly
 def test_violation_exits_with_1() -> None:
     found = _invoke(
         "--seed", "1", "--faults", "none", "--nodes", "1", "--mutation", "single-node-skips-fsync"
@@ -174,11 +183,13 @@ def test_workload_file_with_async_check_operations_is_rejected(tmp_path: Path) -
     assert "check_operations must not be async" in found.output
 
 
+@pytest.mark.costly
 def test_seed_is_random_and_printed_by_default() -> None:
     first, second = (_invoke("--faults", "none").stdout.split()[1] for _ in range(2))
     assert first != second
 
 
+@pytest.mark.costly
 def test_a_schedule_can_be_given_and_a_trace_written(tmp_path: Path) -> None:
     plan = tmp_path / "schedule.json"
     plan.write_bytes(msgspec.json.encode((Fault(100, "kill", 300, ("n1",)),)))
@@ -219,6 +230,7 @@ def test_seed_ranges_include_both_ends() -> None:
     assert list(parse_seeds("7")) == [7]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(6))
 def test_crashed_leader_records_no_further_step(seed: int) -> None:
     steps = []

@@ -36,6 +36,7 @@ MISTAKES = [
 ]
 
 
+@pytest.mark.costly
 def test_targets_must_not_be_a_string() -> None:
     with pytest.raises(ValueError, match=r"a tuple of host names, such as \('n1',\), not a string"):
         Fault(0, "kill", 10, "n1")  # type: ignore[arg-type]

@@ -65,6 +65,7 @@ async def converge(sim: SimWorld, cluster: Cluster) -> None:
         await sim.sleep(0.1)
 
 
+@pytest.mark.costly
 def test_rolling_upgrade_then_new_member_joins_from_snapshot() -> None:
     async def main(sim: SimWorld, cluster: Cluster) -> None:
         sim.adopt("app")
@@ -95,6 +96,7 @@ def test_rolling_upgrade_then_new_member_joins_from_snapshot() -> None:
     in_cluster(main, seed=7, machines=(definition_of(Till),), **SHORT_LOG)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("method", [TillInCents.best, TillInCents.sell])
 def test_first_call_is_retryable_until_a_majority_has_the_class(method: Any) -> None:
     async def main(sim: SimWorld, cluster: Cluster) -> None:
@@ -127,6 +129,7 @@ def test_member_without_the_class_follows_and_forwards_calls() -> None:
     in_cluster(main, seed=8, machines=(definition_of(TillInCents),))
 
 
+@pytest.mark.costly
 def test_changed_command_needs_no_new_version() -> None:
     class Dearer(Till, name="till"):
         @tercet.command
@@ -163,6 +166,7 @@ class Layaway(Till):
         return self.total
 
 
+@pytest.mark.costly
 def test_timer_fires_if_the_next_entry_is_rejected_while_its_own_is_in_flight() -> None:
     async def main(sim: SimWorld, cluster: Cluster) -> None:
         sim.adopt("app")
@@ -183,6 +187,7 @@ def test_timer_fires_if_the_next_entry_is_rejected_while_its_own_is_in_flight() 
     in_cluster(main, seed=1, machines=(definition_of(Layaway),), max_uncommitted_bytes=4000)
 
 
+@pytest.mark.costly
 def test_leader_pauses_after_a_rejected_proposal(monkeypatch: pytest.MonkeyPatch) -> None:
     """A timer is due while a large entry cannot commit. Without a pause, virtual time would stop."""
     take_entry, entries = Evaluator.take_entry, count()

@@ -108,6 +108,7 @@ def test_version_rises_only_after_the_last_member_and_the_learner(monkeypatch: p
     assert [one["apply_version"] for one in upgrade.logged("apply version is active")].count(NEW) == 4
 
 
+@pytest.mark.costly
 def test_stopped_member_blocks_the_activation_and_can_be_rolled_back(monkeypatch: pytest.MonkeyPatch) -> None:
     upgrade = Upgrade(monkeypatch)
 
@@ -124,6 +125,7 @@ def test_stopped_member_blocks_the_activation_and_can_be_rolled_back(monkeypatch
     upgrade.run(body)
 
 
+@pytest.mark.costly
 def test_limit_below_the_oldest_supported_version_blocks_the_activation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -151,6 +153,7 @@ def test_gated_command_does_not_reach_the_log_before_the_activation(monkeypatch:
     upgrade.run(body)
 
 
+@pytest.mark.costly
 def test_rollback_after_the_activation_stops_at_startup(monkeypatch: pytest.MonkeyPatch) -> None:
     upgrade = Upgrade(monkeypatch)
 
@@ -169,6 +172,7 @@ def test_rollback_after_the_activation_stops_at_startup(monkeypatch: pytest.Monk
     upgrade.run(body, expects=[UNRECOVERABLE])
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("snapshot_count", "source"), [(10_000, "log"), (10, "state")])
 def test_older_build_that_joins_stops_at_the_log_entry_or_the_snapshot(
     monkeypatch: pytest.MonkeyPatch, snapshot_count: int, source: str

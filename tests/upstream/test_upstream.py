@@ -52,6 +52,7 @@ def test_expected_failures_depend_on_the_programs() -> None:
     assert suite.expected_failures("v2", "tercet", "tercet") == {}
 
 
+@pytest.mark.costly
 def test_lease_expiry_converts_to_a_revocation_only_in_its_term() -> None:
     expiry = internal_pb2.LeaseExpire(ID=7, term=3).SerializeToString()
     data = encode_command(Command.LEASE_EXPIRE, 1, 1, expiry)

@@ -139,6 +139,7 @@ def is_accepted(calls: list[Call], model: type) -> bool:
 LATE_EQUAL_WRITE = [Call("write", (0,), 0, 5), Call("write", (1,), 1, 2), Call("read", (0,), 6, 7, 0)]
 
 
+@pytest.mark.costly
 @given(cell_calls())
 @example(LATE_EQUAL_WRITE)
 @example([*LATE_EQUAL_WRITE, Call("read", (0,), 5.1, 5.2, 1)])
@@ -251,6 +252,7 @@ def check(calls: list[Call], workload: str, steps: int = 1_000_000) -> None:
         history_of(calls).check(WORKLOADS[workload][0])
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("lost", [0, 0.1])
 @pytest.mark.parametrize("workload", WORKLOADS)
 def test_history_with_revisions_is_valid_within_few_steps(workload: str, lost: float) -> None:

@@ -94,6 +94,7 @@ def test_call_in_a_worker_thread_belongs_to_the_line_that_waits_for_it(tmp_path:
     }
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("examples", [8, 100])
 def test_short_search_crashes_at_every_line(
     examples: int, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

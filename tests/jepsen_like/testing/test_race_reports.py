@@ -64,6 +64,7 @@ def hold_lock_file() -> None:
             os.unlink("lock")
 
 
+@pytest.mark.costly
 def test_calls_of_two_processes_are_interleaved_with_their_results() -> None:
     def late() -> None:
         time.sleep(0.5)

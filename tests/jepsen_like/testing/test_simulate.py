@@ -41,6 +41,7 @@ async def test_simulated_test_receives_generated_data_and_fixtures(
     assert world.now >= sum(pauses) - 0.001
 
 
+@pytest.mark.costly
 def test_generated_data_is_shrunk_and_reported() -> None:
     @settings(database=None, derandomize=True)
     @given(pauses=st.lists(st.integers(0, 9)))
@@ -78,6 +79,7 @@ def planted(**options: object) -> str:
     return caught.value.__notes__[-1]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("options", [{}, {"seeds": 200}])
 def test_planted_bug_is_found_and_shrunk_to_one_fault(options: dict[str, object]) -> None:
     report = planted(faults="crash", **options)
@@ -224,6 +226,7 @@ def test_replay_rejects_a_fault_on_an_unknown_host() -> None:
 FEW = settings(max_examples=10, database=None, deadline=None, derandomize=True)
 
 
+@pytest.mark.costly
 def test_failure_after_a_draw_in_a_task_is_reported_once_with_its_draw() -> None:
     @settings(FEW, max_examples=50)
     @given(data=st.data())
@@ -275,6 +278,7 @@ def test_note_target_and_assume_work_without_given(seeds: int | None) -> None:
     assert re.fullmatch(r"the number is 0\.[0-4]\d*", caught.value.__notes__[-2])
 
 
+@pytest.mark.costly
 def test_target_may_be_called_in_each_world_of_an_example() -> None:
     @FEW
     @given(size=st.integers(0, 9))
@@ -286,6 +290,7 @@ def test_target_may_be_called_in_each_world_of_an_example() -> None:
     test()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seeds", [None, 2])
 def test_test_that_discards_every_world_does_not_pass(seeds: int | None) -> None:
     @FEW

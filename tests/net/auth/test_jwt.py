@@ -59,6 +59,7 @@ def _tokens(
     return JwtTokens({"sign-method": method, **named, **options}, files.__getitem__, wall)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("method", ["RS256", "RS512", "PS256", "ES256", "ES384", "EdDSA", "HS256"])
 def test_token_is_valid_until_it_expires(keys: dict[str, Keys], method: str) -> None:
     now = [1000.0]
@@ -82,6 +83,7 @@ def test_public_key_verifies_but_cannot_sign(keys: dict[str, Keys]) -> None:
         checker.issue("", "", "alice", 7)
 
 
+@pytest.mark.costly
 def test_forged_and_malformed_tokens_are_rejected(keys: dict[str, Keys]) -> None:
     tokens = _tokens(keys["RS256"], "RS256")
     claims = {"username": "root", "revision": 7, "exp": 2000}

@@ -218,6 +218,7 @@ def test_lease_renewal_needs_write_permission_on_its_keys() -> None:
     with_auth_harness(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("caller", _CALLERS)
 @pytest.mark.parametrize(("path", "number"), list(_rows()))
 def test_unauthorized_call_is_rejected_and_changes_nothing(path: str, number: int, caller: str) -> None:
@@ -293,6 +294,7 @@ async def _call_gateway(
     return output
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("path", "number"), list(_rows()))
 def test_root_is_authorized_for_everything(path: str, number: int) -> None:
     async def test(harness: AuthHarness, nursery: trio.Nursery) -> None:

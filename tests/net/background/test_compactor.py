@@ -71,6 +71,7 @@ def test_periodic_mode_retains_one_period_and_compacts_once_per_period() -> None
     assert all(abs(at - revision - 600) <= 62 for at, revision in done)
 
 
+@pytest.mark.costly
 def test_long_period_compacts_hourly_after_the_first_period() -> None:
     done = run("periodic", 3 * HOUR, 6.5 * HOUR).compacted
     assert [at / HOUR for at, _ in done] == [3, 4, 5, 6]
@@ -89,6 +90,7 @@ def test_only_the_leader_compacts_and_failures_are_retried() -> None:
     assert run("periodic", 600.0, 1000.0, leads_from=650.0, fails=True).compacted[0][0] == 660
 
 
+@pytest.mark.costly
 def test_zero_retention_disables_compaction() -> None:
     assert run("periodic", 0.0, 10 * HOUR).compacted == []
 

@@ -91,6 +91,7 @@ def requests(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     return requests
 
 
+@pytest.mark.costly
 def test_requests_of_several_clients_share_entries_and_keep_their_results(requests: list[object]) -> None:
     async def test(setting: ClusterEnv) -> None:
         counts: list[int] = []
@@ -128,6 +129,7 @@ def test_requests_of_several_clients_share_entries_and_keep_their_results(reques
     with_cluster(test, options=OPTIONS)
 
 
+@pytest.mark.costly
 def test_calls_with_large_results_are_not_batched_into_one_request(requests: list[object]) -> None:
     """The leader holds all results of a request in memory, and the session stores them."""
 
@@ -150,6 +152,7 @@ def test_calls_with_large_results_are_not_batched_into_one_request(requests: lis
     with_cluster(test, options=OPTIONS)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("leaves_after", [0, 0.0001, 0.0012, 0.002])
 def test_cancelled_call_does_not_affect_the_rest_of_its_batch(leaves_after: float) -> None:
     """The first caller enforces the deadline for the whole batch, and is one of those cancelled."""
@@ -248,6 +251,7 @@ def test_permission_error_of_one_call_does_not_fail_its_batch() -> None:
     with_cluster(test, options=OPTIONS)
 
 
+@pytest.mark.costly
 @tercet.simulate(members=3, clients=2, machines=[Ledger], faults="crash,reset", seeds=8)
 async def test_acknowledged_calls_apply_once_and_none_applies_twice(world: tercet.SimulatedWorld) -> None:
     acknowledged: list[str] = []

@@ -13,11 +13,13 @@ from ...seeds import Scan
 from .fencing import compete
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(1, 16))
 def test_holder_stops_before_the_next_one_starts(seed: int) -> None:
     assert compete(seed).problems == []
 
 
+@pytest.mark.costly
 def test_planted_client_that_does_not_cancel_its_body_is_detected(
     monkeypatch: pytest.MonkeyPatch, scan: Scan
 ) -> None:

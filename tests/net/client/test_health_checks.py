@@ -42,6 +42,7 @@ def test_entry_follows_the_thresholds_and_every_kind_of_failure() -> None:
     assert "".join("R" if one else "." for one in present) == "...RRRRR..."
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("check", ["http://app:80/health?full=1", "tcp://app:80"])
 def test_network_checks_follow_the_service(check: str) -> None:
     status, reports = [200], []

@@ -128,6 +128,7 @@ def test_body_exception_propagates_and_releases_the_lock() -> None:
     with_cluster(test)
 
 
+@pytest.mark.costly
 def test_lock_is_exclusive_and_fencing_tokens_increase() -> None:
     async def test(setting: ClusterEnv) -> None:
         inside: list[str] = []

@@ -77,6 +77,7 @@ def assert_cancelled_within(seconds: float, scope: Scope, eviction: str) -> None
     with_cluster(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("eviction", EVICTIONS)
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_evicted_holder_is_cancelled_promptly(recipe: str, eviction: str) -> None:
@@ -126,6 +127,7 @@ def test_holder_survives_compaction_reconnects_and_its_own_proclamations() -> No
     with_cluster(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("scope", SCOPES)
 def test_scope_raises_when_its_body_blocks_beyond_the_ttl(scope: str) -> None:
     async def test(setting: ClusterEnv) -> None:
@@ -140,6 +142,7 @@ def test_scope_raises_when_its_body_blocks_beyond_the_ttl(scope: str) -> None:
     with_cluster(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("scope", SCOPES)
 def test_exception_of_a_body_that_blocks_beyond_the_ttl_propagates(scope: str) -> None:
     async def test(setting: ClusterEnv) -> None:
@@ -152,6 +155,7 @@ def test_exception_of_a_body_that_blocks_beyond_the_ttl_propagates(scope: str) -
     with_cluster(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("scope", "eviction"), [*((recipe, "delete") for recipe in RECIPES), ("lease", "revoke")]
 )
@@ -213,6 +217,7 @@ def test_lock_does_not_wrap_base_exceptions_in_a_group(error: type[BaseException
     with_cluster(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("eviction", EVICTIONS)
 def test_evicted_waiter_queues_again_and_does_not_overtake_the_holder(eviction: str) -> None:
     async def test(setting: ClusterEnv) -> None:

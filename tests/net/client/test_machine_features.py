@@ -64,6 +64,7 @@ class Counter(tercet.StateMachine):
 OPTIONS = {"machines": (definition_of(Counter),)}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("block", range(8))
 def test_guide_example_runs(block: int) -> None:
     blocks = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
@@ -82,6 +83,7 @@ def lose_responses(patch: pytest.MonkeyPatch, then: Callable[[], object] = lambd
     patch.setattr(_Batch, "end", lose)
 
 
+@pytest.mark.costly
 def test_retry_after_a_lost_response_gets_the_original_result(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(setting: ClusterEnv) -> None:
         results: list[int] = []
@@ -160,6 +162,7 @@ def test_subscription_reports_a_gap_and_misuse(monkeypatch: pytest.MonkeyPatch) 
     with_cluster(test, options=OPTIONS)
 
 
+@pytest.mark.costly
 @tercet.simulate(members=3, machines=[Counter], faults="none", seeds=2)
 async def test_timer_fires_on_time_after_a_leader_with_a_fast_clock_crashes(
     world: tercet.SimulatedWorld,
@@ -175,6 +178,7 @@ async def test_timer_fires_on_time_after_a_leader_with_a_fast_clock_crashes(
         assert event.value == 3 and event.time >= set_at + 5 and 5 <= trio.current_time() - began < 8
 
 
+@pytest.mark.costly
 @tercet.simulate(members=1, clients=3, faults="none", seeds=1)
 async def test_embedded_members_observe_a_leader_change(world: tercet.SimulatedWorld) -> None:
     views: dict[str, tercet.Leadership] = {}

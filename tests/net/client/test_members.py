@@ -32,6 +32,7 @@ async def replace_n1_with_n2(env: ClusterEnv, db: tercet.Client, pause: float) -
     assert not env.sim.running("n1")
 
 
+@pytest.mark.costly
 def test_only_a_client_with_auto_sync_outlives_all_configured_members() -> None:
     async def test(env: ClusterEnv) -> None:
         async with env.connect() as admin, env.connect(auto_sync_interval=1) as db, db.watch("a") as watch:

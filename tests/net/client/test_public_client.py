@@ -147,6 +147,7 @@ def test_txn_runs_one_branch_and_rejects_invalid_arguments() -> None:
     with_cluster(test)
 
 
+@pytest.mark.costly
 def test_optimistic_transaction_retries_on_conflict() -> None:
     async def test(setting: ClusterEnv) -> None:
         runs = 0
@@ -225,6 +226,7 @@ def test_client_with_credentials_works_with_auth_on_and_off() -> None:
     with_cluster(test)
 
 
+@pytest.mark.costly
 def test_locks_watches_and_reads_survive_token_expiry() -> None:
     async def test(setting: ClusterEnv) -> None:
         await _enable_auth(setting)
@@ -264,6 +266,7 @@ async def _token_of_root(client: RpcClient) -> str:
     return str((await client.call("/etcdserverpb.Auth/Authenticate", request, read)).token)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("options", [{}, {"auth_token": SIGNED_TOKENS}], ids=["simple", "signed"])
 def test_watch_resumes_after_the_auth_revision_changes(options: dict[str, str]) -> None:
     async def test(setting: ClusterEnv) -> None:
@@ -396,6 +399,7 @@ def test_key_with_a_ttl_expires_unless_it_is_overwritten() -> None:
     with_cluster(test)
 
 
+@pytest.mark.costly
 def test_concurrent_first_reads_of_a_transaction_use_one_revision() -> None:
     async def test(setting: ClusterEnv) -> None:
         async def read(txn: tercet.Transaction, key: str, delay: float, seen: set[str | None]) -> None:

@@ -55,6 +55,7 @@ def test_barrier_does_not_wait_for_a_dead_party() -> None:
     with_cluster(test)
 
 
+@pytest.mark.costly
 def test_queue_delivers_each_job_once_and_in_order_without_faults() -> None:
     async def test(setting: ClusterEnv) -> None:
         done: list[str] = []

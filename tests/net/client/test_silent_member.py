@@ -62,6 +62,7 @@ def with_clients(test: Callable[[Clients], Awaitable[None]], timeout: float = 30
     with_cluster(main, members=3, options={"machines": (definition_of(Bell),)})
 
 
+@pytest.mark.costly
 def test_released_lock_passes_to_a_waiter_whose_member_is_silent() -> None:
     async def test(clients: Clients) -> None:
         sim = clients.env.sim
@@ -99,6 +100,7 @@ def test_watches_views_and_subscriptions_move_after_another_call_times_out() -> 
     with_clients(test)
 
 
+@pytest.mark.costly
 def test_watch_stays_on_a_retired_connection_until_its_member_is_silent() -> None:
     async def test(clients: Clients) -> None:
         sim = clients.env.sim
@@ -153,6 +155,7 @@ def test_late_failures_on_the_old_connection_do_not_retire_the_new_one() -> None
     with_clients(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("prefix", [False, True])
 def test_read_leaves_a_silent_member_after_half_of_its_timeout(prefix: bool) -> None:
     async def test(clients: Clients) -> None:
@@ -190,6 +193,7 @@ def test_lock_is_confirmed_on_another_member_if_its_own_is_silent_at_exit() -> N
     with_clients(test, timeout=5)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("fault", ["silent member", "slow lookup", "slow link"])
 def test_removal_of_a_registration_is_confirmed(fault: str) -> None:
     async def test(clients: Clients) -> None:

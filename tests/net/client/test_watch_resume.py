@@ -82,6 +82,7 @@ async def idle_watch_survives_compaction(setting: ClusterEnv) -> None:
         assert (await anext(changes)).value == "2"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "options", [{}, {**OLD_ETCD, "watch_progress_notify_interval": 1.0}], ids=["requested", "periodic"]
 )
@@ -159,6 +160,7 @@ def restored_watch(token: str, later_writes: int, evidence: str, *, delivered: b
     with_cluster(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("planted", [False, True], ids=["shipped", "planted"])
 @pytest.mark.parametrize(
     ("token", "later_writes", "evidence", "delivered", "missed"),
@@ -217,6 +219,7 @@ def restored_views(later_writes: int, *, waiting: bool) -> None:
     with_cluster(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("waiting", [False, True], ids=["between-calls", "waiting"])
 @pytest.mark.parametrize("later_writes", [1, 10], ids=["lower-revision", "overtaken"])
 def test_views_follow_a_restored_cluster(later_writes: int, waiting: bool) -> None:
@@ -228,6 +231,7 @@ def test_planted_views_that_ignore_a_restore_are_detected() -> None:
         restored_views(1, waiting=True)
 
 
+@pytest.mark.costly
 def test_watch_does_not_mistake_a_lagging_member_for_a_restore() -> None:
     async def test(setting: ClusterEnv) -> None:
         sim, cluster = setting.sim, setting.cluster

@@ -57,6 +57,7 @@ async def state_age() -> float:
     return float(re.findall(rb'^tercet_dns_state_age_seconds{datacenter="dc1"} (.*)', response.body, re.M)[0])
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(int(os.environ.get("DISCOVERY_SEEDS", 2))))
 def test_dns_converges_after_faults_and_serves_only_registered_instances(seed: int) -> None:
     async def test(world: tercet.SimulatedWorld) -> None:

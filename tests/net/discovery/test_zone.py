@@ -157,6 +157,7 @@ def test_any_damaged_query_gets_a_valid_response_or_none(damage: dict[int, int],
         dns.message.from_wire(response[:2] + bytes([response[2] & 0x87]) + response[3:])  # any opcode
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("count", [1, 30, 250, 2000])
 @pytest.mark.parametrize("payload", [None, 100, 1232, 65535, "tcp"])
 @pytest.mark.parametrize("kind", ["A", "SRV"])

@@ -65,6 +65,7 @@ def run(test: Any, clients: int = 0, seed: int = 1) -> Any:
     return tercet.SimulatedWorld(seed, clients=clients).run(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_three_embedded_members_tolerate_the_crash_of_any_one(seed: int) -> None:
     acknowledged = dict.fromkeys(NAMES, 0)
@@ -260,6 +261,7 @@ BODIES = [
 ]  # fmt: skip
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("body", "expected"), BODIES)
 def test_full_disk_stops_the_body_with_a_recovery_hint(body: Any, expected: type[Exception]) -> None:
     async def program(world: tercet.SimulatedWorld) -> None:
@@ -277,6 +279,7 @@ def test_full_disk_stops_the_body_with_a_recovery_hint(body: Any, expected: type
     run(test, clients=1)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("puts", [False, True])
 def test_removed_member_raises_member_stopped(puts: bool) -> None:
     async def test(world: tercet.SimulatedWorld) -> None:

@@ -44,6 +44,7 @@ def stall_warnings(sim: SimWorld, name: str) -> list[str]:
     return [line[2] for line in sim.host(name).lines if "disk stalled" in line[2]]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("size", [1, 3])
 def test_a_member_with_a_hung_fsync_serves_livez_and_serializable_reads(size: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster, leader: str) -> None:
@@ -61,6 +62,7 @@ def test_a_member_with_a_hung_fsync_serves_livez_and_serializable_reads(size: in
     with_leader(test, size)
 
 
+@pytest.mark.costly
 def test_leader_with_stalled_disk_steps_down_and_later_recovers() -> None:
     async def test(sim: SimWorld, cluster: Cluster, leader: str) -> None:
         began = sim.now
@@ -79,6 +81,7 @@ def test_leader_with_stalled_disk_steps_down_and_later_recovers() -> None:
     with_leader(test)
 
 
+@pytest.mark.costly
 def test_stalled_disk_fails_the_health_check_and_is_logged() -> None:
     async def test(sim: SimWorld, cluster: Cluster, leader: str) -> None:
         checks = HealthChecks(cluster.nodes[leader], None)
@@ -96,6 +99,7 @@ def test_stalled_disk_fails_the_health_check_and_is_logged() -> None:
     with_leader(test)
 
 
+@pytest.mark.costly
 def test_busy_disk_that_completes_writes_is_not_reported_as_stalled() -> None:
     async def test(sim: SimWorld, cluster: Cluster, leader: str) -> None:
         sim.host(leader).disk.sync_latency_ns = 500_000_000
@@ -115,6 +119,7 @@ def test_busy_disk_that_completes_writes_is_not_reported_as_stalled() -> None:
     with_leader(test)
 
 
+@pytest.mark.costly
 def test_paused_process_is_not_reported_as_a_stalled_disk() -> None:
     async def test(sim: SimWorld, cluster: Cluster, leader: str) -> None:
         sim.host(leader).disk.sync_latency_ns = 200_000_000  # pause during a write

@@ -89,6 +89,7 @@ class Puts:
             assert bool(there) == (number in self.done), number
 
 
+@pytest.mark.costly
 def test_leader_rejects_writes_beyond_the_uncommitted_limit() -> None:
     """The followers acknowledge heartbeats, so the leader stays, but their slow disks block commits."""
 
@@ -115,6 +116,7 @@ def test_leader_rejects_writes_beyond_the_uncommitted_limit() -> None:
     with_roles(test, max_uncommitted_bytes=5000)
 
 
+@pytest.mark.costly
 def test_forwarded_write_beyond_the_limit_times_out_without_effect() -> None:
     """As in etcd, the leader does not notify the follower."""
 
@@ -151,6 +153,7 @@ def test_leader_limits_inflight_bytes_to_a_slow_follower() -> None:
     with_roles(test, max_inflight_bytes=5000)
 
 
+@pytest.mark.costly
 def test_zero_uncommitted_limit_accepts_all_writes() -> None:
     async def test(sim: SimWorld, cluster: Cluster, leader: str, others: list[str]) -> None:
         async with cluster.client("c1", url(leader)) as client:
@@ -163,6 +166,7 @@ def test_zero_uncommitted_limit_accepts_all_writes() -> None:
     with_roles(test, max_uncommitted_bytes=0)
 
 
+@pytest.mark.costly
 def test_member_rejects_writes_when_apply_lags_too_far() -> None:
     """The followers form a quorum, but the leader applies only entries that are durable locally."""
 

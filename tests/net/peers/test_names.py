@@ -31,6 +31,7 @@ def roles(cluster: Cluster) -> tuple[str, str]:
     return leader, next(name for name in cluster.names if name != leader)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", ["no-record", "stale-dns"])
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_member_that_no_peer_can_reach_works_over_its_own_connections(kind: str, role: str) -> None:
@@ -48,6 +49,7 @@ def test_member_that_no_peer_can_reach_works_over_its_own_connections(kind: str,
     run_checked(simulation, test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("was_connected", [False, True])
 def test_member_that_no_peer_can_reach_receives_a_snapshot(was_connected: bool) -> None:
     """With ``was_connected``, the record vanishes while the leader's own connection is open."""
@@ -77,6 +79,7 @@ def test_member_that_no_peer_can_reach_receives_a_snapshot(was_connected: bool) 
     in_cluster(test, snapshot_count=20, snapshot_catchup_entries=3)
 
 
+@pytest.mark.costly
 def test_members_connect_although_every_lookup_takes_longer_than_their_timeout() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         _, follower = roles(cluster)
@@ -89,6 +92,7 @@ def test_members_connect_although_every_lookup_takes_longer_than_their_timeout()
     in_cluster(test)
 
 
+@pytest.mark.costly
 def test_cluster_recovers_from_a_restart_of_all_during_a_dns_outage() -> None:
     simulation = Simulation(1, members=3)
 
@@ -104,6 +108,7 @@ def test_cluster_recovers_from_a_restart_of_all_during_a_dns_outage() -> None:
     run_checked(simulation, test)
 
 
+@pytest.mark.costly
 def test_members_that_swap_addresses_recover_while_their_records_are_stale() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         hosts = [sim.host(name) for name in cluster.names]

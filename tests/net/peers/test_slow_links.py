@@ -38,6 +38,7 @@ async def write(cluster: Cluster, leader: str) -> int:
     return cluster.states[leader].commit_index
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("rate", [10_000, 100_000])
 @pytest.mark.parametrize("by", ["log", "snapshot"])
 def test_restarted_member_catches_up_at_about_the_link_rate(by: str, rate: int) -> None:
@@ -55,6 +56,7 @@ def test_restarted_member_catches_up_at_about_the_link_rate(by: str, rate: int) 
     in_cluster(test, snapshot_count=20 if by == "snapshot" else 1000, snapshot_catchup_entries=5)
 
 
+@pytest.mark.costly
 def test_ping_queued_behind_appends_does_not_close_the_connection() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader, slow = await leader_and_follower(sim, cluster)
@@ -68,6 +70,7 @@ def test_ping_queued_behind_appends_does_not_close_the_connection() -> None:
     in_cluster(test, snapshot_count=1000)
 
 
+@pytest.mark.costly
 def test_partition_of_a_saturated_link_is_detected_promptly() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         leader, slow = await leader_and_follower(sim, cluster)

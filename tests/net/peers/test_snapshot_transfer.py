@@ -179,6 +179,7 @@ def test_snapshot_arrives_complete_and_is_delivered_once() -> None:
     run_transfer(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(1, 6))
 def test_transfer_resumes_after_disconnects_without_rereading_rows(seed: int) -> None:
     async def test(transfer: TransferHarness) -> None:

@@ -450,6 +450,7 @@ def test_decoder_rejects_oversized_corrupt_and_malformed_frames() -> None:
         FrameDecoder().feed(encode("text"))  # type: ignore[arg-type]
 
 
+@pytest.mark.costly
 def test_fuzzed_streams_end_in_a_clean_close() -> None:
     assert fuzz(11, 3000) > 100, "some streams must get past the handshake"
 

@@ -76,6 +76,7 @@ async def exchange(conversation: Sequence[bytes], cut: int) -> tuple[bytes, list
         return re.sub(rb"Date: [^\r]+", b"Date:", received), methods.seen
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", CONVERSATIONS)
 async def test_inline_call_matches_a_call_in_the_task(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     conversation = CONVERSATIONS[name]

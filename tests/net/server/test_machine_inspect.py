@@ -63,6 +63,7 @@ def test_preview_shows_values_that_json_lacks(value: Any, shown: Any) -> None:
 _SCALARS = st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.text(max_size=300)
 
 
+@pytest.mark.costly
 @given(
     st.recursive(
         _SCALARS | st.floats(allow_nan=False, allow_infinity=False),
@@ -137,6 +138,7 @@ def test_pages_have_every_element_once_and_in_order(count: int, limit: int, size
     assert [one.due_unix_ms for one in timers] == [900_000 + n // 2 * 1000 for n in range(count)]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "selection",
     [
@@ -175,6 +177,7 @@ async def total(db: tercet.Client, machine: str = "shop") -> str:
     return response.fields[0].value
 
 
+@pytest.mark.costly
 def test_every_member_shows_each_acknowledged_command_and_none_responds_without_a_quorum() -> None:
     async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:

@@ -148,6 +148,7 @@ def on_member(
         )
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("members", [1, 3])
 @pytest.mark.parametrize(("kind", "connections", "limit"), [
     ("grpc", 1, CONNECTION_BYTES), ("grpc", 12, POOL_LIMIT), ("json", 24, POOL_LIMIT),
@@ -173,6 +174,7 @@ def test_concurrent_large_puts_succeed_within_the_limit(
     on_member(test, members)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", KINDS)
 def test_announced_bytes_cost_nothing_and_delay_no_one(kind: str) -> None:
     async def test(member: Member) -> None:
@@ -186,6 +188,7 @@ def test_announced_bytes_cost_nothing_and_delay_no_one(kind: str) -> None:
     on_member(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", KINDS)
 def test_delays_of_senders_that_stall_in_a_full_pool_do_not_add_up(kind: str) -> None:
     async def test(member: Member) -> None:

@@ -111,6 +111,7 @@ def on_member(
         in_cluster(main, members=1, limits=limits, enable_v2=True, machines=machines)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", REQUESTS)
 def test_clients_that_never_read_stay_within_the_limits_and_do_not_block_others(kind: str) -> None:
     async def test(member: Member) -> None:
@@ -256,6 +257,7 @@ async def put_v2(member: Member, count: int, size: int) -> None:
         await read_until(await member.send(head + b"value=" + b"x" * size), b"}\n")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", ["observe", "time-to-live"])
 def test_calls_that_wait_for_their_client_hold_no_copy_of_their_response(kind: str) -> None:
     """Such copies are in no account, so this test measures the allocations."""

@@ -70,6 +70,7 @@ class Flood:
             self.succeeded += 1
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("window", "queries"), [(2, 60), (256, 300), (1000, 300)])
 def test_calls_to_the_leader_queue_and_delay_no_other_client(window: int, queries: int) -> None:
     """The last window exceeds what the leader accepts."""
@@ -90,6 +91,7 @@ def test_calls_to_the_leader_queue_and_delay_no_other_client(window: int, querie
     in_cluster(test, limits={"peer_calls": window})
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("limit", [{"waiting_bytes": 5000}, {"apply_gap": 10}])
 def test_proposals_are_rejected_only_for_the_client_that_has_caused_the_backlog(
     limit: dict[str, int],
@@ -141,6 +143,7 @@ def test_full_queue_of_state_machine_calls_rejects_only_the_client_that_has_fill
         in_cluster(test, machines=(definition_of(Notes),))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("on_leader", [True, False])
 def test_backlog_of_commands_of_one_client_does_not_delay_another(on_leader: bool) -> None:
     """Each entry has room for one call, and takes about 50 ms."""
@@ -166,6 +169,7 @@ def test_backlog_of_commands_of_one_client_does_not_delay_another(on_leader: boo
         in_cluster(test, machines=(definition_of(Notes),))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("path", ["/etcdserverpb.Maintenance/Snapshot", "/tercetpb.Machines/Export"])
 def test_stalled_downloads_of_one_client_do_not_fail_that_of_another(
     path: str, monkeypatch: pytest.MonkeyPatch

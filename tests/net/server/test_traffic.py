@@ -214,6 +214,7 @@ def by_host(sim: SimWorld, response: traffic_pb2.TopResponse) -> dict[str, traff
     return {names[client.address.partition(":")[0]]: client for client in response.clients}
 
 
+@pytest.mark.costly
 def test_top_covers_grpc_the_gateway_transactions_and_streams_on_all_members() -> None:
     responses = []
 

@@ -241,6 +241,7 @@ def test_each_call_gets_the_decimal_context_of_the_class_definition() -> None:
     assert [harness.call("book"), harness.call("book")] == ["2.67"] * 2
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("comes_back", [True, False])
 def test_timer_is_blamed_for_the_crash_of_a_leader_only_if_that_member_stays_down(
     monkeypatch: pytest.MonkeyPatch, comes_back: bool
@@ -295,6 +296,7 @@ class Ticker(tercet.StateMachine):
         return self.count
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("method", [Ticker.tick, Ticker.read], ids=["command", "query"])
 def test_attempt_of_a_dead_leader_does_not_block_later_calls_without_arguments(
     monkeypatch: pytest.MonkeyPatch, method: Any

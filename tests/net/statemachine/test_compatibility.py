@@ -57,6 +57,7 @@ class Other(tercet.StateMachine):
 # ---- the declaration
 
 
+@pytest.mark.costly
 def test_events_default_to_the_classes_that_methods_emit_by_name() -> None:
     local = make_dataclass("Local", [])
 
@@ -242,6 +243,7 @@ def test_import_and_renaming_check_events_timers_and_moved_tables() -> None:
 # ---- an unreadable state machine
 
 
+@pytest.mark.costly
 def test_canary_with_another_event_type_stores_nothing_that_the_majority_cannot_read() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         cluster = world._cluster
@@ -260,6 +262,7 @@ def test_canary_with_another_event_type_stores_nothing_that_the_majority_cannot_
     tercet.SimulatedWorld(1, members=3, machines=[shop(Paid)]).run(test)
 
 
+@pytest.mark.costly
 def test_member_with_an_unreadable_class_serves_the_rest_and_reports_the_cause() -> None:
     cause = "shop: class Shop (version 1) cannot read version 1 of the state machine shop: the event Paid"
 

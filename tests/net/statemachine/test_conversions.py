@@ -177,6 +177,7 @@ def containers(kind: Any) -> dict[str, tuple[Any, Any]]:
 OLD, NEW = containers(Euros), containers(Cents)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", OLD)
 def test_conversion_reaches_a_nested_type(name: str) -> None:
     (old, wrap_old), (new, wrap_new) = OLD[name], NEW[name]
@@ -321,6 +322,7 @@ def test_dict_becomes_a_table_without_a_version_while_it_needs_a_conversion() ->
     assert read(harness) == {"1": {"price": 100}, "2": {"price": 200}} and "shop" not in harness.state()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("kind", "key"), [
     (int, -1), (str, "a"), (bytes, b"\0"), (tuple[int, str], (1, "a")), (UUID, UUID(int=1)), (date, date.max),
     (Annotated[datetime, msgspec.Meta(tz=False)], datetime(2020, 1, 1)),
@@ -415,6 +417,7 @@ def test_subscriber_gets_converted_events_and_an_error_for_one_that_fails(functi
     tercet.SimulatedWorld(1, members=1, machines=[first]).run(test)
 
 
+@pytest.mark.costly
 def test_only_health_fails_on_each_member_while_no_class_can_serve() -> None:
     working, broken = release({}), release({}, 2, upgrade=lambda *_: 1 / 0)
     failed = (
@@ -473,6 +476,7 @@ def test_import_beyond_the_quota_keeps_the_state_also_in_a_nearly_empty_database
     tercet.SimulatedWorld(1, members=1, machines=[shop]).run(test)
 
 
+@pytest.mark.costly
 def test_failed_upgrade_is_retried_after_it_has_failed_on_a_majority() -> None:
     divisors = [0]
     first, second = release({}), release({}, 2, upgrade=lambda *_: 1 / divisors[0] and None)

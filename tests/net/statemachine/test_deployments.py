@@ -56,6 +56,7 @@ class Broken(Ranked, name="votes", version=2):
         raise KeyError("typo")
 
 
+@pytest.mark.costly
 @tercet.simulate(members=3, machines=[Votes], seeds=4)
 async def test_deployment_under_faults_loses_and_repeats_no_command(world: tercet.SimulatedWorld) -> None:
     async with tercet.connect(timeout=60) as db, trio.open_nursery() as nursery:
@@ -74,6 +75,7 @@ async def test_deployment_under_faults_loses_and_repeats_no_command(world: terce
             await trio.sleep(0.1)
 
 
+@pytest.mark.costly
 def test_guide_tests_pass(monkeypatch: pytest.MonkeyPatch) -> None:
     blocks = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
     module = ModuleType("guide")
@@ -99,6 +101,7 @@ async def versions(db: tercet.Client) -> rpc.MachineInfo:
     return (await db._client.call("/tercetpb.Machines/List", request, read, idempotent=True)).machines[0]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("machines", [(), (Ranked,)], ids=["no class", "newer class"])
 def test_member_without_the_active_class_forwards_calls_and_gives_up_leadership(machines: Any) -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
@@ -115,6 +118,7 @@ def test_member_without_the_active_class_forwards_calls_and_gives_up_leadership(
     tercet.SimulatedWorld(1, members=3, machines=[Votes]).run(test)
 
 
+@pytest.mark.costly
 def test_version_becomes_active_with_a_majority_and_not_if_its_upgrade_fails() -> None:
     async def test(world: tercet.SimulatedWorld) -> None:
         async with tercet.connect(timeout=20) as db:
@@ -175,6 +179,7 @@ class Seats(tercet.StateMachine):
         return self.is_held, self.now()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("others_up", [2, 1])
 @pytest.mark.parametrize("offset", [HOURS_8, -HOURS_8])
 def test_one_wrong_clock_does_not_move_the_time(offset: float, others_up: int) -> None:

@@ -238,6 +238,7 @@ def add(harness: Harness, number: int, *sequences: int, first: int = 0, user: st
     return [rpc.CallFailure.Cause.Name(one.cause) if isinstance(one, Failure) else one for one in found]
 
 
+@pytest.mark.costly
 @given(st.lists(st.tuples(st.sets(st.integers(1, 8), min_size=1), st.integers(0, 8), st.booleans())))
 def test_overlapping_batches_apply_each_command_once(batches: list[tuple[set[int], int, bool]]) -> None:
     harness, results, floor = Harness(Shop), dict[int, int](), 0

@@ -19,6 +19,7 @@ from fractions import Fraction
 from typing import Any, NamedTuple, get_origin
 
 import msgspec
+import pytest
 import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -254,6 +255,7 @@ def build(
     return type("Generated", (tercet.StateMachine,), namespace, version=version)
 
 
+@pytest.mark.costly
 @given(releases())
 def test_generated_calls_change_the_rows_completely_or_not_at_all(found: list[Release]) -> None:
     harness = Harness(found[0].machine)
@@ -271,6 +273,7 @@ def test_generated_calls_change_the_rows_completely_or_not_at_all(found: list[Re
         harness.restart()
 
 
+@pytest.mark.costly
 @settings(max_examples=8)
 @given(releases(), st.integers(0, 1000))
 def test_generated_classes_stop_no_member_and_leave_equal_rows(found: list[Release], seed: int) -> None:

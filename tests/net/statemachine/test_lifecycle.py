@@ -137,6 +137,7 @@ def logged(setting: ClusterEnv, host: str, part: str) -> Iterator[tuple[str, dic
     return ((text, dict(fields)) for _, _, text, fields in setting.sim.host(host).lines if part in text)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", [1, 2])
 def test_rename_survives_the_leader_and_the_client_and_no_call_or_timer_sees_a_part(seed: int) -> None:
     async def test(setting: ClusterEnv) -> None:
@@ -361,6 +362,7 @@ _TABLE_KEYS = st.one_of(
 )
 
 
+@pytest.mark.costly
 @given(
     st.tuples(st.just(".items"), _TABLE_KEYS)
     | st.tuples(st.sampled_from(["", "/events", "/other"]), st.binary(max_size=9)),

@@ -153,6 +153,7 @@ def test_class_that_cannot_read_a_retained_event_is_not_activated(version: int, 
     assert re.search(r"the event Paid\..*@tercet.convert", harness.deploy(changed))
 
 
+@pytest.mark.costly
 def test_event_can_gain_an_attribute_and_can_change_freely_once_it_has_expired() -> None:
     first = emitting(make_dataclass("Paid", [("email", str)]))
     harness = Harness(first)

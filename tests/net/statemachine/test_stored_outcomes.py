@@ -120,6 +120,7 @@ def shortened(self: Desk, tags: set[str]) -> None: ...
 def retyped(self: Desk, tags: list[str], order: frozenset[int] = frozenset()) -> None: ...
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("arguments", ['[["y", "x"], [2, 1]]', '{"tags": ["y", "x"], "order": [2, 1]}'])
 @pytest.mark.parametrize("function", [renamed, reordered, extended, shortened, retyped, None])
 def test_key_returns_its_result_under_a_release_that_changes_the_command(

@@ -98,6 +98,7 @@ class Player(tercet.StateMachine):
         return list(self.items.items())
 
 
+@pytest.mark.costly
 @given(st.lists(st.tuples(st.lists(CALL, min_size=1, max_size=3), st.booleans()), max_size=6))
 def test_table_matches_a_sorted_dict_on_a_leader_and_in_a_unit_test(
     entries: list[tuple[list[Any], bool]],
@@ -158,6 +159,7 @@ KINDS: list[tuple[Any, st.SearchStrategy[Any]]] = [
 ]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("kind", "keys"), KINDS, ids=range(len(KINDS)))
 @settings(max_examples=25)
 @given(data=st.data())
@@ -337,6 +339,7 @@ def test_table_that_is_assigned_to_another_field_replaces_its_items() -> None:
     assert [harness.call("swap") for _ in range(3)] == [0, 1, 0]
 
 
+@pytest.mark.costly
 def test_large_ordinary_field_is_reported_once_and_a_large_table_never() -> None:
     harness, reported = Harness(Wallet), []
     for size in (60_000, 6_000, 100_000):
@@ -362,6 +365,7 @@ class Cache(tercet.StateMachine):
         return len(self.items)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("end", ["first", "middle", "last"])
 def test_work_per_drained_item_depends_neither_on_the_size_nor_on_earlier_deletions(end: str) -> None:
     def calls_per_item(size: int, count: int) -> float:

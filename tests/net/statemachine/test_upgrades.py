@@ -27,6 +27,7 @@ USER, PRICE = ("user", str), ("price", int, 0)
 Tree = msgspec.defstruct("Tree", [("children", "list[Tree]")], module=__name__)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("old", "new", "problem"), [
     (list[int], list[float], ""),
     (list[int], list[int | None], ""),

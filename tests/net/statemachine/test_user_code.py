@@ -99,6 +99,7 @@ async def test_blocked_call_is_abandoned_and_its_late_result_is_ignored(
     assert len(outcomes) == 3 and await run(runner, Call(release.wait), seconds=AMPLE) == [True]
 
 
+@pytest.mark.costly
 async def test_call_that_catches_every_interrupt_stops_using_the_cpu() -> None:
     runner, count = new_runner(), [0]
 

@@ -13,6 +13,7 @@ from tercet.sim.world.world import SimWorld
 from ...simulated_cluster import in_cluster
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("value_bytes", "snapshot_count", "commits_min", "commits_max"),
     [(100, 10_000, 2, 4), (300_000, 10_000, 20, 40), (100, 20, 20, 40)],
@@ -50,6 +51,7 @@ def test_awaited_entry_is_committed_at_the_usual_interval() -> None:
     in_cluster(test, members=1, snapshot_count=10_000)
 
 
+@pytest.mark.costly
 def test_members_whose_commits_are_out_of_phase_converge() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         checker = ConvergenceChecker(cluster)

@@ -178,6 +178,7 @@ class CrashRun:
         return self.acknowledged == ENTRIES
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("operation", "crash_again_at"), CRASHES)
 def test_crash_at_any_step_loses_no_acknowledged_entry(operation: str, crash_again_at: int) -> None:
     crashes = 0
@@ -433,6 +434,7 @@ class SnapshotSource:
         run_in_world(body)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("operation", "crash_again_at"), CRASHES)
 def test_snapshot_install_is_atomic_across_crashes(operation: str, crash_again_at: int) -> None:
     SnapshotSource.prepare()

@@ -47,6 +47,7 @@ def logged(sim: SimWorld, message: str) -> int:
     return sum(text == message for _, _, text, _ in sim.host("n1").lines)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("deleted", "is_enabled", "shrinks"), [(30, True, True), (10, True, False), (30, False, False)]
 )
@@ -118,6 +119,7 @@ def test_member_waits_for_open_views_and_stays_healthy() -> None:
     in_cluster(test, members=1)
 
 
+@pytest.mark.costly
 def test_member_waits_for_a_paced_compaction() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with cluster.client("c1") as client:
@@ -135,6 +137,7 @@ def test_member_waits_for_a_paced_compaction() -> None:
     in_cluster(test, members=1, compaction_batch_limit=2, compaction_sleep_interval=0.1)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("operation", range(1, 6))
 def test_power_cut_in_an_automatic_defragmentation_loses_nothing_and_only_delays_it(operation: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:

@@ -211,6 +211,7 @@ def test_migration_survives_a_power_cut_after_an_interrupted_attempt() -> None:
     assert interrupt_and_repeat(create_etcd_directory, migrate, check) > 20
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("model", MODELS)
 def test_member_starts_after_a_power_cut_at_any_step_of_its_first_start(model: Model) -> None:
     async def start_twice(simulation: Simulation, crash_at: int) -> bool:

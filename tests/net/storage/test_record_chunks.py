@@ -87,6 +87,7 @@ def live_bytes(store: Store) -> int:
     return sum(map(len, store.data_of_all(list(store.records()))))
 
 
+@pytest.mark.costly
 def test_steady_load_with_one_put_per_commit_keeps_dead_bytes_and_chunks_bounded() -> None:
     rng = random.Random(0)
     with stored() as state:
@@ -140,6 +141,7 @@ def test_commit_reads_no_large_neighbor_and_cleans_a_bounded_number_of_chunks() 
         assert len(state.chunks) == 100 - 2 * record_chunks._DELETES_PER_REWRITE
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(12))
 def test_restart_and_hash_match_a_store_in_memory_after_every_commit(seed: int) -> None:
     """Commits lag behind the compactions, and run between the steps of a hash."""
@@ -183,6 +185,7 @@ def test_hash_after_a_compaction_reads_the_chunks_instead_of_the_key_index() -> 
 SIZES = st.sampled_from((0, 100, 2_100, 4_100, 12_000, 17_000, 40_000)) | st.integers(0, 70_000)
 
 
+@pytest.mark.costly
 @settings(max_examples=15, deadline=None)
 @given(st.lists(st.tuples(SIZES, st.booleans()), min_size=1, max_size=4), st.sampled_from((1, 7, 1_000)))
 @example([(20_000, True), (5, False), (5, False)], 1_000)

@@ -211,6 +211,7 @@ async def test_cancelled_append_stops_log(world: World, folder: str) -> None:
     storage.close()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", ["lose", "keep", "prefix", "scatter"])
 def test_power_loss_during_append_loses_at_most_that_append(mode: str) -> None:
     """Acknowledged records survive, and the interrupted record is either complete or absent."""

@@ -86,6 +86,7 @@ class CrashRun:
         return crashed
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("operation", ["disk", "sync"])
 @pytest.mark.parametrize("crash_again_at", [0, 2, 9, 10, 11, *RESUMING])
 def test_power_loss_at_any_step_loses_no_acknowledged_record(operation: str, crash_again_at: int) -> None:
@@ -112,6 +113,7 @@ def test_power_loss_at_any_step_loses_no_acknowledged_record(operation: str, cra
     assert crashed_resuming == (crash_again_at in RESUMING)
 
 
+@pytest.mark.costly
 def test_injected_power_losses_produce_torn_records() -> None:
     """Guard against the tests above passing vacuously."""
     torn = 0
@@ -152,6 +154,7 @@ def test_unsynced_record_of_killed_process_is_durable_after_recovery() -> None:
     assert found.entries == seen.entries
 
 
+@pytest.mark.costly
 def test_record_with_failed_fsync_is_durable_after_recovery() -> None:
     """After a failed fsync, the kernel may mark pages clean and still serve them to the next process."""
     shown = 0

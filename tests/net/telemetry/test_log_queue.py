@@ -15,6 +15,7 @@ from tercet.net.telemetry import log_queue
 from tercet.net.telemetry.log_queue import flush_logs
 
 
+@pytest.mark.costly
 def test_blocked_output_drops_and_counts_the_oldest_lines(monkeypatch: pytest.MonkeyPatch) -> None:
     entered, released = threading.Event(), threading.Event()
     written: list[str] = []
@@ -45,6 +46,7 @@ def test_blocked_output_drops_and_counts_the_oldest_lines(monkeypatch: pytest.Mo
     assert f"\ntercet_log_records_dropped_total {report['dropped']}" in probe.metrics.render().decode()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "ending", ["raise ValueError", "FailPoints('raftBeforeSave=panic').reach('wal.append.before')"]
 )

@@ -124,6 +124,7 @@ def _in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.costly
 def test_misbehaving_submissions_get_results_in_any_order(tmp_path: Path) -> None:
     files = submit(tmp_path, KINDS.items())
     grades = grade([*files, "missing.py"], "--part 1 --time-limit 1 --jobs 4")
@@ -146,6 +147,7 @@ def test_parts_after_a_failure_earn_points_and_the_page_is_written(tmp_path: Pat
     assert "--part election --seed 700" in Path("grades", row["page"]).read_text()
 
 
+@pytest.mark.costly
 def test_brief_check_prints_the_lines_of_the_grader_and_writes_no_file(tmp_path: Path) -> None:
     files = submit(tmp_path, list(KINDS.items())[:2])
     before = set(tmp_path.rglob("*"))
@@ -156,6 +158,7 @@ def test_brief_check_prints_the_lines_of_the_grader_and_writes_no_file(tmp_path:
     assert set(tmp_path.rglob("*")) == before
 
 
+@pytest.mark.costly
 def test_time_limit_ignores_the_wait_for_a_core(tmp_path: Path) -> None:
     """The submission shares one core with a busy process, at a lower priority."""
     core = min(os.sched_getaffinity(0))

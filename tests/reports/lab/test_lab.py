@@ -42,6 +42,7 @@ def check(*arguments: str | Path) -> Result:
     return CliRunner().invoke(lab, ["check", *map(str, arguments)])
 
 
+@pytest.mark.costly
 def test_correct_server_passes_all_parts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = tmp_path / "raft.py"
     file.write_text(REFERENCE.read_text())
@@ -52,6 +53,7 @@ def test_correct_server_passes_all_parts(tmp_path: Path, monkeypatch: pytest.Mon
     assert len(result.output.splitlines()) == 1 + len(parts.PARTS)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "expected"),
     [

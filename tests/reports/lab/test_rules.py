@@ -139,6 +139,7 @@ RULES = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("docs", [DOCS, DOCS / "zh"], ids=["en", "zh"])
 def test_every_numbered_rule_has_a_check(docs: Path) -> None:
     numbered = [

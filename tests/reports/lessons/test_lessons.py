@@ -87,6 +87,7 @@ def test_show_prints_lesson_as_text() -> None:
     assert "领导者选举" in pages["zh"] and "n1 崩溃" in pages["zh"]
 
 
+@pytest.mark.costly
 def test_show_marks_differences_from_the_paper() -> None:
     output = CliRunner(env={"COLUMNS": "500"}).invoke(command, ["show", "membership", "durable"]).output
     assert "! Differs from the paper: Tercet follows etcd, where a configuration takes effect" in output

@@ -16,6 +16,7 @@ from ...seeds import Scan
 from .. import load
 
 
+@pytest.mark.costly
 def test_failpoint_list_matches_the_code() -> None:
     found = set()
     for path in (Path(tercet.__file__).parent / "net").rglob("*.py"):
@@ -25,6 +26,7 @@ def test_failpoint_list_matches_the_code() -> None:
     assert found == set(POINTS)
 
 
+@pytest.mark.costly
 def test_crash_fires_at_named_failpoint() -> None:
     kind = "crash-at-point:wal.rotate.renamed"
     schedule = (Fault(500, kind, 5000, ("n2",), 1),)
@@ -37,6 +39,7 @@ def test_crash_fires_at_named_failpoint() -> None:
         parse_kinds("crash-at-point:lunch")
 
 
+@pytest.mark.costly
 def test_run_counts_coverage_marks(scan: Scan) -> None:
     schedule = (Fault(1000, "isolate-leader", 3000, ("leader",)),)
     knobs = {"snapshot_count": 20, "snapshot_catchup_entries": 3, "wal_segment_bytes": 4096}

@@ -137,6 +137,7 @@ def _skip_incarnation_count(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(DiskPort, "write_atomic", write_atomic)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("plant", "words"), [
     (None, ""),
     (_without_sync, "but its disk has term 0|the log is empty"),
@@ -173,6 +174,7 @@ def test_stepping_the_core_from_a_second_task_fails_the_run(monkeypatch: pytest.
     assert "n1 stepped its Raft core from a second task" in str(result.violations)
 
 
+@pytest.mark.costly
 def test_a_blocking_disk_call_on_the_event_loop_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
     async def inline(self: DiskPort, job: Callable[[], object]) -> object:
         return job()
@@ -188,6 +190,7 @@ def test_single_member_skipping_fsync_is_detected() -> None:
     assert "it reported entry" in result.violations[0].detail
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("seed", "pause", "kills"), [(1, 100, (300, 600, 900)), (3, 30, (290, 387, 501))])
 def test_incarnation_reuse_after_kill_in_blocking_sync_is_allowed(
     seed: int, pause: int, kills: tuple[int, ...]
@@ -201,6 +204,7 @@ def test_incarnation_reuse_after_kill_in_blocking_sync_is_allowed(
     assert result.violations == []
 
 
+@pytest.mark.costly
 def test_persisted_index_stays_durable_after_disk_error() -> None:
     """The committer may still be running, and must not persist state that the log lacks."""
 

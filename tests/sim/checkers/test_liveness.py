@@ -73,6 +73,7 @@ def test_new_member_gets_full_timeout_to_respond() -> None:
     assert "had no quorum contact for 9 ticks" in str(checker.violation)
 
 
+@pytest.mark.costly
 def test_transfer_that_never_aborts_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     def never_abort(state: RaftState, leadership: Leadership, duty: object) -> Leadership:
         return replace(leadership, transfer_elapsed=leadership.transfer_elapsed + 1)
@@ -90,6 +91,7 @@ def test_transfer_that_never_aborts_is_reported(monkeypatch: pytest.MonkeyPatch)
     assert "transfer has blocked proposals for 21 ticks" in problems()[0]
 
 
+@pytest.mark.costly
 def test_leader_that_never_retries_a_failed_snapshot_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     def problems() -> list[str]:
         knobs = {

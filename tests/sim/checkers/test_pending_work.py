@@ -80,6 +80,7 @@ def test_background_task_that_returns_is_reported(monkeypatch: pytest.MonkeyPatc
     assert violations_after(lambda _: None, 1.1) == [expected]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("mutation", "rule"), [
     ("failed-proposal-keeps-bytes", "exact counters"),
     ("read-does-not-wake-node", "no lost wake-up"),

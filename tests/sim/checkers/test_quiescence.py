@@ -8,6 +8,7 @@ import sys
 from collections.abc import Awaitable, Callable, Iterator
 from functools import cache
 
+import pytest
 import trio
 
 from tercet.core.raft.types import Unreachable
@@ -96,6 +97,7 @@ async def put_keys(simulation: Simulation, member: str, count: int) -> None:
     await simulation.sim.start("client", program).done.wait()
 
 
+@pytest.mark.costly
 def test_slow_compaction_is_reported_only_if_it_makes_no_progress() -> None:
     async def test(simulation: Simulation) -> None:
         async def overwrite_and_compact(_: World) -> None:
@@ -114,6 +116,7 @@ def test_slow_compaction_is_reported_only_if_it_makes_no_progress() -> None:
     after_boot(test, compaction_batch_limit=1, compaction_sleep_interval=0.2)
 
 
+@pytest.mark.costly
 def test_violation_names_the_member_the_counter_and_its_value() -> None:
     async def test(simulation: Simulation) -> None:
         member = components_of(simulation, "n2")
@@ -203,6 +206,7 @@ def releasable_attributes(component: object) -> Iterator[str]:
             yield name
 
 
+@pytest.mark.costly
 def test_inventory_covers_every_counter_queue_flag_and_lock_of_a_member() -> None:
     """If this fails, add the attribute to ``PENDING_WORK`` or, if it may remain, to ``NOT_PENDING_WORK``."""
 

@@ -25,6 +25,7 @@ def run_probes(count: int) -> None:
         probe(restart(config, HardState(2, 0, 3), entries), rng)
 
 
+@pytest.mark.costly
 def test_unmodified_core_breaks_no_rule() -> None:
     run_probes(500)
 

@@ -37,6 +37,7 @@ async def _send_and_forget_attempt(self: CommandSender, *arguments: Any) -> obje
     return await self._attempt(command, text, None, number, sequence), None
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("planted", ["", "Put", "Call"])
 def test_rejected_call_that_took_effect_is_detected(planted: str, monkeypatch: pytest.MonkeyPatch) -> None:
     unary, sent = GrpcChannel.unary, set[str]()

@@ -50,6 +50,7 @@ def _chunks_load_with_a_stale_record(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ChunkMap, "add", add_with_stale_row)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("plant", "rule", "words"), [
     (_index_of_changes_is_not_rebuilt, "memory equals disk", "store._changes[2] is () on its disk"),
     (_chunks_load_with_a_stale_record, "memory equals disk", ".gone"),

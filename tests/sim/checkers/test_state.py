@@ -28,6 +28,7 @@ from tercet.sim.run import ClientContext, run_simulation
 from .. import load
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("planted", [False, True])
 def test_transient_divergence_is_detected(planted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     apply = Applier.apply_chunk
@@ -55,6 +56,7 @@ def test_transient_divergence_is_detected(planted: bool, monkeypatch: pytest.Mon
         assert re.search(r"lessor._leases\[5\] is .*100.* on n\d, but absent on a replay", found.detail)
 
 
+@pytest.mark.costly
 def test_metric_that_differs_between_members_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     def samples(parts: MemberParts, config: MemberConfig) -> list[Sample]:
         return [Sample("etcd_debugging_mvcc_keys_total", float(config.name == "n2"))]
@@ -126,6 +128,7 @@ def _key_waiters_sleep(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(KeyWaiters, "wake_all", lambda _: None)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("plant", "words"), [
     (_key_waiters_sleep, "does not wake the Lock and Election calls"),
     (_new_state_is_not_saved, "puts is absent on n3"),

@@ -48,6 +48,7 @@ def _run(seed: int) -> tuple[str, list[object]]:
     return engine.digest, events
 
 
+@pytest.mark.costly
 def test_fast_scheduler_matches_trio(monkeypatch: pytest.MonkeyPatch) -> None:
     plan = Plan(seed=6, seconds=2.0)
     quick = [_run(1), _run(2)], run_plan(plan)[0].digest
@@ -58,6 +59,7 @@ def test_fast_scheduler_matches_trio(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "called" in quick[0][0][1]
 
 
+@pytest.mark.costly
 def test_fast_scheduler_runs_nearly_all_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
     """Guards against a silent fallback to the slow path."""
     taken = {"clock": 0, "trio": 0}

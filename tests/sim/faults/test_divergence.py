@@ -114,6 +114,7 @@ CHANGES: dict[str, Callable[[Machine], object]] = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("component", CHANGES)
 def test_divergence_raises_alarm_and_logs_the_component(component: str) -> None:
     members = Members(corrupt_check_time=1.0)
@@ -129,6 +130,7 @@ def test_divergence_raises_alarm_and_logs_the_component(component: str) -> None:
     members.run(body)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("role", ["leader", "learner"])
 def test_default_check_detects_diverged_leader_or_learner(role: str) -> None:
     members = Members()
@@ -145,6 +147,7 @@ def test_default_check_detects_diverged_leader_or_learner(role: str) -> None:
     members.run(body)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("options", [{"corrupt_check_time": 0.0}, {"machines": ()}], ids=["off", "none"])
 def test_periodic_check_is_off_if_disabled_or_without_state_machines(options: dict[str, Any]) -> None:
     members = Members(**options)
@@ -158,6 +161,7 @@ def test_periodic_check_is_off_if_disabled_or_without_state_machines(options: di
     run_checked(members.simulation, main)
 
 
+@pytest.mark.costly
 def test_three_different_states_raise_cluster_alarm_and_reject_writes() -> None:
     members = Members()
 
@@ -180,6 +184,7 @@ def test_three_different_states_raise_cluster_alarm_and_reject_writes() -> None:
     members.run(body)
 
 
+@pytest.mark.costly
 def test_lagging_restarted_upgraded_and_new_members_raise_no_alarm() -> None:
     members = Members(corrupt_check_time=0.3)
     sim, cluster = members.sim, members.cluster
@@ -209,6 +214,7 @@ def test_lagging_restarted_upgraded_and_new_members_raise_no_alarm() -> None:
     members.run(body)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("initial", [False, True])
 def test_restart_with_diverged_backend_is_detected_early(
     initial: bool, monkeypatch: pytest.MonkeyPatch
@@ -238,6 +244,7 @@ def test_restart_with_diverged_backend_is_detected_early(
     members.run(body)
 
 
+@pytest.mark.costly
 def test_the_default_interval_grows_when_hashing_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     members, interleaved = Members(), WorkBudget.run
 

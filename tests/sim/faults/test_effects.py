@@ -37,6 +37,7 @@ EFFECTS: dict[str, tuple[str, int, tuple[Fault, ...]]] = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", EFFECTS)
 def test_fault_takes_effect_and_cluster_recovers(kind: str, scan: Scan) -> None:
     point, least, others = EFFECTS[kind]
@@ -53,6 +54,7 @@ def test_fault_takes_effect_and_cluster_recovers(kind: str, scan: Scan) -> None:
     pytest.fail(f"no run hit the coverage mark {point!r}")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("point", ["wal.rotate.renamed", "committer.commit.before"])
 def test_io_error_at_a_failpoint_stops_the_member_until_it_is_restarted(point: str) -> None:
     fault = Fault(100, f"disk-errors:{point}", 2900, ("n2",), 1)
@@ -62,6 +64,7 @@ def test_io_error_at_a_failpoint_stops_the_member_until_it_is_restarted(point: s
     assert result.points["start.counted"] == 4
 
 
+@pytest.mark.costly
 def test_disk_error_that_never_occurs_does_not_count_as_fired() -> None:
     result, _ = run(1, seconds=1.0, schedule=(Fault(100, "disk-errors:start.counted", 800, ("n2",), 1),))
     assert (result.violations, result.faults_fired) == ([], {})

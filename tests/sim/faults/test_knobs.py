@@ -45,6 +45,7 @@ def importers() -> dict[str, set[str]]:
     return found
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", [*CONSTANTS, *VISIBLE_KNOBS])
 def test_constant_is_patched_in_every_importing_module(name: str) -> None:
     modules = binding_modules(name)

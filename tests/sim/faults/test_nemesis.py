@@ -151,6 +151,7 @@ def test_every_kind_fires_and_changes_the_world(kind: str) -> None:
         assert middle != baseline()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", [name for name in KINDS if name not in ("clock-leap",)])
 def test_every_fault_is_healed(kind: str) -> None:
     nemesis, _, after = play((sample_fault(kind),), 3.0)
@@ -280,6 +281,7 @@ def test_clock_strobe_oscillates_and_restores_the_clock() -> None:
     assert sim.run(main) == ({0, 7 * SECOND // 10}, 0)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "kind",
     ["loss", "bandwidth", "tcp-split", "slow-cpu", "slow-disk", "clock-rate", "lying-disk"],

@@ -32,17 +32,20 @@ def run_with(kind: str, *, targets: tuple[str, ...] = ("n2",), amount: int = 0, 
     return result
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", sorted(set(OPERATIONS) - set(EFFECTS)))
 def test_every_job_finishes_and_leaves_a_healthy_cluster(kind: str) -> None:
     run_with(kind)
 
 
+@pytest.mark.costly
 def test_compaction_repeats_while_fault_is_active() -> None:
     compactions = run_with("compact", amount=1).compactions
     assert len(compactions) > 5
     assert [revision for _, revision in compactions] == sorted(revision for _, revision in compactions)
 
 
+@pytest.mark.costly
 def test_move_leader_causes_an_election() -> None:
     assert (
         len(run_with("move-leader", targets=("n2",)).elections)
@@ -51,11 +54,13 @@ def test_move_leader_causes_an_election() -> None:
     )
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("amount", [0, 1])
 def test_grow_adds_and_removes_a_voter_or_learner(amount: int) -> None:
     assert run_with("grow", amount=amount).violations == []
 
 
+@pytest.mark.costly
 def test_replaced_member_does_not_return() -> None:
     faults = (Fault(500, "replace", 0, ("n1",)), Fault(4000, "kill", 500, ("n1",)))
     result, load = run(4, schedule=faults)
@@ -80,6 +85,7 @@ def test_job_on_removed_member_does_not_fire() -> None:
     assert result.faults_fired == {"replace": 1}
 
 
+@pytest.mark.costly
 def test_memory_and_disk_converge_after_compaction_and_kill() -> None:
     result, _ = run(5, schedule=(Fault(500, "compact", 3000, ("n1",), 0), Fault(2000, "kill", 500, ("n3",))))
     assert result.violations == []

@@ -237,6 +237,7 @@ def test_module_cannot_start_a_process_while_it_is_imported(
     assert os.listdir(tmp_path / "__pycache__")
 
 
+@pytest.mark.costly
 def test_listed_package_is_rejected_if_the_program_is_the_first_to_import_it(tmp_path: Path) -> None:
     script = """
 import sys, tercet

@@ -162,6 +162,7 @@ CASES: dict[Callable[[], None], tuple[set[str], set[str]]] = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("model", MODELS)
 @pytest.mark.parametrize("program", CASES, ids=lambda program: program.__name__)
 def test_power_cut_leaves_exactly_the_states_of_its_model(program: Callable[[], None], model: Model) -> None:
@@ -169,6 +170,7 @@ def test_power_cut_leaves_exactly_the_states_of_its_model(program: Callable[[], 
     assert outcomes(model, program) == (common if model == "common" else common | only_posix)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("model", MODELS)
 def test_mode_is_durable_only_after_fsync(model: Model) -> None:
     def mode(directory: str) -> int:
@@ -182,6 +184,7 @@ def test_mode_is_durable_only_after_fsync(model: Model) -> None:
     assert outcomes(model, change_and_sync, mode) == {0o600}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("model", MODELS)
 def test_power_cut_after_random_calls_leaves_a_tree_with_every_file_that_was_never_removed(
     model: Model,
@@ -211,6 +214,7 @@ def test_power_cut_after_random_calls_leaves_a_tree_with_every_file_that_was_nev
     assert outcomes(model, program, is_sound) == {True}
 
 
+@pytest.mark.costly
 def test_power_cut_restores_link_counts_and_used_space() -> None:
     def program() -> None:
         os.mkdir("d")
@@ -226,6 +230,7 @@ def test_power_cut_restores_link_counts_and_used_space() -> None:
     assert outcomes("posix", program, look) == {(2, 1, 0), (3, 2, 0)}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("model", MODELS)
 def test_retry_of_a_failed_fsync_does_not_persist_its_data(model: Model) -> None:
     def program() -> None:
@@ -271,6 +276,7 @@ def test_timeline_names_what_a_power_cut_lost() -> None:
     ]
 
 
+@pytest.mark.costly
 def test_seed_chooses_the_order_of_a_directory_which_is_stable() -> None:
     def program() -> tuple[str, ...]:
         for name in "abcdefgh":

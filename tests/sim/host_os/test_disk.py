@@ -88,6 +88,7 @@ def test_replacing_a_file_without_both_syncs_fails_and_replays(sync_file: bool, 
         test()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("save", "load"),
     [(partial(save_file, sync_file=True, sync_directory=True), load_file), (save_row, load_row)],

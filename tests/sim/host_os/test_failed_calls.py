@@ -68,6 +68,7 @@ def error_of(call: Callable[[int], object], kind: str, seed: int = 0, amount: in
     return SimulatedWorld(seed, file_system="common").run(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", [name for name, faults in FAULTS_OF_CALL.items() if faults])
 def test_call_fails_only_with_the_errors_of_linux(name: str) -> None:
     call, allocates = CALLS[name]
@@ -75,6 +76,7 @@ def test_call_fails_only_with_the_errors_of_linux(name: str) -> None:
     assert error_of(call, "no-space") == (errno.ENOSPC if allocates else None)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("call", [lambda file: os.read(file, 1), CALLS["unlink"][0], CALLS["truncate"][0]])
 def test_disk_faults_never_give_enospc_to_a_call_that_needs_no_space(call: Callable[[int], object]) -> None:
     assert {error_of(call, "disk-errors", seed, amount=1) for seed in range(5)} == {errno.EIO}
@@ -214,6 +216,7 @@ def ignore_short_write(_: list[int]) -> None:
     assert Path("state").read_text() == "value"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("faults", ["all", "disk-full"])
 def test_search_finds_an_ignored_short_write(faults: str) -> None:
     report = search(ignore_short_write, 100, faults=faults)
@@ -226,6 +229,7 @@ def test_search_passes_a_correct_program_that_handles_no_error(capsys: pytest.Ca
     assert re.search("kinds of fault fired|io-error, no-space, short-write", capsys.readouterr().err)
 
 
+@pytest.mark.costly
 def test_kills_at_crash_points_see_several_orders_of_listdir() -> None:
     orders = set()
 

@@ -120,6 +120,7 @@ def test_objects_that_outlive_the_run_change_no_real_file(ending: str) -> None:
     assert contents() == before
 
 
+@pytest.mark.costly
 def test_objects_that_live_until_python_exits_change_no_real_file() -> None:
     before = fill_directory()
     source = f"""

@@ -34,6 +34,7 @@ def map_new_file() -> mmap.mmap:
         return mmap.mmap(file.fileno(), 0)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("through_buffer", [False, True])
 @pytest.mark.parametrize(
     ("fault", "flushes", "expected"),
@@ -69,6 +70,7 @@ def connected() -> tuple[socket.socket, socket.socket]:
         return socket.create_connection(listener.getsockname(), timeout=5), listener.accept()[0]
 
 
+@pytest.mark.costly
 def test_seed_chooses_whether_a_large_send_is_partial() -> None:
     def program() -> bool:
         client, server = connected()
@@ -79,6 +81,7 @@ def test_seed_chooses_whether_a_large_send_is_partial() -> None:
     assert outcomes(program) == {False, True}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("delay", "expected"), [(0, {b"head", b"headbody"}), (1, {b"headbody"})])
 def test_seed_chooses_whether_recv_returns_between_two_packets(delay: int, expected: set[bytes]) -> None:
     def program() -> bytes:

@@ -115,6 +115,7 @@ def test_watchdog_names_the_line_that_waits_for_a_real_lock(kind: str) -> None:
     assert run(lambda: time.sleep(1)) == (None, 1)
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("impatient")
 def test_watchdog_stops_a_thread_that_spins_and_catches_everything() -> None:
     steps = [0]

@@ -58,6 +58,7 @@ def test_programs_of_a_host_have_their_own_pid_directory_and_handlers() -> None:
     SimulatedWorld(1).run(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("fault", "outcomes"), [("kill", {False}), ("power-cut", {False, True})])
 def test_pid_is_reused_only_after_a_reboot(fault: str, outcomes: set[bool]) -> None:
     async def test(world: SimulatedWorld) -> bool:
@@ -159,6 +160,7 @@ def test_triggered_kill_process_hits_the_process_that_made_the_call() -> None:
     assert SimulatedWorld(1, schedule=(fault,)).run(test) == [1, 2, 1]
 
 
+@pytest.mark.costly
 def test_search_kills_one_process_of_a_host_that_runs_several() -> None:
     def writer() -> None:
         time.sleep(0.005)

@@ -99,6 +99,7 @@ async def call_echo(count: int, size: int) -> int:
     return attempts
 
 
+@pytest.mark.costly
 def test_asyncio_streams_survive_a_crash_and_repeat_their_digest() -> None:
     async def test(world: SimulatedWorld) -> int:
         world.host("web", lambda: asyncio.run(serve_echo()))
@@ -165,6 +166,7 @@ def test_synchronization_primitives_time_out_in_virtual_time() -> None:
     assert run(program) == ([False, False, False, True, True, 1], 70)
 
 
+@pytest.mark.costly
 def test_seed_decides_the_order_of_threads() -> None:
     def program() -> str:
         order: list[str] = []
@@ -269,6 +271,7 @@ def spin(step: Callable[[], object]) -> Callable[[Callable[[], bool]], None]:
     return loop
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "loop",
     [
@@ -289,6 +292,7 @@ def test_time_passes_for_a_loop_that_polls(loop: Callable[[Callable[[], bool]], 
     assert run(program)[1] == pytest.approx(0.0003, abs=0.0001)
 
 
+@pytest.mark.costly
 def test_busy_threads_share_a_file_and_a_log_handler() -> None:
     logger, handler = logging.Logger("early"), logging.Handler()
     handler.emit = lambda _: time.time()
@@ -527,6 +531,7 @@ def increment_in_threads() -> None:
 CLIENTS = {"asyncio": lambda: asyncio.run(increment_on_asyncio()), "sync": increment_in_threads}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("client", CLIENTS.values(), ids=CLIENTS)
 def test_tercet_clients_exclude_each_other_and_repeat_their_digest(client: Callable[[], None]) -> None:
     async def test(world: SimulatedWorld) -> object:
@@ -539,6 +544,7 @@ def test_tercet_clients_exclude_each_other_and_repeat_their_digest(client: Calla
     assert worlds[0].digest == worlds[1].digest
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("client", CLIENTS.values(), ids=CLIENTS)
 @tercet.simulate(members=3, clients=2, seeds=4)
 async def test_tercet_clients_end_every_call_under_faults(

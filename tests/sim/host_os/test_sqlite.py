@@ -91,6 +91,7 @@ def crash_twice(journal: str, synchronous: str, seed: int, fault: str = "power-c
     return damage[0] if damage else "intact", world
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("journal", "synchronous", "fault", "outcomes"),
     [
@@ -113,6 +114,7 @@ def test_power_cut_corrupts_a_database_that_is_never_synced() -> None:
     assert any(crash_twice("DELETE", "OFF", seed)[0] == "corrupt" for seed in range(50))
 
 
+@pytest.mark.costly
 def test_timeline_explains_a_commit_that_the_default_mode_loses() -> None:
     @settings(database=None, derandomize=True)
     @tercet.simulate(clients=1, faults="power-cut")
@@ -127,6 +129,7 @@ def test_timeline_explains_a_commit_that_the_default_mode_loses() -> None:
     assert "loses an SQLite commit" in report and "synchronous=EXTRA" in report and "WAL" in report
 
 
+@pytest.mark.costly
 def test_timeline_does_not_blame_the_mode_for_an_unfinished_commit() -> None:
     for seed in range(10):
         timeline = crash_twice("DELETE", "FULL", seed, "kill")[1].timeline
@@ -155,6 +158,7 @@ def test_disk_faults_raise_the_errors_of_sqlite() -> None:
 # -- threads and processes ------------------------------------------------------------------------
 
 
+@pytest.mark.costly
 @both_journals
 @pytest.mark.parametrize("shares_connection", [False, True])
 def test_two_threads_lose_no_update(journal: str, shares_connection: bool) -> None:
@@ -211,6 +215,7 @@ def test_backup_waits_for_a_locked_source_in_virtual_time() -> None:
     assert run(program)[0] == [7]
 
 
+@pytest.mark.costly
 @both_journals
 @pytest.mark.parametrize("blocked_in", ["sync", "busy handler", "user function"])
 def test_kill_inside_sqlite_is_not_a_database_error(journal: str, blocked_in: str) -> None:
@@ -238,6 +243,7 @@ def test_kill_inside_sqlite_is_not_a_database_error(journal: str, blocked_in: st
     assert seen == ["ProcessDied"]
 
 
+@pytest.mark.costly
 @both_journals
 def test_connection_of_a_dead_process_has_no_locks_and_does_no_io(journal: str) -> None:
     kept: list[object] = []
@@ -265,6 +271,7 @@ def test_connection_of_a_dead_process_has_no_locks_and_does_no_io(journal: str) 
     assert SimulatedWorld(1).run(test) == [1]
 
 
+@pytest.mark.costly
 @both_journals
 @pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")
 def test_collection_by_another_host_releases_the_locks_of_a_connection(journal: str) -> None:
@@ -284,6 +291,7 @@ def test_collection_by_another_host_releases_the_locks_of_a_connection(journal: 
     assert SimulatedWorld(1).run(test) == [1, 2]
 
 
+@pytest.mark.costly
 @both_journals
 @pytest.mark.parametrize("seed", range(4))
 def test_kills_of_one_process_do_not_harm_another(journal: str, seed: int) -> None:
@@ -376,6 +384,7 @@ def fingerprint(seed: int) -> str:
     return f"{run(program, seed)} {crash_twice('WAL', 'OFF', seed)[1].digest}"
 
 
+@pytest.mark.costly
 def test_run_repeats_in_a_new_process() -> None:
     first = fingerprint(1)
     with closing(sqlite3.connect(":memory:")) as outside:

@@ -50,6 +50,7 @@ def serve_https(pair: Pair) -> None:
         server.serve_forever()
 
 
+@pytest.mark.costly
 def test_https_repeats_its_digest_although_signatures_vary_in_size(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     pair = authority.sign("web", hosts=["web"])

@@ -63,6 +63,7 @@ def find(program: Callable[[], object], faults: str = "none") -> tuple[BaseExcep
     return caught.value, read_plan(plan)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("bug", BUGS)
 def test_search_shrinks_a_thread_bug_to_preemptions_that_the_corrected_program_survives(bug: Any) -> None:
     error, plan = find(partial(bug, False))
@@ -83,6 +84,7 @@ def test_main_thread_is_preempted_inside_python_code() -> None:
     assert any(one.site.endswith("after-abs") for result in results for one in result.preemptions)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("mode", MODES)
 def test_list_of_fired_preemptions_repeats_the_run(mode: Preempt) -> None:
     play(use_the_standard_library)  # fills caches, as the first run of a search does
@@ -93,6 +95,7 @@ def test_list_of_fired_preemptions_repeats_the_run(mode: Preempt) -> None:
         assert (listed.digest, listed.timeline) == (chosen.digest, chosen.timeline)
 
 
+@pytest.mark.costly
 def test_preemptions_repeat_in_a_new_process_with_cold_caches() -> None:
     play(use_the_standard_library)
     results = [play(use_the_standard_library, TestPlan(seed, preempt=~Preempt.NEVER)) for seed in range(8)]
@@ -168,6 +171,7 @@ async def share_a_lock_with_a_trio_task() -> None:
     assert counts == [65, 65]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("program", [use_the_standard_library, serve_http, share_a_lock_with_a_trio_task])
 def test_correct_program_passes_under_preemption(program: Callable[[], object]) -> None:
     assert_passes(lambda world: world.run_clients(program))
@@ -235,6 +239,7 @@ def test_deadlock_is_reported_at_once_while_a_timer_runs(nest: Any, kind: Any) -
     assert a.acquire(False) and b.acquire(False)
 
 
+@pytest.mark.costly
 def test_deadlock_report_names_threads_locks_and_lines() -> None:
     text = str(find(partial(lock_order, False))[0])
     assert re.search(
@@ -348,6 +353,7 @@ def test_watchdog_lets_no_further_thread_block_after_its_report() -> None:
     assert len(entered) == 1
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("impatient")
 def test_run_that_a_preemption_hangs_is_repeated_without_it() -> None:
     def program() -> None:

@@ -47,6 +47,7 @@ async def buy(buyer: str) -> int:
         return await db.call(Tickets.buy, buyer)
 
 
+@pytest.mark.costly
 @tercet.simulate(members=3, clients=2, faults="crash,pause", machines=[Tickets], seeds=4)
 async def test_retried_purchase_returns_same_ticket(world: SimulatedWorld) -> None:
     async def buy_with_retry(buyer: str) -> int:

@@ -97,6 +97,7 @@ def test_datagram_is_dropped_overtaken_or_duplicated(fault: str, expected: bytes
     assert seen == expected
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("trigger", "is_lost"), [("write2", True), ("sync1", True), ("sync2", False), ("sync1+5", False)]
 )

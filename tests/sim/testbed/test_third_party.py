@@ -73,6 +73,7 @@ def test_partitioned_server_times_out_and_restarted_server_serves() -> None:
     SimulatedWorld(1).run(test)
 
 
+@pytest.mark.costly
 def test_real_io_in_other_threads_does_not_affect_the_run() -> None:
     """For example, the relays of a real cluster may be serving concurrently."""
     seen: list[tuple[float, bytes]] = []

@@ -244,6 +244,7 @@ def unlucky(seed: int, *, pct: bool) -> bool:
     return order == ["b", "a"] * 10
 
 
+@pytest.mark.costly
 def test_pct_finds_order_that_shuffling_misses() -> None:
     assert sum(unlucky(seed, pct=True) for seed in range(40)) >= 10
     assert sum(unlucky(seed, pct=False) for seed in range(40)) == 0

@@ -163,6 +163,7 @@ async def create_backend_in_unsynced_directory(sim: SimWorld) -> None:
     sim.world_for("a").disk.open_backend("/e/b")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("change", "common", "posix"), [
     (create_two_files, {"", "/d/1", "/d/1 /d/2"}, {"", "/d/1", "/d/2", "/d/1 /d/2"}),
     (sync_second_file, {"/d/1 /d/2"}, {"", "/d/1", "/d/2", "/d/1 /d/2"}),

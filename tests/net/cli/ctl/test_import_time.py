@@ -20,6 +20,7 @@ print(*sorted({name.partition(".")[0] for name in sys.modules}), file=sys.stderr
 NOWHERE = ("--endpoints=127.0.0.1:1", "--command-timeout=10ms")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "words",
     ["get k", "put k v", "del k", "lease grant 5", "user list", "role get r", "member list", "version"],

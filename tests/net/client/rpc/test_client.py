@@ -209,6 +209,7 @@ def test_member_crash_makes_a_write_unknown_and_a_read_fail_over() -> None:
     with_client(test, members=3)
 
 
+@pytest.mark.costly
 def test_watch_delivers_each_event_once_in_order_across_reconnects() -> None:
     async def test(sim: SimWorld, cluster: Cluster, client: RpcClient) -> None:
         seen: list[int] = []
@@ -488,6 +489,7 @@ def test_silent_endpoint_is_dropped_after_the_keepalive_timeout() -> None:
     in_cluster(main, members=1, seed=8)
 
 
+@pytest.mark.costly
 def test_slow_call_after_a_long_idle_period_is_not_dropped() -> None:
     """Silence while no call was open must not count toward the keepalive timeout."""
 

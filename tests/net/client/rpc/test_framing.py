@@ -118,6 +118,7 @@ class Client:
                     self.push(waiting)
 
 
+@pytest.mark.costly
 @settings(max_examples=60, deadline=None)
 @given(
     sizes=st.lists(st.sampled_from([0, 1, 5, 200, 16384, 70_000, 300_000]), min_size=1, max_size=5),

@@ -28,6 +28,7 @@ async def gone_within(sim: SimWorld, client: RpcClient, key: bytes, seconds: flo
     return sim.now - start
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_lease_renewed_through_a_follower_survives_a_leader_crash(seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
@@ -107,6 +108,7 @@ async def add_as_owner(sim: SimWorld, client: RpcClient, token: bytes) -> None:
     await client.call("/v3lockpb.Lock/Unlock", release, lockpb.UnlockResponse.FromString)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", [6, 7, 8])
 def test_no_update_under_a_lock_is_lost_when_the_leader_crashes(seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:

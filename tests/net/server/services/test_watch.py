@@ -572,6 +572,7 @@ def test_watch_without_start_revision_begins_after_the_created_revision() -> Non
     with_harness(test)
 
 
+@pytest.mark.costly
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.sampled_from(["put", "read", "reconnect", "rest"]), max_size=60), st.booleans())
 def test_resuming_client_receives_every_event_exactly_once(steps: list[str], slow: bool) -> None:
@@ -645,6 +646,7 @@ def put_forty_keys(harness: ServiceHarness) -> list[bytes]:
     return names
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("turns", range(40))
 def test_large_revision_is_read_incrementally_and_delivered_whole(
     turns: int, monkeypatch: pytest.MonkeyPatch
@@ -827,6 +829,7 @@ def test_compaction_during_delivery_cannot_corrupt_a_response(
     with_harness(test)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("turns", range(40))
 def test_snapshot_install_during_catch_up_loses_no_event(turns: int, monkeypatch: pytest.MonkeyPatch) -> None:
     use_small_pages(monkeypatch)

@@ -27,6 +27,7 @@ def client(sim: SimWorld, member: str) -> V2Client:
     return V2Client(sim.world_for("client"), member)
 
 
+@pytest.mark.costly
 def test_write_is_readable_on_other_members() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with client(sim, "n1") as one, client(sim, "n3") as other:
@@ -66,6 +67,7 @@ def test_watcher_on_other_member_sees_writes_and_expiry() -> None:
     in_cluster(test, enable_v2=True)
 
 
+@pytest.mark.costly
 def test_offloaded_listing_equals_inline_listing(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with client(sim, "n1") as one:
@@ -121,6 +123,7 @@ def test_concurrent_large_listings_hold_one_tree_copy(
     assert max(alive) == 1
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", [1, 2])
 def test_key_expires_on_time_after_leader_crash(seed: int) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
@@ -224,6 +227,7 @@ def test_non_text_credentials_are_rejected_without_crash() -> None:
     in_cluster(test, enable_v2=True)
 
 
+@pytest.mark.costly
 def test_keys_expire_when_their_paths_exceed_request_limit() -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:
         async with client(sim, "n1") as one:

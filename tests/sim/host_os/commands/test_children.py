@@ -50,6 +50,7 @@ def test_parent_sees_the_kill_of_its_child_whose_own_child_becomes_an_orphan(tmp
     assert lines == ["status -9", "2 has the parent 1", "0 has the parent 1"]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("fault", "amount"), [("kill-process", 1), ("kill", 0), ("terminate", 1000)])
 def test_descendants_end_with_the_program(tmp_path: Path, fault: str, amount: int) -> None:
     assert output_after(tmp_path, fault, amount) == ["starts 0", "starts 1", "starts 2"]
@@ -64,6 +65,7 @@ def test_function_can_start_a_child() -> None:
     assert SimulatedWorld(1).run(lambda world: world.host("app").run(program)) == "app\n"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("start", "error"),
     [

@@ -78,6 +78,7 @@ def test_command_that_cannot_run_is_rejected(
         run_side_by_side(tmp_path, line)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("start", ["show.py", "-m show", "-u -c 'import show'"])
 def test_command_starts_as_python_starts_it(tmp_path: Path, start: str) -> None:
     source = """
@@ -91,6 +92,7 @@ def test_command_starts_as_python_starts_it(tmp_path: Path, start: str) -> None:
     assert run_side_by_side(tmp_path, line) == [real.strip()]
 
 
+@pytest.mark.costly
 def test_installed_console_script_runs(tmp_path: Path) -> None:
     write(tmp_path, hello="x = 1")
     [output] = run_side_by_side(tmp_path, "pygmentize -f raw hello.py")
@@ -283,6 +285,7 @@ def test_command_reaches_the_cluster(tmp_path: Path) -> None:
     assert run_side_by_side(tmp_path, "python app.py", members=1) == ["hello"]
 
 
+@pytest.mark.costly
 def test_calls_through_one_line_of_a_library_are_separate_sites_of_preemption(tmp_path: Path) -> None:
     library = tmp_path / "site-packages"
     library.mkdir()
