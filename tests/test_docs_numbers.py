@@ -6,13 +6,15 @@ apart from line breaks. ``test_docs.py`` checks the tables that have a "Value" c
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from tercet.core.mvcc import changelog, chunks, incremental, range_counts
+from tercet.core.mvcc import changelog, chunks, evaluate, incremental, range_counts
 from tercet.core.raft.state import Config
+from tercet.core.v2 import store as v2_store
 from tercet.core.wire import peer
 from tercet.core.wire.http2.limits import Http2Limits
 from tercet.jepsen_like.campaign import plan
@@ -21,6 +23,7 @@ from tercet.net.auth import jwt, passwords
 from tercet.net.background import corruption_check, lease_expiry
 from tercet.net.client.rpc import batcher
 from tercet.net.config import MemberConfig, SharedLimits
+from tercet.net.flags import resolve
 from tercet.net.node import persist, read_index
 from tercet.net.node.node import Limits
 from tercet.net.peers import pings, snapshot_send, transport
@@ -28,6 +31,7 @@ from tercet.net.peers import server as peer_server
 from tercet.net.real import backend, poller
 from tercet.net.server import limits as server_limits
 from tercet.net.server import read_scheduler
+from tercet.net.server.console import local_state
 from tercet.net.server.grpc import connection, large_requests
 from tercet.net.server.http import protocol, uploads
 from tercet.net.server.services import (
@@ -43,11 +47,14 @@ from tercet.net.server.services import (
     watch_hub,
     watcher,
     write_queue,
+    write_responses,
 )
 from tercet.net.server.traffic import keys, monitor, sampler, summary
+from tercet.net.server.v2 import watch as v2_watch
 from tercet.net.statemachine import requests
 from tercet.net.storage import committer, defrag_schedule, quota, record_chunks
-from tercet.net.telemetry import log_queue, trace_writer
+from tercet.net.telemetry import flight_recorder, log_queue, trace_writer
+from tercet.net.tls import commands as certs
 from tercet.sim import run, simulation
 from tercet.sim.world import backend as simulated_backend
 
@@ -171,9 +178,10 @@ def storage_phrases() -> list[str]:
         f"size in use plus {size(MEMBER.wal_segment_bytes + backend._DEFRAGMENT_MARGIN_BYTES)}",
         f"retries after about {seconds(defrag_schedule._RETRY_FACTOR * delay)}",
         f"when {size(write_queue.BACKLOG_BYTES)} have accumulated",
-        f"commits {3600 / committer.COMMIT_SECONDS:,.0f} times per hour",
+        f"commits up to {3600 / committer.COMMIT_SECONDS:,.0f} times per hour",
         f"The default is {size(quota.DEFAULT_QUOTA_BYTES)}",
-        f"a warning if that takes more than {seconds(member.SAVE_SECONDS)}",
+        f"If that takes more than {seconds(member.SAVE_SECONDS)}",
+        f"every {milliseconds(committer._URGENT_SECONDS)} while [writes wait]",
     ]
 
 
@@ -211,6 +219,7 @@ def operations_phrases() -> list[str]:
         f"the {monitor.CALLS_LISTED} largest and the {monitor.CALLS_LISTED} slowest",
         f"does not respond within {seconds(traffic.TIMEOUT_SECONDS)}",
         f"keys, up to {size(keys.KEY_BYTES_MAX)}",
+        f"one of the first {keys._DEPTH_MAX} slashes",
         f"{sampler.SAMPLES_MIN:g} to {sampler.SAMPLES_MAX:g} samples per second",
         f"more than {size(monitor.LARGE_BYTES)} or {milliseconds(monitor.SLOW_SECONDS)}",
     ]
@@ -235,11 +244,64 @@ def architecture_phrases() -> list[str]:
     ]
 
 
+def auth_phrases() -> list[str]:
+    return [
+        f"seconds (default {MEMBER.auth_token_ttl:g})",
+        f"from {passwords.COST_MIN} to {passwords.COST_MAX} and defaults to {passwords.COST_DEFAULT}",
+        f"at most {size(passwords.PASSWORD_BYTES_MAX)}",
+    ]
+
+
+def script_constant(script: str, name: str) -> int:
+    """Return an integer constant of one of the console's scripts."""
+    source = (DOCS.parent / "net/server/console/page" / script).read_text()
+    [digits] = re.findall(rf"^const {name} = ([\d_]+);", source, re.MULTILINE)
+    return int(digits)
+
+
+def console_phrases() -> list[str]:
+    top_interval = seconds(script_constant("top.js", "POLL_MS") / 1000)
+    return [
+        f"the registry has more than {script_constant('services.js', 'ENTRIES_MAX'):,}",
+        f"confirmed its data within {seconds(local_state.CONFIRM_SECONDS)}",
+        f"more than {seconds(script_constant('store.js', 'COSTLY_MS') / 1000)} to read",
+        f"the last {script_constant('load.js', 'CHART_SECONDS') // 60} minutes",
+        f"refreshes it every {top_interval}",
+        f"queries all members every {top_interval}",
+        f"up to {flight_recorder.STEPS_MAX:,} steps, and its last {flight_recorder.HEARTBEATS_MAX} steps",
+        f"values of up to {script_constant('edit.js', 'EDITABLE_BYTES_MAX') // 1000} kB",
+    ]
+
+
+def differences_phrases() -> list[str]:
+    return [
+        f"is limited to {size(resolve.REQUEST_BYTES_MAX)}",
+        f"response exceeds {size(write_responses.RESPONSE_BYTES_MAX)}",
+        f"copy more than {size(evaluate.KEPT_BYTES_MAX)}",
+        f"to at most {connection_limits.CLIENTS_MAX:,}",
+        f"mean {HTTP2.max_streams:,} streams",
+        f"member add of more than {size(dispatch._SMALL_BYTES)}",
+    ]
+
+
+def v2_phrases() -> list[str]:
+    return [f"after {v2_store.EVENTS_KEPT:,} changes", f"lags by {v2_watch.EVENTS_WAITING_MAX} events"]
+
+
+def deploy_phrases() -> list[str]:
+    return [f"the CA after {certs.AUTHORITY_DAYS // 365} years"]
+
+
 PAGES: dict[str, Callable[[], list[str]]] = {
     "reference/limits.md": limits_phrases,
     "storage.md": storage_phrases,
     "operations.md": operations_phrases,
     "architecture.md": architecture_phrases,
+    "auth.md": auth_phrases,
+    "console.md": console_phrases,
+    "reference/etcd-differences.md": differences_phrases,
+    "v2-api.md": v2_phrases,
+    "deploy.md": deploy_phrases,
 }
 
 
