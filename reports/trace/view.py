@@ -191,7 +191,10 @@ class _ViewBuilder:
         names = tuple((self.name_of(node), f"{node:x}") for node in self.ids)
         pending = self.messages.pending(self.conditions)
         flights = tuple(self._flight(number, number in pending) for number in self.drawn)
-        return View(title or self._title(), self._facts(), names, tuple(self.steps), flights, self._origin())
+        # Only the checkpoints of a flight recording have sequence 0.
+        has_gaps = any(isinstance(record, Step) and record.sequence == 0 for record in self.trace.records)
+        steps = tuple(self.steps)
+        return View(title or self._title(), self._facts(), names, steps, flights, self._origin(), has_gaps)
 
     def _origin(self) -> int:
         """Return the time from which the timeline of the test or the campaign counts, in ns."""

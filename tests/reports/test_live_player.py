@@ -9,6 +9,7 @@ from tercet.core.raft.types import Effects, Entry, HardState, Role, SnapshotMeta
 from tercet.core.trace import Header, Note, Step, Trace, mark_down
 from tercet.reports.i18n import catalog
 from tercet.reports.player.live import LivePlayer, live_view
+from tercet.reports.trace.view import view_of
 
 from .browser import Browser, needs_browser
 
@@ -34,6 +35,7 @@ def test_checkpoint_is_shown_as_state_not_as_event() -> None:
     assert first.details == resumed.details == ()
     assert {first.title, resumed.title, view.title} <= catalog("zh").keys()
     assert (resumed.change["commit"], resumed.change["base"]) == (499, 498)
+    assert view_of(trace).has_gaps  # as in a saved recording
 
 
 def test_page_accepts_view_updates() -> None:
@@ -66,3 +68,18 @@ def test_page_shows_what_is_not_recorded_as_unknown_and_keeps_its_step_in_update
         page.evaluate(f"tercet.show({without_oldest.decode()})")
         assert "commit 300" in page.evaluate(first_row)
         assert page.evaluate("problems") == []
+
+
+@needs_browser
+def test_link_does_not_pass_behind_the_third_member_in_a_low_frame(tmp_path: Path) -> None:
+    """Otherwise a message between the outer members seems to come from the one in the middle."""
+    header = Header(members=((1, "n1"), (2, "n2"), (3, "n3")))
+    records = tuple(checkpoint(node, node, 90, 90) for node in (1, 2, 3))
+    file = tmp_path / "live.html"
+    file.write_bytes(LivePlayer().page(Trace(header, records, False)))
+    with Browser(tmp_path / "profile", 1332, 638) as page:  # the console's frame at 1366 by 768
+        page.open(file.as_uri())
+        shape = "document.querySelector('[data-node={}] .shape').getBoundingClientRect().toJSON()"
+        top = page.evaluate(shape.format("n1"))
+        side = page.evaluate(shape.format("n2"))
+        assert top["bottom"] < side["top"] + side["height"] / 2

@@ -10,6 +10,7 @@ import { ROLES } from "./timeline.js";
 
 const MAX_RADIUS = 56;
 const MIN_RADIUS = 11;
+const RADIUS_STEP = 1.5;
 /** A smaller shape holds only the member's name. */
 const MIN_RADIUS_FOR_TERM = 22;
 
@@ -34,6 +35,12 @@ function unitPoints(count) {
   });
 }
 
+/** Return the distance of a point from the line through two others. */
+function distanceFromLine(point, from, to) {
+  const area = (to.x - from.x) * (point.y - from.y) - (to.y - from.y) * (point.x - from.x);
+  return Math.abs(area) / Math.hypot(to.x - from.x, to.y - from.y);
+}
+
 export class Layout {
   /**
    * @param {string[]} names The names of all members.
@@ -45,7 +52,7 @@ export class Layout {
     this.width = width;
     this.height = height;
     const labelWidth = longestLabel(names);
-    for (let radius = Math.min(MAX_RADIUS, height / 4.4); ; radius -= 1.5) {
+    for (let radius = Math.min(MAX_RADIUS, height / 4.4); ; radius -= RADIUS_STEP) {
       /** The radius of a member's shape. */
       this.radius = Math.max(MIN_RADIUS, radius);
       this.fontSize = clamp(this.radius * 0.37, 10, 17);
@@ -55,7 +62,8 @@ export class Layout {
       this.labelsHeight = 2.9 * this.fontSize;
       /** @type {(Place | undefined)[]} By member; undefined for one that is not drawn. */
       this.places = this.spread(present);
-      if (radius <= MIN_RADIUS || !this.hasOverlap()) {
+      const isTooFlat = radius - RADIUS_STEP >= MIN_RADIUS_FOR_TERM && this.hasCoveredLink();
+      if (radius <= MIN_RADIUS || !(isTooFlat || this.hasOverlap())) {
         break;
       }
     }
@@ -94,6 +102,16 @@ export class Layout {
       const earlier = boxes.slice(0, position);
       return earlier.some((other) => boxesMeet(box, other, this.radius / 2));
     });
+  }
+
+  /** Return whether a member covers the link between its neighbors, whose messages then seem to be its own. */
+  hasCoveredLink() {
+    const places = this.places.filter(Boolean);
+    const coversLink = (place, position) => {
+      const next = places[(position + 1) % places.length];
+      return distanceFromLine(place, places.at(position - 1), next) < this.extent;
+    };
+    return places.length > 2 && places.some(coversLink);
   }
 
   shapeBox({ x, y }) {
