@@ -17,7 +17,9 @@ from tercet.core.raft.state import Config
 from tercet.core.v2 import store as v2_store
 from tercet.core.wire import peer
 from tercet.core.wire.http2.limits import Http2Limits
-from tercet.jepsen_like.campaign import plan
+from tercet.jepsen_like.campaign import concrete, design, guided, plan
+from tercet.jepsen_like.testing import distinct_failures, placement, search
+from tercet.jepsen_like.workloads.features import base as feature_base
 from tercet.net import connection_limits, member, process, request_memory, response_memory, work_budget
 from tercet.net.auth import jwt, passwords
 from tercet.net.background import corruption_check, lease_expiry
@@ -56,6 +58,12 @@ from tercet.net.storage import committer, defrag_schedule, quota, record_chunks
 from tercet.net.telemetry import flight_recorder, log_queue, trace_writer
 from tercet.net.tls import commands as certs
 from tercet.sim import run, simulation
+from tercet.sim.checkers import pending_work, restart
+from tercet.sim.faults import catalog, mixed_settings, nemesis
+from tercet.sim.host_os import kernel, preemption
+from tercet.sim.host_os.isolation import watchdog
+from tercet.sim.host_os.servers import lockstep, relay
+from tercet.sim.testbed import call_log
 from tercet.sim.world import backend as simulated_backend
 
 DOCS = Path(__file__).parent.parent / "docs"
@@ -292,6 +300,66 @@ def deploy_phrases() -> list[str]:
     return [f"the CA after {certs.AUTHORITY_DAYS // 365} years"]
 
 
+def simulated_tests_phrases() -> list[str]:
+    return [
+        f"{search._EXAMPLES_MAX:,} runs or used {search._SEARCH_CPU_SECONDS:g} CPU seconds",
+        f"makes at least {search._HYPOTHESIS_EXAMPLES}",
+        f"at every line, up to {search._LINES_MAX}",
+        f"up to {max(placement._SIZES)} random faults",
+        f"for at most {search._SHRINK_CPU_SECONDS:g} CPU seconds",
+        f"up to {distinct_failures._FAILURES_MAX} distinct failures",
+    ]
+
+
+def campaigns_phrases() -> list[str]:
+    return [
+        f"up to {concrete.RUNS_MAX} plans",
+        f"or {concrete._RUNS_FOR_A_CLIENT} plans after",
+        f"every {pending_work._TICKS_PER_AUDIT} ticks",
+        f"advance within {seconds(pending_work._DEADLINE_SECONDS)}",
+        f"a read and a write within {seconds(run._HEAL_SECONDS)}",
+        f"| The first {design.OPENING_RUNS} |",
+        f"The first {design.COVERING_RUNS} that",
+        f"for {design._EVENT_RUN_MS / 1000:g} seconds",
+        f"about {design._FOCUS_FRACTION:.0%} of the turns",
+        f"Each of {len(mixed_settings.SHARED_LIMITS)} limits",
+        f"After the first {2 * guided.GENERATION} runs",
+        f"at most {2 * guided.GENERATION} runs in flight",
+        f"computes for {run.STEP_CPU_SECONDS:g} CPU seconds",
+    ]
+
+
+def faults_phrases() -> list[str]:
+    return [
+        f"ends {nemesis._DOWN_MS} ms after",
+        f"{catalog._NAMED:.0%} of generated faults",
+        f"at least {feature_base._FINAL_ATTEMPTS} attempts and {seconds(feature_base._PROGRESS_SECONDS)}",
+        f"about {design._CALLS_PER_RUN} calls per host",
+        f"{feature_base._GATEWAY_FRACTION:.0%} of the feature workloads",
+        f"{mixed_settings._FEATURES['read_only_lease']:.0%} of their starts",
+        f"{restart.RATES['an fsync']:.1%} of fsyncs",
+        f"{restart.RATES['a directory change']:.0%} of directory changes",
+        f"{restart.RATES['a backend commit']:.0%} of backend commits",
+    ]
+
+
+def simulated_hosts_phrases() -> list[str]:
+    return [
+        f"up to {preemption._STALLS_MAX} **stalls**",
+        f"after {kernel._FREE_CALLS:,} system calls",
+        f"Of the last {call_log._CALLS_MAX:,} calls",
+        f"{seconds(watchdog.BLOCKED_SECONDS)} blocked outside the simulator",
+        f"{seconds(watchdog.CPU_SECONDS)} of CPU time without",
+    ]
+
+
+def simulated_servers_phrases() -> list[str]:
+    return [
+        f"computes for {seconds(lockstep.BUSY_SECONDS)} of real time",
+        f"at least 1/{relay._IDLE_DIVISOR} of the time",
+    ]
+
+
 PAGES: dict[str, Callable[[], list[str]]] = {
     "reference/limits.md": limits_phrases,
     "storage.md": storage_phrases,
@@ -302,6 +370,11 @@ PAGES: dict[str, Callable[[], list[str]]] = {
     "reference/etcd-differences.md": differences_phrases,
     "v2-api.md": v2_phrases,
     "deploy.md": deploy_phrases,
+    "testing.md": simulated_tests_phrases,
+    "campaigns.md": campaigns_phrases,
+    "faults.md": faults_phrases,
+    "reference/simulated-hosts.md": simulated_hosts_phrases,
+    "reference/simulated-servers.md": simulated_servers_phrases,
 }
 
 
