@@ -62,13 +62,15 @@ def is_caused_by_disk_error(error: BaseException) -> bool:
         return all(map(is_caused_by_disk_error, error.exceptions))
     if isinstance(error, SystemExit):
         return bool(error.code)
-    seen: set[int] = set()  # a program can make the chain circular
-    link: BaseException | None = error
-    while isinstance(link, Exception) and not isinstance(link, AssertionError) and id(link) not in seen:
-        if _reports_disk_error(link):
+    visited: set[int] = set()  # a program can make the chain of causes circular
+    cause: BaseException | None = error
+    while isinstance(cause, Exception) and id(cause) not in visited:
+        if isinstance(cause, AssertionError):
+            return False
+        if _reports_disk_error(cause):
             return True
-        seen.add(id(link))
-        link = link.__cause__ or link.__context__
+        visited.add(id(cause))
+        cause = cause.__cause__ or cause.__context__
     return False
 
 

@@ -39,7 +39,10 @@ class Durations:
             self.elapsed_ns += self._call_ns
 
     def add_start(self, machine: SimMachine) -> None:
-        """Let the time of a process start pass. Processes that start side by side share that time."""
+        """Let the time of a process start pass, if a process has ended since the previous start.
+
+        Otherwise the processes start concurrently, and share that time.
+        """
         if self._has_process_ended:
             self._has_process_ended = False
             self.elapsed_ns += self._start_ns

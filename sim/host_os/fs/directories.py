@@ -35,13 +35,29 @@ from .paths import (
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
-    "begin_disk_call", "chdir", "getcwd", "link", "listdir", "mkdir", "mkfifo", "mknod",
-    "readlink", "remove", "rename", "require_creatable", "rmdir", "scandir", "socket_name", "symlink",
+    "begin_disk_call",
+    "chdir",
+    "getcwd",
+    "link",
+    "listdir",
+    "mkdir",
+    "mkfifo",
+    "mknod",
+    "readlink",
+    "remove",
+    "rename",
+    "require_creatable",
+    "rmdir",
+    "scandir",
+    "socket_name",
+    "symlink",
     "use_disk",
-]  # fmt: skip
+]
 
 _RealEntry: Final = os.DirEntry
 _SOCKET_PATH_MAX: Final = 107  # in bytes
+#: The errno of ``rmdir`` if the last component is no ordinary name. "" stands for the root.
+_RMDIR_ERRORS: Final = {"": errno.EBUSY, ".": errno.EINVAL, "..": errno.ENOTEMPTY}
 
 
 def use_disk(system: FileSystem, *, allocates: bool = False) -> None:
@@ -52,25 +68,30 @@ def use_disk(system: FileSystem, *, allocates: bool = False) -> None:
     """
     current_process().disk_operation()
     problem = system.disk.random_error()
-    if problem is not None:
-        raise disk_error(errno.ENOSPC if allocates and problem.errno == errno.ENOSPC else errno.EIO)
+    if problem is None:
+        return
+    if allocates and problem.errno == errno.ENOSPC:
+        raise disk_error(errno.ENOSPC)
+    raise disk_error(errno.EIO)
 
 
 def begin_disk_call() -> FileSystem:
     """Begin a system call that uses the disk, and return the caller's file system."""
     system_call()
-    use_disk(system := current_file_system())
+    system = current_file_system()
+    use_disk(system)
     return system
 
 
 def require_creatable(system: FileSystem, place: Place) -> None:
     """Raise ``OSError`` unless the caller may add an entry to the directory of ``place``."""
-    if not place.directory.links:
+    if not place.directory.links:  # the directory has been removed
         raise os_error(errno.ENOENT)
     require(system, place.directory, os.W_OK | os.X_OK)
 
 
 def _free_place(system: FileSystem, path: str, dir_fd: int | None, *, for_directory: bool = False) -> Place:
+    """Resolve the path of a new entry. Raise ``OSError`` if it exists or the caller may not create it."""
     place = Resolver(system).place(path, dir_fd)
     if place.get() is not None:
         raise os_error(errno.EEXIST)
@@ -81,26 +102,33 @@ def _free_place(system: FileSystem, path: str, dir_fd: int | None, *, for_direct
 
 
 def _existing(place: Place) -> Node:
-    if (node := place.get()) is None:
+    """Return the node at a place, or raise ``FileNotFoundError``."""
+    node = place.get()
+    if node is None:
         raise os_error(errno.ENOENT)
     return node
 
 
 def _require_removable(system: FileSystem, place: Place, node: Node, *, as_directory: bool) -> None:
+    """Raise ``OSError`` unless the caller may remove the entry, and the node has the expected type."""
     require(system, place.directory, os.W_OK | os.X_OK)
     mode, owner, _, _ = place.directory.attributes
-    if mode & stat.S_ISVTX and node.real is None and system.uid not in (0, owner, node.attributes.uid):
+    # In a sticky directory such as /tmp, only root and the owners of the directory and of the node may.
+    is_sticky = mode & stat.S_ISVTX
+    if is_sticky and node.real is None and system.uid not in (0, owner, node.attributes.uid):
         raise os_error(errno.EPERM)
     if isinstance(node, Directory) != as_directory:
         raise os_error(errno.ENOTDIR if as_directory else errno.EISDIR)
 
 
 def _require_own(node: Node) -> None:
+    """Raise ``OSError`` (EROFS) if the node is real, and not the host's own."""
     if node.real is not None:
         raise OSError(errno.EROFS, "Real files are read-only in a simulation")
 
 
 def _require_empty(node: Node) -> None:
+    """Raise ``OSError`` if the node is a directory that has entries or is real."""
     if isinstance(node, Directory):
         if node.entries or node.names():
             raise os_error(errno.ENOTEMPTY)
@@ -109,18 +137,21 @@ def _require_empty(node: Node) -> None:
 
 def mkdir(path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
     """Stand in for ``os.mkdir``."""
-    text, mode = parse(path), operator.index(mode)
+    text = parse(path)
+    mode = operator.index(mode)
     with naming(path):
         system = begin_disk_call()
         place = _free_place(system, text, dir_fd, for_directory=True)
         report_io("write", "mkdir", place.path)
-    node = system.create(place.directory, stat.S_IFDIR | mode & 0o1777 & ~current_kernel().state().umask)
+    permissions = mode & 0o1777 & ~current_kernel().state().umask  # Linux ignores the set-ID bits
+    node = system.create(place.directory, stat.S_IFDIR | permissions)
     system.set_entries((place.directory, place.name, node))
 
 
 def mknod(path: Any, mode: int = 0o600, device: int = 0, *, dir_fd: int | None = None) -> None:
     """Stand in for ``os.mknod``. It creates a regular file, a named pipe or the file of a Unix socket."""
-    text, kind = parse(path), stat.S_IFMT(mode) or stat.S_IFREG
+    text = parse(path)
+    kind = stat.S_IFMT(mode) or stat.S_IFREG
     if kind not in (stat.S_IFREG, stat.S_IFIFO, stat.S_IFSOCK):
         refuse(f"os.mknod({text!r})", "devices are not simulated")
     system = begin_disk_call()
@@ -147,11 +178,13 @@ def socket_name(path: str, *, creates: bool) -> str:
         raise OSError("AF_UNIX path too long")
     system = current_file_system()
     try:
-        node = _add_node(system, parse(path), stat.S_IFSOCK | 0o777) if creates else find_node(path)
+        if creates:
+            node = _add_node(system, parse(path), stat.S_IFSOCK | 0o777)
+        else:
+            node = find_node(path)
+            require(system, node, os.W_OK)
     except FileExistsError:
         raise os_error(errno.EADDRINUSE) from None
-    if not creates:
-        require(system, node, os.W_OK)
     return str(node.number)
 
 
@@ -162,11 +195,14 @@ def mkfifo(path: Any, mode: int = 0o666, *, dir_fd: int | None = None) -> None:
 
 def symlink(src: Any, dst: Any, target_is_directory: bool = False, *, dir_fd: int | None = None) -> None:
     """Stand in for ``os.symlink``."""
-    target, text = os.fsencode(parse(src)), parse(dst)
+    target = os.fsencode(parse(src))
+    text = parse(dst)
     with naming(src, dst):
         system = begin_disk_call()
-        if not 0 < len(target) < PATH_MAX:
-            raise os_error(errno.ENAMETOOLONG if target else errno.ENOENT)
+        if not target:
+            raise os_error(errno.ENOENT)
+        if len(target) >= PATH_MAX:
+            raise os_error(errno.ENAMETOOLONG)
         place = _free_place(system, text, dir_fd)
         report_io("write", "symlink", place.path)
     node = system.create(place.directory, stat.S_IFLNK | 0o777)
@@ -183,7 +219,8 @@ def link(
     follow_symlinks: bool = True,
 ) -> None:
     """Stand in for ``os.link``."""
-    old, new = parse(src), parse(dst)
+    old = parse(src)
+    new = parse(dst)
     if sys.version_info < (3, 14) and src_dir_fd is None and dst_dir_fd is None:
         follow_symlinks = False  # Python then calls link(2), which never follows
     with naming(src, dst):
@@ -220,8 +257,9 @@ def rmdir(path: Any, *, dir_fd: int | None = None) -> None:
         system = begin_disk_call()
         place = Resolver(system).place(text, dir_fd)
         if not place.is_entry:
-            raise os_error({"": errno.EBUSY, ".": errno.EINVAL, "..": errno.ENOTEMPTY}[place.name])
-        _require_removable(system, place, node := _existing(place), as_directory=True)
+            raise os_error(_RMDIR_ERRORS[place.name])
+        node = _existing(place)
+        _require_removable(system, place, node, as_directory=True)
         _require_empty(node)
         report_io("write", "rmdir", place.path)
     system.set_entries((place.directory, place.name, None))
@@ -229,24 +267,31 @@ def rmdir(path: Any, *, dir_fd: int | None = None) -> None:
 
 def rename(src: Any, dst: Any, *, src_dir_fd: int | None = None, dst_dir_fd: int | None = None) -> None:
     """Stand in for ``os.rename`` and ``os.replace``."""
-    old_text, new_text = parse(src), parse(dst)
+    old_text = parse(src)
+    new_text = parse(dst)
     with naming(src, dst):
         system = begin_disk_call()
-        old, new = Resolver(system).place(old_text, src_dir_fd), Resolver(system).place(new_text, dst_dir_fd)
+        old = Resolver(system).place(old_text, src_dir_fd)
+        new = Resolver(system).place(new_text, dst_dir_fd)
         if not (old.is_entry and new.is_entry):
             raise os_error(errno.EBUSY)
-        node, replaced = _existing(old), new.get()
+        node = _existing(old)
+        replaced = new.get()
         is_directory = isinstance(node, Directory)
-        if not new.directory.links:
+
+        # Check that the new path can name this node.
+        if not new.directory.links:  # the directory has been removed
             raise os_error(errno.ENOENT)
         if not is_directory and (old.has_slash or new.has_slash):
             raise os_error(errno.ENOTDIR)
-        if new.directory.is_within(node):
+        if new.directory.is_within(node):  # a directory would move into itself
             raise os_error(errno.EINVAL)
         if replaced is not None and old.directory.is_within(replaced):
             raise os_error(errno.ENOTEMPTY)
-        if replaced is node:
+        if replaced is node:  # both paths are names of one file
             return
+
+        # Check that the caller may make the change.
         _require_removable(system, old, node, as_directory=is_directory)
         require_creatable(system, new)
         if replaced is not None:
@@ -263,14 +308,17 @@ def rename(src: Any, dst: Any, *, src_dir_fd: int | None = None, dst_dir_fd: int
 def readlink(path: Any, *, dir_fd: int | None = None) -> Any:
     """Stand in for ``os.readlink``."""
     with naming(path):
-        if (node := look_up(parse(path), dir_fd, False)).kind != stat.S_IFLNK:
+        node = look_up(parse(path), dir_fd, follow=False)
+        if node.kind != stat.S_IFLNK:
             raise os_error(errno.EINVAL)
     return os.fsencode(node.target) if isinstance(os.fspath(path), bytes) else node.target
 
 
 def _directory(path: Any, wanted: int) -> Directory:
+    """Begin a system call on a directory, for which the caller needs the ``wanted`` permissions."""
     with naming(path):
-        if not isinstance(node := look_up(path), Directory):
+        node = look_up(path)
+        if not isinstance(node, Directory):
             raise os_error(errno.ENOTDIR)
         require(current_file_system(), node, wanted)
     return node
@@ -283,26 +331,38 @@ def chdir(path: Any) -> None:
 
 def getcwd() -> str:
     """Stand in for ``os.getcwd``."""
-    if not (directory := working_directory()).links:
+    directory = working_directory()
+    if not directory.links:  # it has been removed
         raise os_error(errno.ENOENT)
     return directory.path
 
 
 def _list(path: Any) -> tuple[Directory, list[Any]]:
-    directory, system = _directory(path, os.F_OK if isinstance(path, int) else os.R_OK), current_file_system()
+    """Return a directory and the names in it, which are bytes if ``path`` is."""
+    wanted = os.F_OK if isinstance(path, int) else os.R_OK  # ``open`` has checked a descriptor
+    directory = _directory(path, wanted)
+    system = current_file_system()
     system.note_access(directory)
     with naming(path):
         names = system.listing(directory)
-    return directory, list(map(os.fsencode, names)) if isinstance(path, bytes) else names
+    if isinstance(path, bytes):
+        return directory, [os.fsencode(name) for name in names]
+    return directory, names
 
 
 def _listed_path(path: Any) -> Any:
-    return "." if path is None else path if isinstance(path, int) else os.fspath(path)
+    """Convert the argument of ``listdir`` or ``scandir`` to a string, bytes or a descriptor."""
+    if path is None:
+        return "."
+    if isinstance(path, int):
+        return path
+    return os.fspath(path)
 
 
 def listdir(path: Any = None) -> list[Any]:
     """Stand in for ``os.listdir``. The seed chooses the order."""
-    return _list(_listed_path(path))[1]
+    _, names = _list(_listed_path(path))
+    return names
 
 
 class _Entry:
@@ -313,7 +373,7 @@ class _Entry:
         self.name = name
         self.path = name if isinstance(directory, int) else posixpath.join(directory, name)
         self._node = node
-        self._results: dict[bool, os.stat_result] = {}
+        self._results: dict[bool, os.stat_result] = {}  # of ``stat``, by whether it followed a link
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
@@ -339,6 +399,7 @@ class _Entry:
         return self._node.number
 
     def _kind(self, follow: bool) -> int:
+        """Return the file type. With ``follow``, a symbolic link has that of its target, if that exists."""
         if follow and self.is_symlink():
             with suppress(FileNotFoundError):
                 return stat.S_IFMT(self.stat().st_mode)
@@ -361,9 +422,14 @@ class scandir(Iterator[_Entry]):
     """Stands in for ``os.scandir``. It reads the whole directory at once, as Linux does with a small one."""
 
     def __init__(self, path: Any = None) -> None:
-        directory, names = _list(path := _listed_path(path))
-        nodes = [(name, directory.get(os.fsdecode(name))) for name in names]
-        self._entries = iter([_Entry(path, name, node) for name, node in nodes if node is not None])
+        path = _listed_path(path)
+        directory, names = _list(path)
+        entries = []
+        for name in names:
+            node = directory.get(os.fsdecode(name))
+            if node is not None:
+                entries.append(_Entry(path, name, node))
+        self._entries = iter(entries)  # those that have not been returned yet
 
     def __next__(self) -> _Entry:
         return next(self._entries)

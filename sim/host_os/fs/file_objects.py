@@ -36,21 +36,33 @@ from .files import OpenFile, find_file, open_descriptor, real_file, status
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
-    "FileIO", "adopt_subclasses", "advise", "allocate", "is_importer", "open_code", "open_file",
-    "read_into_at", "write_at", "write_parts_at",
-]  # fmt: skip
+    "FileIO",
+    "adopt_subclasses",
+    "advise",
+    "allocate",
+    "is_importer",
+    "open_code",
+    "open_file",
+    "read_into_at",
+    "write_at",
+    "write_parts_at",
+]
 
 _MODE_FLAGS: Final = {
-    "r": 0, "w": os.O_CREAT | os.O_TRUNC, "a": os.O_CREAT | os.O_APPEND, "x": os.O_CREAT | os.O_EXCL,
-}  # fmt: skip
+    "r": 0,
+    "w": os.O_CREAT | os.O_TRUNC,
+    "a": os.O_CREAT | os.O_APPEND,
+    "x": os.O_CREAT | os.O_EXCL,
+}
 _O_CLOEXEC: Final = getattr(os, "O_CLOEXEC", 0)
 _ADVICE_MAX: Final = 5  # POSIX_FADV_NOREUSE
-_READ_ALL_BYTES: Final = 1 << 30
+_READ_ALL_BYTES: Final = 1 << 30  # the size of each read in ``readall``
+_C_INT_LIMIT: Final = 1 << 31
 #: The import system reads and writes its own files with ``_io.FileIO``.
 _IMPORTERS: Final = ("importlib._bootstrap", "_frozen_importlib", "zipimport")
 #: The functions with which it writes bytecode. ``py_compile`` and programs call them too.
 _IMPORT_WRITERS: Final = ("_write_atomic", "set_data")
-#: The methods that are recorded as a whole. ``write`` records its call before a kill can follow it.
+#: The methods that ``_unless_real`` adds to the call log. ``write`` adds itself, before a kill can follow it.
 _RECORDED: Final = ("read", "readall", "readinto", "truncate", "close")
 _RealFileIO: Any = io.FileIO
 _real_open = open
@@ -60,24 +72,28 @@ def is_importer(frame: FrameType) -> bool:
     """Return whether a frame belongs to the import system, and does not write a file for another caller."""
     if not str(frame.f_globals.get("__name__")).startswith(_IMPORTERS):
         return False
-    return frame.f_code.co_name not in _IMPORT_WRITERS or (
-        frame.f_back is not None and is_importer(frame.f_back)
-    )
+    if frame.f_code.co_name in _IMPORT_WRITERS:  # it depends on the function's caller
+        return frame.f_back is not None and is_importer(frame.f_back)
+    return True
 
 
 def _unless_real(method: Any) -> Any:
-    """Return a method that is ``method`` for a simulated file, and the inherited one for a real file."""
+    """Decorate a method of ``FileIO``, so that a real file uses the inherited method instead.
+
+    For a simulated file, the calls of the ``_RECORDED`` methods also go to the run's call log, if it has one.
+    """
     inherited = getattr(_RealFileIO, method.__name__)
-    real = inherited if callable(inherited) else inherited.__get__
+    real = inherited if callable(inherited) else inherited.__get__  # a method or a property
 
     @wraps(method)
     def choose(self: FileIO, *args: Any, **options: Any) -> Any:
         state = self._simulated
         if state is None:
             return real(self, *args, **options)
-        if state.kernel.call_log is not None and method.__name__ in _RECORDED and state.is_current():
+        log = state.kernel.call_log
+        if log is not None and method.__name__ in _RECORDED and state.is_current():
             perform = partial(method, self, *args, **options)
-            return state.kernel.call_log.file_call(method.__name__, (state.descriptor, *args), perform)
+            return log.file_call(method.__name__, (state.descriptor, *args), perform)
         return method(self, *args, **options)
 
     return choose
@@ -87,13 +103,16 @@ class _State:
     """The fields of a simulated ``FileIO``. They are kept apart from the attributes of its subclasses."""
 
     def __init__(self, descriptor: int, mode: str, closefd: bool, block_size: int) -> None:
-        self.kernel: Kernel = current_kernel()
-        self.process: Process = current_process()
-        self.descriptor, self.closefd, self.block_size = descriptor, closefd, block_size
-        self.readable, self.writable = "r" in mode or "+" in mode, "r" not in mode or "+" in mode
-        self.mode = mode if mode != "wb+" else "rb+"
+        self.kernel: Kernel = current_kernel()  # of the run that opened the file
+        self.process: Process = current_process()  # that opened the file
+        self.descriptor = descriptor  # -1 once the file is closed
+        self.closefd = closefd  # closing the file closes the descriptor
+        self.block_size = block_size  # ``st_blksize``
+        self.readable = "r" in mode or "+" in mode
+        self.writable = "r" not in mode or "+" in mode
+        self.mode = "rb+" if mode == "wb+" else mode  # as CPython reports it
         self.description = self.kernel.find(descriptor)
-        self.seekable = isinstance(self.description, OpenFile)
+        self.seekable = isinstance(self.description, OpenFile)  # it is no pipe or socket
 
     def is_current(self) -> bool:
         """Return whether the caller is in the run that opened the file."""
@@ -105,7 +124,7 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
 
     __module__ = "_io"
     __slots__ = ()  # the layout of the base class, which ``adopt_subclasses`` needs
-    _simulated: Any = None
+    _simulated: Any = None  # the ``_State``, or None for a real file
 
     def __init__(self, file: Any, mode: str = "r", closefd: bool = True, opener: Any = None) -> None:
         is_simulated = Kernel.current is not None and is_guarded_thread()
@@ -113,31 +132,40 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
             self._simulated = None
             _RealFileIO.__init__(self, file, mode, closefd, opener)
             return
-        if not self.closed:
+        if not self.closed:  # ``__init__`` is called a second time
             FileIO.close(self)
         if not isinstance(mode, str):
             raise TypeError(f"FileIO() argument 'mode' must be str, not {type(mode).__name__}")
         if set(mode) - set("rwaxb+"):
             raise ValueError(f"invalid mode: {mode}")
-        kinds = [letter for letter in mode if letter in _MODE_FLAGS]
-        if len(kinds) != 1 or mode.count("+") > 1:
+        letters = [letter for letter in mode if letter in _MODE_FLAGS]
+        if len(letters) != 1 or mode.count("+") > 1:
             raise ValueError("Must have exactly one of create/read/write/append mode and at most one plus")
-        access = os.O_RDWR if "+" in mode else os.O_RDONLY if "r" in mode else os.O_WRONLY
+        letter = letters[0]
+        if "+" in mode:
+            access = os.O_RDWR
+        elif letter == "r":
+            access = os.O_RDONLY
+        else:
+            access = os.O_WRONLY
+
         is_descriptor = hasattr(file, "__index__")
-        target = _open_target(file, _MODE_FLAGS[kinds[0]] | access, closefd, opener)
-        if isinstance(target, str) or target < FIRST_DESCRIPTOR:
+        target = _open_target(file, _MODE_FLAGS[letter] | access, closefd, opener)
+        if isinstance(target, str) or target < FIRST_DESCRIPTOR:  # a real path or descriptor
             self._simulated = None
             with harness():
                 _RealFileIO.__init__(self, target, mode, closefd)
             self.name = file  # type: ignore[misc]
             return
-        found = status(target)
-        if stat.S_ISDIR(found.st_mode):
+
+        file_status = status(target)
+        if stat.S_ISDIR(file_status.st_mode):
             if not is_descriptor:
                 current_kernel().close(target)
             raise os_error(errno.EISDIR, file)
         self.name = file  # before the file is open, because a subclass can make the assignment fail
-        self._simulated = _State(target, f"{kinds[0]}b{'+' * ('+' in mode)}", bool(closefd), found.st_blksize)
+        binary_mode = f"{letter}b+" if "+" in mode else f"{letter}b"
+        self._simulated = _State(target, binary_mode, bool(closefd), file_status.st_blksize)
         if "a" in mode and self._simulated.seekable:
             find_file(target).seek(0, os.SEEK_END)
 
@@ -146,8 +174,10 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
         state = self._simulated
         if state.descriptor < 0:
             raise ValueError("I/O operation on closed file")
-        if needs is not None and not (state.readable if needs == "reading" else state.writable):
-            raise io.UnsupportedOperation(f"File not open for {needs}")
+        if needs == "reading" and not state.readable:
+            raise io.UnsupportedOperation("File not open for reading")
+        if needs == "writing" and not state.writable:
+            raise io.UnsupportedOperation("File not open for writing")
         return state
 
     def _own_state(self, needs: str | None = None) -> Any:
@@ -157,7 +187,9 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
         return state
 
     def _live_descriptor(self, needs: str | None = None) -> int:
-        if not (state := self._own_state(needs)).is_current():
+        """Like ``_own_state``, but return the descriptor. Raise EBADF outside the run that opened it."""
+        state = self._own_state(needs)
+        if not state.is_current():
             raise os_error(errno.EBADF)
         descriptor: int = state.descriptor
         return descriptor
@@ -213,7 +245,9 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
 
     @_unless_real
     def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:
-        state, offset, whence = self._own_state(), index(offset), index(whence)
+        state = self._own_state()
+        offset = index(offset)
+        whence = index(whence)
         if not state.is_current():  # a buffered layer seeks before it flushes; see ``write``
             return 0
         return find_file(state.descriptor).seek(offset, whence)
@@ -225,12 +259,14 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
     @_unless_real
     def truncate(self, size: int | None = None, /) -> int:
         file = find_file(self._live_descriptor("writing"))
-        file.truncate(size := file.offset if size is None else index(size))
+        size = file.offset if size is None else index(size)
+        file.truncate(size)
         return size
 
     @_unless_real
     def read(self, size: int | None = -1, /) -> Any:
-        size, descriptor = -1 if size is None else index(size), self._live_descriptor("reading")
+        size = -1 if size is None else index(size)
+        descriptor = self._live_descriptor("reading")
         if size < 0:
             return FileIO.readall(self)
         with suppress(BlockingIOError):
@@ -239,12 +275,13 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
 
     @_unless_real
     def readall(self) -> bytes | None:
-        descriptor, parts = self._live_descriptor(), []
+        descriptor = self._live_descriptor()
+        parts = []
         try:
             while part := descriptors.read(descriptor, _READ_ALL_BYTES):
                 parts.append(part)
         except BlockingIOError:
-            if not parts:
+            if not parts:  # a non-blocking pipe has no data yet
                 return None
         return b"".join(parts)
 
@@ -258,16 +295,22 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
 
     @_unless_real
     def write(self, data: Any, /) -> int | None:
-        size, state = memoryview(data).nbytes, self._own_state("writing")
-        if not (state.is_current() and state.process.alive):
-            if state.is_current():
-                system_call()
-            return size  # the file has outlived its process, as that of a log handler can
+        size = memoryview(data).nbytes
+        state = self._own_state("writing")
+        # A file can outlive its run or process, as that of a log handler does. The data is then discarded.
+        if not state.is_current():
+            return size
+        if not state.process.alive:
+            system_call()  # raises if the caller itself is dead
+            return size
+        log = state.kernel.call_log
         with suppress(BlockingIOError):
-            if (log := state.kernel.call_log) is not None:
+            if log is None:
+                written = descriptors.write(state.descriptor, data)
+            else:
                 perform = partial(descriptors.write, state.descriptor, data)
-                return end_call(int(log.file_call("write", (state.descriptor, data), perform)))
-            return end_call(descriptors.write(state.descriptor, data))
+                written = int(log.file_call("write", (state.descriptor, data), perform))
+            return end_call(written)
         return None
 
     @_unless_real
@@ -278,9 +321,10 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
         try:
             io.RawIOBase.close(self)  # calls the ``flush`` of a subclass
         finally:
-            if getattr(self, "_finalizing", False):
+            if getattr(self, "_finalizing", False):  # CPython sets it when it collects an open file
                 self._dealloc_warn(self)
-            descriptor, state.descriptor = state.descriptor, -1
+            descriptor = state.descriptor
+            state.descriptor = -1
             if state.closefd:
                 descriptors.release(state.kernel, state.process, descriptor)
 
@@ -290,16 +334,20 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
 
     @_unless_real
     def _dealloc_warn(self, source: object) -> None:
+        """Warn about an unclosed file. CPython calls this when it collects the file object ``source``."""
         state = self._simulated
-        state.description.is_finalizing |= state.closefd
-        if state.descriptor >= 0 and state.closefd and state.process.alive and state.is_current():
+        if not state.closefd:
+            return
+        state.description.is_finalizing = True
+        if state.descriptor >= 0 and state.process.alive and state.is_current():
             warnings.warn(f"unclosed file {source!r}", ResourceWarning, stacklevel=3, source=source)
 
 
 def _open_target(file: Any, flags: int, closefd: bool, opener: Any) -> int | str:
     """Return the descriptor for the arguments of ``FileIO``, or the path of a real file to read."""
     if hasattr(file, "__index__"):
-        if not -(1 << 31) <= (descriptor := index(file)) < 1 << 31:
+        descriptor = index(file)
+        if not -_C_INT_LIMIT <= descriptor < _C_INT_LIMIT:
             raise TypeError("expected str, bytes or os.PathLike object, not int")
         if descriptor < 0:
             raise ValueError("negative file descriptor")
@@ -310,9 +358,13 @@ def _open_target(file: Any, flags: int, closefd: bool, opener: Any) -> int | str
             raise ValueError("Cannot use closefd=False with file name")
         if opener is None:
             # Reading a real file is no disk operation: libraries cache it, so only the first run makes it.
-            real = real_file(file) if flags == os.O_RDONLY else None
-            return real or open_descriptor(file, flags | _O_CLOEXEC, 0o666)
-        if not isinstance(descriptor := opener(file, flags | _O_CLOEXEC), int):
+            if flags == os.O_RDONLY:
+                real_path = real_file(file)
+                if real_path is not None:
+                    return real_path
+            return open_descriptor(file, flags | _O_CLOEXEC, 0o666)
+        descriptor = opener(file, flags | _O_CLOEXEC)
+        if not isinstance(descriptor, int):
             raise TypeError("expected integer from opener")
         if descriptor < 0:
             raise ValueError(f"opener returned {descriptor}")
@@ -322,22 +374,24 @@ def _open_target(file: Any, flags: int, closefd: bool, opener: Any) -> int | str
 
 
 def adopt_subclasses() -> Callable[[], None]:
-    """Make the subclasses of ``io``'s classes from before the run inherit the stand-ins. Return the undo."""
+    """Make the existing subclasses of ``io``'s classes inherit from the stand-ins instead.
+
+    Return a function that restores their bases.
+    """
     stand_ins: dict[Any, type] = {kind.__base__: kind for kind in (FileIO, *BUFFER_CLASSES.values())}
-    adopted: dict[type, tuple[type, ...]] = {
-        kind: kind.__bases__
-        for real, stand_in in stand_ins.items()
-        for kind in real.__subclasses__()
-        if kind is not stand_in
-    }
-    for kind, bases in adopted.items():
+    original_bases: dict[type, tuple[type, ...]] = {}
+    for real_class, stand_in in stand_ins.items():
+        for subclass in real_class.__subclasses__():
+            if subclass is not stand_in:
+                original_bases[subclass] = subclass.__bases__
+    for subclass, bases in original_bases.items():
         with suppress(TypeError):  # a class in C; the escape guard refuses its instances
-            kind.__bases__ = tuple(stand_ins.get(base, base) for base in bases)
+            subclass.__bases__ = tuple(stand_ins.get(base, base) for base in bases)
 
     def restore() -> None:
-        for kind, bases in adopted.items():
-            if kind.__bases__ != bases:
-                kind.__bases__ = bases
+        for subclass, bases in original_bases.items():
+            if subclass.__bases__ != bases:
+                subclass.__bases__ = bases
 
     return restore
 
@@ -354,17 +408,24 @@ def open_file(
 ) -> Any:
     """Stand in for ``open``."""
     text_options: dict[str, Any] = {"encoding": encoding, "errors": errors, "newline": newline}
-    for name, value in {"mode": mode, **text_options}.items():
-        if not isinstance(value, str) and (value is not None or name == "mode"):
+    # The checks, their order and their messages are CPython's.
+    if not isinstance(mode, str):
+        raise TypeError(f"open() argument 'mode' must be str, not {type(mode).__name__}")
+    for name, value in text_options.items():
+        if value is None:
+            continue
+        if not isinstance(value, str):
             raise TypeError(f"open() argument '{name}' must be str, not {type(value).__name__}")
-        if name != "mode" and value is not None and "b" in mode:
-            raise ValueError(f"binary mode doesn't take a{'n' * (name != 'newline')} {name} argument")
+        if "b" in mode:
+            article = "a" if name == "newline" else "an"
+            raise ValueError(f"binary mode doesn't take {article} {name} argument")
     buffering = index(buffering)
-    if set(mode) - set("rwaxbt+") or len(set(mode)) < len(mode):
+    letters = set(mode)
+    if not letters.issubset("rwaxbt+") or len(letters) < len(mode):
         raise ValueError(f"invalid mode: {mode!r}")
     if "b" in mode and "t" in mode:
         raise ValueError("can't have text and binary mode at once")
-    if sum(letter in _MODE_FLAGS for letter in mode) > 1:
+    if len(letters.intersection(_MODE_FLAGS)) > 1:
         raise ValueError("must have exactly one of create/read/write/append mode")
     if "b" in mode and buffering == 1:
         message = (
@@ -372,9 +433,10 @@ def open_file(
             " the default buffer size will be used"
         )
         warnings.warn(message, RuntimeWarning, stacklevel=3)
-    raw = FileIO(
-        file if hasattr(file, "__index__") else os.fspath(file), mode.replace("t", ""), closefd, opener
-    )
+
+    if not hasattr(file, "__index__"):
+        file = os.fspath(file)
+    raw = FileIO(file, mode.replace("t", ""), closefd, opener)
     try:
         if buffering == 0 and "b" not in mode:
             raise ValueError("can't have unbuffered text I/O")
@@ -389,7 +451,9 @@ def open_file(
 
 def _default_buffer_size(block_size: int) -> int:
     """Return the size that ``open`` chooses, which decides how much data a kill loses."""
-    return max(block_size, io.DEFAULT_BUFFER_SIZE) if sys.version_info >= (3, 14) else block_size
+    if sys.version_info >= (3, 14):
+        return max(block_size, io.DEFAULT_BUFFER_SIZE)
+    return block_size
 
 
 def read_into_at(descriptor: int, buffers: Sequence[Any], offset: int, flags: int = 0) -> int:
@@ -400,6 +464,7 @@ def read_into_at(descriptor: int, buffers: Sequence[Any], offset: int, flags: in
 
 
 def _file_to_change(call: str, descriptor: int) -> OpenFile:
+    """Begin a system call that changes a file. Refuse a real descriptor."""
     if index(descriptor) < FIRST_DESCRIPTOR:
         descriptors.refuse_real(call, descriptor)
     return find_file(descriptor)

@@ -33,6 +33,7 @@ _FIRST_NUMBER: Final = 1 << 40  # above the inode numbers of real files
 #: Linux takes timestamps from a clock that advances once per tick, or in some cases from the exact one.
 _TICKS_NS: Final = (1, 1_000_000, 4_000_000, 10_000_000)
 _DAY_NS: Final = 86_400 * SECOND
+_DEVICE: Final = 1  # ``st_dev`` of the host's own files
 
 
 class _Seen(NamedTuple):
@@ -64,24 +65,29 @@ class FileSystem:
     ) -> None:
         self.machine = machine
         self.disk = machine.disk
+        #: The changes of names and attributes that are not durable yet. Calling one makes it durable.
         self.journal = Journal[Callable[[], None]](machine.disk.model, operator.call)
         self.uid, self.gid, self.groups = credentials()
         self.rng = stream(machine.engine.seed, "file system", machine.name)
-        self._tick = self.rng.choice(_TICKS_NS)
-        self._order, self._salt = self.rng.choice(("hash", "hash", "oldest", "newest")), self.rng.randbytes(8)
+        self._tick = self.rng.choice(_TICKS_NS)  # the resolution of timestamps, in ns
+        self._order = self.rng.choice(("hash", "hash", "oldest", "newest"))  # of the names in a listing
+        self._salt = self.rng.randbytes(8)  # for the order "hash"
         self._durations = durations  # they advance the clock
         self._open_nodes = open_nodes
-        self._number = _FIRST_NUMBER
+        self._number = _FIRST_NUMBER  # the latest inode number
         self._used = 0  # the bytes in the host's own files that have a name
-        self.root = Directory(2, 1, Attributes(stat.S_IFDIR | 0o755, 0, 0), _EARLIEST_NS)
-        self.root.real, self.root.links = "/", 2
+        #: ``/``. It shows the real root directory, except for the names that are mounted here.
+        self.root = Directory(2, _DEVICE, Attributes(stat.S_IFDIR | 0o755, 0, 0), _EARLIEST_NS)
+        self.root.real = "/"
+        self.root.links = 2
         self.home = self._mount(HOME[1:])
         self.devices = self._mount("dev")
         self._mount("proc", ProcDirectory)
         self._mount("sys")
-        self.null = Node(3, 1, Attributes(stat.S_IFCHR | 0o666, 0, 0), _EARLIEST_NS)
+        #: ``/dev/null``
+        self.null = Node(3, _DEVICE, Attributes(stat.S_IFCHR | 0o666, 0, 0), _EARLIEST_NS)
         #: ``/dev/shm``, which a power cut empties.
-        self._shared_memory = Directory(4, 1, Attributes(stat.S_IFDIR | 0o1777, 0, 0), _EARLIEST_NS)
+        self._shared_memory = Directory(4, _DEVICE, Attributes(stat.S_IFDIR | 0o1777, 0, 0), _EARLIEST_NS)
         self._mount_devices()
         self.disk.mounted = self
 
@@ -90,9 +96,11 @@ class FileSystem:
         self.devices.mount("shm", self._shared_memory)
 
     def _mount(self, name: str, kind: type[Directory] = Directory) -> Directory:
+        """Add an empty directory to the root. It hides a real one with the same name."""
         self._number += 1
         attributes = Attributes(stat.S_IFDIR | 0o755, self.uid, self.gid)
-        self.root.mount(name, directory := kind(self._number, 1, attributes, _EARLIEST_NS))
+        directory = kind(self._number, _DEVICE, attributes, _EARLIEST_NS)
+        self.root.mount(name, directory)
         return directory
 
     def save(self) -> SavedFiles:
@@ -109,6 +117,7 @@ class FileSystem:
         self._mount_devices()
 
     def _directory(self, name: str) -> Directory:
+        """Return a directory in the root, and mount an empty one if there is none."""
         node = self.root.entries.get(name)
         return node if isinstance(node, Directory) else self._mount(name)
 
@@ -137,7 +146,8 @@ class FileSystem:
 
     def used(self) -> int:
         """Return the total size of the host's own files in bytes. A removed file counts while it is open."""
-        return self._used + sum(node.contents.size for node in set(self._open_nodes()) if not node.links)
+        removed = {node for node in self._open_nodes() if not node.links}
+        return self._used + sum(node.contents.size for node in removed)
 
     # -- changes ----------------------------------------------------------------------------------
 
@@ -145,48 +155,67 @@ class FileSystem:
         """Return a node without a name, for ``directory``. ``mode`` includes the file type."""
         self._number += 1
         gid = self.gid
-        if directory.attributes.mode & stat.S_ISGID:
-            gid, mode = directory.attributes.gid, mode | (stat.S_ISGID if stat.S_ISDIR(mode) else 0)
+        if directory.attributes.mode & stat.S_ISGID:  # new nodes inherit the directory's group
+            gid = directory.attributes.gid
+            if stat.S_ISDIR(mode):
+                mode |= stat.S_ISGID
         kind = Directory if stat.S_ISDIR(mode) else Node
         node = kind(self._number, directory.device, Attributes(mode, self.uid, gid), self.now())
-        node.parent, node.name = directory, f"#{node.number}"
+        node.parent = directory
+        node.name = f"#{node.number}"
         return node
 
     def set_entries(self, *edits: tuple[Directory, str, Node | None]) -> None:
-        """Make one atomic change, in which each name gets a node or, with None, is removed."""
-        now, touched, emptied = self.now(), list[Node](), None
+        """Change directory entries atomically, and record the change in the journal.
+
+        Args:
+            edits: Each has a directory, a name in it, and the name's new node, or None to remove the name. A
+                rename has two edits: the removal of the old name, and then the new name.
+        """
+        now = self.now()
+        _, _, moved = edits[-1]
+        touched: list[Node] = []
+        removed_directory = None
+        # Changes that have a key in common become durable in order.
         keys: list[object] = [(directory, name) for directory, name, _ in edits]
         for directory, name, new in edits:
             touched.append(directory)
             directory.modified = now
-            if (old := directory.entries.pop(name, None)) is not None:
+            old = directory.entries.pop(name, None)
+            if old is not None:
                 touched.append(old)
                 self._count(directory, old, -1)
-                if isinstance(old, Directory) and old is not edits[-1][2]:
-                    emptied = old
+                if isinstance(old, Directory) and old is not moved:
+                    removed_directory = old
             if new is not None:
                 touched.append(new)
                 if isinstance(new, Directory) and new.parent is not directory:
-                    keys.append("a directory moves")
-                directory.entries[name], new.parent, new.name = new, directory, name
+                    keys.append("a directory moves")  # reordered moves could form a cycle
+                directory.entries[name] = new
+                new.parent = directory
+                new.name = name
                 self._count(directory, new, 1)
-        stamp = self.journal.record(partial(_persist, edits), [edit[0] for edit in edits], keys, emptied)
+        directories = [directory for directory, _, _ in edits]
+        sequence_number = self.journal.record(partial(_persist, edits), directories, keys, removed_directory)
         for node in touched:
-            node.changed, node.logged = now, stamp
+            node.changed = now
+            node.logged = sequence_number
 
     def _count(self, directory: Directory, node: Node, step: int) -> None:
-        """Account for one more or one fewer name of ``node``."""
+        """Update the link counts and the used space after ``node`` has gained (1) or lost (-1) a name."""
         if isinstance(node, Directory):
-            directory.links += step
-            node.links += 2 * step
+            directory.links += step  # the node's entry ".."
+            node.links += 2 * step  # its name and its entry "."
             return
-        if node.real is None and min(node.links, node.links + step) == 0:
+        is_first_or_last_name = min(node.links, node.links + step) == 0
+        if node.real is None and is_first_or_last_name:
             self._used += step * node.contents.size
         node.links += step
 
     def set_attributes(self, node: Node, attributes: Attributes) -> None:
         """Change the mode, the owner or the extended attributes."""
-        node.attributes, node.changed = attributes, self.now()
+        node.attributes = attributes
+        node.changed = self.now()
         persist = partial(setattr, node, "durable_attributes", attributes)
         node.logged = self.journal.record(persist, [node], [node])
 
@@ -205,9 +234,11 @@ class FileSystem:
 
     def resize(self, node: Node, new_size: int) -> None:
         """Truncate or extend a file."""
-        contents, size = node.contents, node.contents.size
+        contents = node.contents
+        size = node.contents.size
         if new_size < size and self.journal.is_ordered:  # it frees blocks, which the journal records
-            stamp = self.journal.record(partial(contents.commit, contents.written + 1))
+            persist_truncation = partial(contents.commit, contents.written + 1)  # the next operation
+            stamp = self.journal.record(persist_truncation)
         else:
             stamp = self.journal.next_stamp()
         if new_size != size:
@@ -216,26 +247,34 @@ class FileSystem:
         self._modified(node, size)
 
     def _modified(self, node: Node, old_size: int) -> None:
+        """Update the timestamps and the used space after a change of a file's contents."""
         node.modified = node.changed = self.now()
         if node.contents.size != old_size:
             node.logged = self.journal.stamp
-            self._used += node.contents.size - old_size if node.links else 0
+            if node.links:
+                self._used += node.contents.size - old_size
 
     # -- durability -------------------------------------------------------------------------------
 
     def begin_sync(self, node: Node | None) -> Callable[[], None]:
-        """Return a function that persists what an fsync of ``node`` covers now. None stands for all nodes."""
-        nodes = [entry[3] for entry in self.root.walk()] if node is None else [node]
-        marks = [(synced.contents, synced.contents.written) for synced in nodes]
+        """Begin an fsync of ``node``, or of all nodes with None, and return the function that completes it.
+
+        That function persists only the changes that were made before this call.
+        """
         if node is None:
-            stamps = self.journal.up_to(self.journal.stamp)
+            nodes = [child for _, _, _, child in self.root.walk()]
         else:
-            stamps = self.journal.needed_by(node, node.logged)
+            nodes = [node]
+        write_counts = [(synced.contents, synced.contents.written) for synced in nodes]
+        if node is None:
+            changes = self.journal.up_to(self.journal.stamp)
+        else:
+            changes = self.journal.needed_by(node, node.logged)
 
         def complete() -> None:
-            self.journal.commit(stamps)
-            for contents, mark in marks:
-                contents.commit(mark)
+            self.journal.commit(changes)
+            for contents, write_count in write_counts:
+                contents.commit(write_count)
 
         return complete
 
@@ -247,43 +286,63 @@ class FileSystem:
 
     def fail_sync(self, node: Node) -> None:
         """Handle a failed fsync. No later fsync writes what this one lost."""
-        contents, size = node.contents, node.contents.size
+        contents = node.contents
+        size = node.contents.size
         if self.journal.is_ordered:
             self.journal.commit(self.journal.up_to(node.logged))
         contents.fail_sync(
             contents.written, self.rng, may_revert=not self.journal.is_ordered, kept=node.resized
         )
-        self._used += contents.size - size if node.links else 0
+        if node.links:
+            self._used += contents.size - size
 
     def power_cut(self, mode: str) -> list[str]:
         """Lose changes that are not durable, and describe them. ``mode`` is that of ``SimDisk.power_cut``."""
         before = self._snapshot()
         first_lost = self.journal.power_cut(mode, self.rng)
         self._shared_memory.durable.clear()
-        nodes: dict[Node, None] = {}
-        self.root.entries, self.root.attributes = dict(self.root.durable), self.root.durable_attributes
-        for _, directory, name, node in self.root.walk():
-            node.parent, node.name = directory, name
-            if isinstance(node, Directory):
-                node.entries, node.links = dict(node.durable), 2 if node.real is None else node.links
-                directory.links += directory.real is None
-            else:
-                node.links = node.links + 1 if node in nodes else 1
-            nodes[node] = None
+        nodes = self._restore_durable_entries()
         self._used = 0
         for node in nodes:
             node.attributes = node.durable_attributes
-            if node.kind == stat.S_IFREG and node.real is None:
-                if self.journal.is_ordered and first_lost is not None and node.logged >= first_lost:
-                    node.contents.roll_back_after(first_lost - 1)  # its size is in a later transaction
-                file_mode = node.contents.own_cut_mode(mode, self.rng)
-                if node.contents.power_cut(file_mode, self.rng) == "tear":
-                    self.machine.count("disk.torn")
-            self._used += node.contents.size if node.real is None else 0
+            if node.real is None:
+                if node.kind == stat.S_IFREG:
+                    self._lose_writes(node, mode, first_lost)
+                self._used += node.contents.size
         return list(_describe_losses(before, self._snapshot()))
 
+    def _restore_durable_entries(self) -> list[Node]:
+        """Reset all directories to their durable entries, recount the links, and return the nodes in them."""
+        self.root.entries = dict(self.root.durable)
+        self.root.attributes = self.root.durable_attributes
+        visited: dict[Node, None] = {}  # an ordered set
+        for _, directory, name, node in self.root.walk():
+            node.parent = directory
+            node.name = name
+            if isinstance(node, Directory):
+                node.entries = dict(node.durable)  # the walk descends into these
+                if node.real is None:
+                    node.links = 2  # its name and its entry "."
+                if directory.real is None:
+                    directory.links += 1  # the node's entry ".."
+            elif node in visited:  # a hard link
+                node.links += 1
+            else:
+                node.links = 1
+            visited[node] = None
+        return list(visited)
+
+    def _lose_writes(self, node: Node, mode: str, first_lost: int | None) -> None:
+        """Apply a power cut to a file's contents. ``first_lost`` is the result of ``Journal.power_cut``."""
+        if self.journal.is_ordered and first_lost is not None and node.logged >= first_lost:
+            node.contents.roll_back_after(first_lost - 1)  # its size is in a later transaction
+        file_mode = node.contents.own_cut_mode(mode, self.rng)
+        outcome = node.contents.power_cut(file_mode, self.rng)
+        if outcome == "tear":
+            self.machine.count("disk.torn")
+
     def _snapshot(self) -> dict[str, _Seen]:
-        """A power cut gives each file a new ``data``, so the bytes need no copy."""
+        """Return the state of every node, by path. A power cut replaces ``data``, so that needs no copy."""
         return {
             path: _Seen(node, node.attributes, node.contents.data, node.contents.size)
             for path, _, _, node in self.root.walk()
@@ -291,6 +350,7 @@ class FileSystem:
 
 
 def _persist(edits: Iterable[tuple[Directory, str, Node | None]]) -> None:
+    """Make the edits of ``set_entries`` durable."""
     for directory, name, node in edits:
         directory.durable.pop(name, None)
         if node is not None:
@@ -298,29 +358,46 @@ def _persist(edits: Iterable[tuple[Directory, str, Node | None]]) -> None:
 
 
 def _describe_losses(before: dict[str, _Seen], after: dict[str, _Seen]) -> Iterator[str]:
+    """Yield a line for each difference between the snapshots from before and after a power cut."""
     old_paths = {seen.node: path for path, seen in before.items()}
     new_paths = {seen.node: path for path, seen in after.items()}
+
+    def describe_entry(path: str) -> Iterator[str]:
+        old = before.get(path)
+        new = after.get(path)
+        if new is None:
+            assert old is not None
+            restored_path = new_paths.get(old.node)
+            if restored_path is not None and restored_path not in before:
+                yield f"loses the renaming of {restored_path} to {path}: the directory was not synced"
+            elif isinstance(old.node, Directory):
+                yield f"loses the directory {path} with all its contents: its entry was not synced"
+            else:
+                yield f"loses {path}: its directory entry was not synced"
+        elif old is None:
+            is_described_as_renaming = new.node in old_paths and old_paths[new.node] not in after
+            if not is_described_as_renaming:
+                yield f"has {path} again: its removal or renaming was not synced"
+        elif old.node is not new.node:
+            yield f"has an older {path} again: its directory entry was not synced"
+
     for path in sorted(before.keys() | after.keys()):
-        old, new, parent = before.get(path), after.get(path), path.rpartition("/")[0]
-        if not parent or (parent in before and parent in after):  # the line about a directory covers the rest
-            if new is None:
-                assert old is not None
-                if (earlier := new_paths.get(old.node)) is not None and earlier not in before:
-                    yield f"loses the renaming of {earlier} to {path}: the directory was not synced"
-                elif isinstance(old.node, Directory):
-                    yield f"loses the directory {path} with all its contents: its entry was not synced"
-                else:
-                    yield f"loses {path}: its directory entry was not synced"
-            elif old is None:
-                if old_paths.get(new.node, path) in after:
-                    yield f"has {path} again: its removal or renaming was not synced"
-            elif old.node is not new.node:
-                yield f"has an older {path} again: its directory entry was not synced"
+        parent, _, _ = path.rpartition("/")
+        # If a directory is lost or restored, the line about it covers its entries.
+        if not parent or (parent in before and parent in after):
+            yield from describe_entry(path)
+        new = after.get(path)
+        # A file with several names is described under one of them.
         if new is not None and new_paths[new.node] == path and new.node in old_paths:
-            yield from _describe_changes(path, before[old_paths[new.node]], new)
+            old = before[old_paths[new.node]]
+            yield from _describe_changes(path, old, new)
 
 
 def _describe_changes(path: str, old: _Seen, new: _Seen) -> Iterator[str]:
+    """Yield a line for the lost attributes of a file, and one for its lost data.
+
+    ``data`` can be shorter than the file, whose rest is then zeros. So the comparisons ignore final zeros.
+    """
     if old.attributes != new.attributes:
         yield f"loses a change of the mode, owner or extended attributes of {path}: not synced"
     if new.size < old.size and old.data[: new.size].rstrip(b"\0") == new.data.rstrip(b"\0"):

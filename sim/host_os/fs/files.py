@@ -47,22 +47,36 @@ from .paths import (
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
-    "OpenFile", "find_file", "fsync", "open_descriptor", "real_file", "remove", "status",
-    "sync_all", "truncate",
-]  # fmt: skip
+    "OpenFile",
+    "find_file",
+    "fsync",
+    "open_descriptor",
+    "real_file",
+    "remove",
+    "status",
+    "sync_all",
+    "truncate",
+]
 
 _STANDARD_STREAMS: Final = ("/dev/stdin", "/dev/stdout", "/dev/stderr")
 _ACCESS_MODE: Final = os.O_WRONLY | os.O_RDWR
 _PERMISSIONS: Final = (os.R_OK, os.W_OK, os.R_OK | os.W_OK, os.R_OK | os.W_OK)  # by access mode
-_O_DIRECTORY, _O_NOFOLLOW = (getattr(os, name, 0) for name in ("O_DIRECTORY", "O_NOFOLLOW"))
+_O_DIRECTORY: Final = getattr(os, "O_DIRECTORY", 0)
+_O_NOFOLLOW: Final = getattr(os, "O_NOFOLLOW", 0)
 _O_SYNC: Final = getattr(os, "O_SYNC", 0) | getattr(os, "O_DSYNC", 0)
 _O_TMPFILE: Final = getattr(os, "O_TMPFILE", 0) & ~_O_DIRECTORY
-_O_PATH, _O_DIRECT, _O_NOATIME = (getattr(os, name, 0) for name in ("O_PATH", "O_DIRECT", "O_NOATIME"))
-_SEEK_DATA, _SEEK_HOLE = 3, 4
+_O_PATH: Final = getattr(os, "O_PATH", 0)
+_O_DIRECT: Final = getattr(os, "O_DIRECT", 0)
+_O_NOATIME: Final = getattr(os, "O_NOATIME", 0)
+_SEEK_DATA = 3
+_SEEK_HOLE = 4
 _PAGE: Final = 4096  # in bytes
 _MAX_SIZE: Final = 1 << 44  # in bytes, as on ext4
 _MAX_HOLE: Final = 1 << 28  # in bytes; a hole before written data takes real memory
-_NOTE_WRITE, _NOTE_SYNC = 0x18, 0x19
+_PARTIAL_WRITE_PROBABILITY: Final = 0.75  # that a write which fills the disk is short instead of failing
+#: The codes under which writes and syncs enter the digest of the run.
+_NOTE_WRITE = 0x18
+_NOTE_SYNC = 0x19
 #: After a failed ``flush``, closing a text file repeats the write this often. A real disk fails those too.
 _FAILED_REPEATS: Final = 2
 
@@ -81,9 +95,11 @@ class OpenFile(NodeDescription):
 
     def __init__(self, system: FileSystem, node: Node, flags: int) -> None:
         super().__init__()
-        self.system, self.node, self.flags = system, node, flags
+        self.system = system  # the file system of its host
+        self.node = node
+        self.flags = flags  # of ``open``
         self.inode = None if isinstance(node, Directory) else node.contents
-        self.offset = 0
+        self.offset = 0  # the position of the next ``read`` or ``write``
         self._was_cut_short = False  # a fault has made the latest write short, so the next one fails
         self._failed_write: _FailedWrite | None = None  # the latest write, if a fault has failed it
 
@@ -93,6 +109,7 @@ class OpenFile(NodeDescription):
         return self.node.path
 
     def _contents(self, forbidden_mode: int) -> Inode:
+        """Return the file's contents for a read or write. Raise EBADF if its access mode is the given one."""
         if self.flags & _ACCESS_MODE == forbidden_mode or self.flags & _O_PATH:
             raise os_error(errno.EBADF)
         if self.inode is None:
@@ -103,57 +120,80 @@ class OpenFile(NodeDescription):
         """Return at most ``size`` bytes from ``offset``, within a system call that has begun."""
         if size < 0 or offset < 0:
             raise os_error(errno.EINVAL)
-        inode, disk = self._contents(os.O_WRONLY), self.system.disk
+        inode = self._contents(forbidden_mode=os.O_WRONLY)
+        disk = self.system.disk
         use_disk(self.system)
         if self.node.real is None:  # a cache can spare later runs the reading of a real file
             current_kernel().durations.add_call()
         data = inode.read(offset, size)
         if size and not self.flags & _O_NOATIME:
             self.system.note_access(self.node)
-        return disk.misread(data) if disk.misreads and data else data
+        if disk.misreads and data:  # a fault corrupts reads
+            return disk.misread(data)
+        return data
 
     def write_at(self, data: bytes, offset: int) -> int:
         """Write within a system call that has begun, and return the count. It is short if the disk fills up.
 
         With ``O_APPEND``, the data goes to the end regardless of ``offset``, as on Linux.
         """
-        count = self._write(data, offset)[1]
+        _, count = self._write(data, offset)
         if count and self.flags & _O_SYNC:
             self.sync()
         return count
 
     def _write(self, data: bytes, offset: int) -> tuple[int, int]:
-        """Return the offset and the length of what was written."""
+        """Write to the page cache, and return the actual offset and the number of bytes written."""
         if offset < 0:
             raise os_error(errno.EINVAL)
-        inode, system = self._contents(os.O_RDONLY), self.system
+        inode = self._contents(forbidden_mode=os.O_RDONLY)
+        system = self.system
         if not data or self.node is system.null:
             return offset, len(data)
         data = self._begin_write(data)
-        offset = inode.size if self.flags & os.O_APPEND else offset
+        if self.flags & os.O_APPEND:
+            offset = inode.size
         if offset + len(data) > _MAX_SIZE:
             raise os_error(errno.EFBIG)
         if offset - len(inode.data) > _MAX_HOLE:
             refuse(f"write({self.path!r})", f"holes of more than {_MAX_HOLE >> 20} MiB are not simulated")
         if system.disk.capacity is not None:
-            fitting = inode.size + max(system.disk.capacity - system.disk.used(), 0) - offset
-            if 0 < fitting < len(data) and system.rng.random() < 0.75:
-                data = data[: system.rng.choice((fitting, system.rng.randint(1, fitting)))]
-            _require_space(system, offset + len(data) - inode.size)
+            data = self._fit_to_disk(data, offset, system.disk.capacity)
         drop_privileges(system, self.node)
-        # Linux checks for SIGKILL before it copies each page, so even a kill can tear a write.
+
+        # Linux checks for SIGKILL before it copies each page, so even a kill can tear a write. A write that
+        # spans pages therefore has a second crash point, at a random page boundary.
         boundaries = range(_PAGE - offset % _PAGE, len(data), _PAGE)
-        copied = system.rng.choice(boundaries) if boundaries else 0
-        if copied:
+        copied = 0
+        if boundaries:
+            copied = system.rng.choice(boundaries)
             system.write(self.node, offset, data[:copied])
             rest = f"{self.path} (the part after {copied:,} of {len(data):,} bytes)"
             report_io("write", "write", rest, faults=())  # after some bytes, a write returns their number
         system.write(self.node, offset + copied, data[copied:])
-        system.disk.engine.note(_NOTE_WRITE, system.machine.index, offset << 16 ^ crc32(data))
+        fingerprint = (offset << 16) ^ crc32(data)
+        system.disk.engine.note(_NOTE_WRITE, system.machine.index, fingerprint)
         return offset, len(data)
 
+    def _fit_to_disk(self, data: bytes, offset: int, capacity: int) -> bytes:
+        """Return the part of ``data`` to write on a disk of limited capacity, or raise ENOSPC."""
+        system = self.system
+        file_size = self.node.contents.size
+        free_bytes = max(capacity - system.disk.used(), 0)
+        fitting_bytes = file_size + free_bytes - offset
+        if 0 < fitting_bytes < len(data) and system.rng.random() < _PARTIAL_WRITE_PROBABILITY:
+            fewer_bytes = system.rng.randint(1, fitting_bytes)
+            count = system.rng.choice((fitting_bytes, fewer_bytes))
+            data = data[:count]
+        _require_space(system, offset + len(data) - file_size)
+        return data
+
     def _begin_write(self, data: bytes) -> bytes:
-        """Announce a write, and return the part of ``data`` that faults let through. Raise ``OSError``."""
+        """Pass the crash point before a write, and return the part of ``data`` that faults let through.
+
+        Raises:
+            OSError: A fault fails this write, has cut the previous one short, or has just failed the same.
+        """
         now = self.system.disk.engine.now
         failed = self._failed_write
         self._failed_write = None
@@ -166,11 +206,15 @@ class OpenFile(NodeDescription):
             self._was_cut_short = False
             self._failed_write = _FailedWrite(bytes(data), error.errno or errno.EIO, now)
             raise
+        # Closing a file after a failed flush repeats the write immediately. The repetition must fail too.
         if failed is not None and failed.repeats_left and failed.at == now and failed.data == data:
             self._failed_write = failed._replace(repeats_left=failed.repeats_left - 1)
             raise disk_error(failed.code)
         self._was_cut_short = is_short
-        return data[: self.system.rng.randrange(1, len(data))] if is_short else data
+        if is_short:
+            count = self.system.rng.randrange(1, len(data))
+            return data[:count]
+        return data
 
     def read(self, size: int) -> bytes:
         data = self.read_at(size, self.offset)
@@ -187,14 +231,17 @@ class OpenFile(NodeDescription):
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
         """Move the offset as ``os.lseek`` does. A file has no holes, which Linux allows."""
-        offset, size = operator.index(offset), self.node.contents.size
+        offset = operator.index(offset)
+        size = self.node.contents.size
         if self.flags & _O_PATH:
             raise os_error(errno.EBADF)
         if whence in (_SEEK_DATA, _SEEK_HOLE) and not 0 <= offset < size:
             raise os_error(errno.ENXIO)
         if not 0 <= whence <= _SEEK_HOLE:
             raise os_error(errno.EINVAL)
-        position = (offset, self.offset + offset, size + offset, offset, size)[whence]
+        # For SEEK_SET, SEEK_CUR, SEEK_END, SEEK_DATA and SEEK_HOLE:
+        position_by_whence = (offset, self.offset + offset, size + offset, offset, size)
+        position = position_by_whence[whence]
         if not 0 <= position <= _MAX_SIZE:
             raise os_error(errno.EINVAL)
         self.offset = 0 if self.node is self.system.null else position
@@ -204,7 +251,8 @@ class OpenFile(NodeDescription):
         """Set the size in bytes, within a system call that has begun."""
         if operator.index(size) >= 0 and self.flags & _O_PATH:
             raise os_error(errno.EBADF)
-        if size < 0 or self.node.kind != stat.S_IFREG or not self.flags & _ACCESS_MODE:
+        is_writable = self.flags & _ACCESS_MODE != os.O_RDONLY
+        if size < 0 or self.node.kind != stat.S_IFREG or not is_writable:
             raise os_error(errno.EINVAL)
         _resize(self.system, self.node, size, "truncate")
 
@@ -212,12 +260,15 @@ class OpenFile(NodeDescription):
         """Extend the file as ``os.posix_fallocate`` does."""
         if offset < 0 or length <= 0:
             raise os_error(errno.EINVAL)
-        _resize(self.system, self.node, max(offset + length, self._contents(os.O_RDONLY).size), "fallocate")
+        inode = self._contents(forbidden_mode=os.O_RDONLY)
+        _resize(self.system, self.node, max(offset + length, inode.size), "fallocate")
 
     def sync(self) -> None:
         """Make the file's contents, or the directory's entries, durable, within a call that has begun."""
-        if self.flags & _O_PATH or self.node is self.system.null:
-            raise os_error(errno.EBADF if self.flags & _O_PATH else errno.EINVAL)
+        if self.flags & _O_PATH:
+            raise os_error(errno.EBADF)
+        if self.node is self.system.null:
+            raise os_error(errno.EINVAL)
         try:
             report_io("sync", "fsync", self.path)
         except OSError as problem:
@@ -235,6 +286,7 @@ def _require_space(system: FileSystem, growth: int) -> None:
 
 
 def _resize(system: FileSystem, node: Node, size: int, call: str) -> None:
+    """Set the size of a file for the system call ``call``, which is "truncate" or "fallocate"."""
     if size > _MAX_SIZE:
         raise os_error(errno.EFBIG)
     report_io("write", call, node.path)
@@ -252,20 +304,24 @@ def _sync(system: FileSystem, node: Node | None, problem: OSError | None = None)
     Args:
         problem: The error with which a fault fails the sync, or None. The pages are then clean, not durable.
     """
-    process, thread, disk = current_process(), current_kernel().thread, system.disk
+    process = current_process()
+    thread = current_kernel().thread
+    disk = system.disk
     process.disk_operation()
     if node is not None and problem is None:  # ``os.sync`` reports no errors
         problem = disk.random_error()
-    complete, delay = system.begin_sync(node), disk.start_sync()
+    complete = system.begin_sync(node)
+    delay = disk.start_sync()
     if thread is not None:
-        thread.call(until, bool, delay / SECOND, ())
+        never_ready = bool  # ``bool()`` is False, so the thread sleeps for the whole delay
+        thread.call(until, never_ready, delay / SECOND, ())
     system.machine.reached("sync")
     process.check()
     if node is not None and problem is not None:
         system.fail_sync(node)
         end_call(None)
         raise disk_error(problem.errno or errno.EIO)
-    if not disk.lying:
+    if not disk.lying:  # a fault can make the disk acknowledge a sync without performing it
         complete()
     disk.engine.note(_NOTE_SYNC, system.machine.index, system.journal.stamp)
     end_call(None)
@@ -273,68 +329,91 @@ def _sync(system: FileSystem, node: Node | None, problem: OSError | None = None)
 
 def find_file(descriptor: Any) -> OpenFile:
     """Begin a system call on the descriptor of a file or directory."""
-    found = descriptors.find(descriptor)
-    if not isinstance(found, OpenFile):
+    description = descriptors.find(descriptor)
+    if not isinstance(description, OpenFile):
         raise os_error(errno.ESPIPE)
-    return found
+    return description
 
 
 def open_descriptor(path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> int:
     """Stand in for ``os.open``."""
-    text, flags, mode = parse(path), operator.index(flags), operator.index(mode)
+    text = parse(path)
+    flags = operator.index(flags)
+    mode = operator.index(mode)
     if flags & _O_DIRECT:
         refuse(f"open({text!r})", "O_DIRECT is not simulated")
-    if text in _STANDARD_STREAMS and (streams := current_kernel().state().standard_streams):
-        return descriptors.dup(streams[_STANDARD_STREAMS.index(text)])
-    if flags & _O_PATH:
+    if text in _STANDARD_STREAMS:
+        streams = current_kernel().state().standard_streams
+        if streams:  # only a command has its own
+            return descriptors.dup(streams[_STANDARD_STREAMS.index(text)])
+    if flags & _O_PATH:  # Linux then ignores the other flags
         flags &= _O_PATH | _O_DIRECTORY | _O_NOFOLLOW
     with naming(path):
         system = begin_disk_call()
-        node = _open(system, text, flags, mode & 0o7777 & ~current_kernel().state().umask, dir_fd)
+        permissions = mode & 0o7777 & ~current_kernel().state().umask
+        node = _open(system, text, flags, permissions, dir_fd)
     return current_kernel().add(OpenFile(system, node, flags))
 
 
 def _open(system: FileSystem, path: str, flags: int, mode: int, dir_fd: int | None) -> Node:
-    if (flags & os.O_CREAT and flags & _O_DIRECTORY) or (flags & _O_TMPFILE and not flags & _ACCESS_MODE):
+    """Find or create the node for ``open``, with the checks of Linux in their order.
+
+    ``mode`` has the permissions of a new file.
+    """
+    if flags & os.O_CREAT and flags & _O_DIRECTORY:
+        raise os_error(errno.EINVAL)
+    if flags & _O_TMPFILE and flags & _ACCESS_MODE == os.O_RDONLY:
         raise os_error(errno.EINVAL)
     resolver = Resolver(system)
     place = resolver.place(path, dir_fd)
-    if place.directory is system.devices and place.name == "tty":  # a program has no controlling terminal
-        raise os_error(errno.ENXIO)
-    if place.directory is system.devices and place.is_entry and place.name not in ("null", "shm"):
-        refuse(f"open({path!r})", "devices are not simulated")
+    if place.directory is system.devices:
+        if place.name == "tty":  # a program has no controlling terminal
+            raise os_error(errno.ENXIO)
+        if place.is_entry and place.name not in ("null", "shm"):
+            refuse(f"open({path!r})", "devices are not simulated")
+
     if flags & os.O_CREAT:
         place = _follow_to_create(resolver, place, flags)
-        if (node := place.get()) is None:
+        node = place.get()
+        if node is None:
             require_creatable(system, place)
             report_io("write", "create", place.path)
             node = system.create(place.directory, stat.S_IFREG | mode)
             system.set_entries((place.directory, place.name, node))
             return node
-        if flags & os.O_EXCL or isinstance(node, Directory):
-            raise os_error(errno.EEXIST if flags & os.O_EXCL else errno.EISDIR)
+        if flags & os.O_EXCL:
+            raise os_error(errno.EEXIST)
+        if isinstance(node, Directory):
+            raise os_error(errno.EISDIR)
     else:
         node = resolver.node(place, follow=not flags & _O_NOFOLLOW)
+
+    # The node exists.
     if flags & _O_DIRECTORY and not isinstance(node, Directory):
         raise os_error(errno.ENOTDIR)
-    if flags & _O_TMPFILE and isinstance(node, Directory):
+    if flags & _O_TMPFILE and isinstance(node, Directory):  # create a file without a name in it
         require(system, node, os.W_OK | os.X_OK)
         return system.create(node, stat.S_IFREG | mode)
-    if not flags & _O_PATH:
-        _prepare(system, node, _PERMISSIONS[flags & _ACCESS_MODE] | (os.W_OK if flags & os.O_TRUNC else 0))
-        if flags & os.O_TRUNC and node.kind == stat.S_IFREG:
-            report_io("write", "truncate", node.path)
-            drop_privileges(system, node)
-            system.resize(node, 0)
+    if flags & _O_PATH:  # it gives no access to the contents, so it needs no permission
+        return node
+    wanted = _PERMISSIONS[flags & _ACCESS_MODE]
+    if flags & os.O_TRUNC:
+        wanted |= os.W_OK
+    _prepare(system, node, wanted)
+    if flags & os.O_TRUNC and node.kind == stat.S_IFREG:
+        report_io("write", "truncate", node.path)
+        drop_privileges(system, node)
+        system.resize(node, 0)
     return node
 
 
 def _follow_to_create(resolver: Resolver, place: Place, flags: int) -> Place:
-    """Return the place at which ``O_CREAT`` finds or creates its file."""
+    """Follow symbolic links to the place at which ``O_CREAT`` finds or creates its file."""
     while place.is_entry:
         if place.has_slash:
             raise os_error(errno.EISDIR)
-        if (node := place.get()) is None or node.kind != stat.S_IFLNK or flags & (os.O_EXCL | _O_NOFOLLOW):
+        node = place.get()
+        if node is None or node.kind != stat.S_IFLNK or flags & (os.O_EXCL | _O_NOFOLLOW):
             break
         place = resolver.through(place, node)
     return place
@@ -348,7 +427,10 @@ def _prepare(system: FileSystem, node: Node, wanted: int) -> None:
         raise os_error(errno.EISDIR)
     require(system, node, wanted)
     if node.kind == stat.S_IFREG:
-        system.copy_up(node) if wanted & os.W_OK else node.load()
+        if wanted & os.W_OK:
+            system.copy_up(node)
+        else:
+            node.load()
     elif node.kind == stat.S_IFSOCK:
         raise os_error(errno.ENXIO)
     elif node.kind != stat.S_IFDIR and node is not system.null:
@@ -357,9 +439,10 @@ def _prepare(system: FileSystem, node: Node, wanted: int) -> None:
 
 def fsync(fd: Any) -> None:
     """Stand in for ``os.fsync`` and ``os.fdatasync``."""
-    if not isinstance(found := descriptors.find(fd), OpenFile):
+    file = descriptors.find(fd)
+    if not isinstance(file, OpenFile):
         raise os_error(errno.EINVAL)
-    found.sync()
+    file.sync()
 
 
 def sync_all() -> None:
@@ -374,15 +457,18 @@ def truncate(path: Any, length: int) -> None:
     if isinstance(path, int):
         if path < FIRST_DESCRIPTOR:
             descriptors.refuse_real("os.ftruncate", path)
-        if not isinstance(found := descriptors.find(path), OpenFile):
+        file = descriptors.find(path)
+        if not isinstance(file, OpenFile):
             raise os_error(errno.EINVAL)
-        return found.truncate(length)
+        file.truncate(length)
+        return
     system_call()
     with naming(path):
         if operator.index(length) < 0:
             raise os_error(errno.EINVAL)
-        system, node = current_file_system(), find_node(path)
+        system = current_file_system()
+        node = find_node(path)
         _prepare(system, node, os.W_OK)
         if node is system.null:
             raise os_error(errno.EINVAL)
-        return _resize(system, node, length, "truncate")
+        _resize(system, node, length, "truncate")

@@ -28,10 +28,18 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 __all__ = ["control", "flock", "lockf"]
 
 # The values of Linux
-_LOCK_SH, _LOCK_EX, _LOCK_NB, _LOCK_UN = 1, 2, 4, 8
-_READ, _WRITE, _UNLOCK = 0, 1, 2  # F_RDLCK, F_WRLCK and F_UNLCK
-_GET, _SET, _SET_WAITING = 5, 6, 7  # F_GETLK, F_SETLK and F_SETLKW
-_OFD_COMMANDS: Final = {36: _GET, 37: _SET, 38: _SET_WAITING}
+_LOCK_SH = 1
+_LOCK_EX = 2
+_LOCK_NB = 4
+_LOCK_UN = 8
+_READ = 0  # F_RDLCK
+_WRITE = 1  # F_WRLCK
+_UNLOCK = 2  # F_UNLCK
+_GET = 5  # F_GETLK
+_SET = 6  # F_SETLK
+_SET_WAITING = 7  # F_SETLKW
+_OFD_COMMANDS: Final = {36: _GET, 37: _SET, 38: _SET_WAITING}  # F_OFD_GETLK, F_OFD_SETLK and F_OFD_SETLKW
+_KIND_OF_OPERATION: Final = {_LOCK_SH: _READ, _LOCK_EX: _WRITE, _LOCK_UN: _UNLOCK}  # of ``flock``
 _FLOCK_STRUCT: Final = struct.Struct("hhqqi")  # type, whence, start, length and PID
 _DESCRIPTOR_MAX: Final = (1 << 31) - 1
 _END: Final = 1 << 63  # the end of a lock that extends to the end of any file
@@ -41,7 +49,7 @@ class _Lock(NamedTuple):
     """A lock on the bytes from ``start`` up to, but excluding, ``end``."""
 
     owner: Process | Description
-    kind: int
+    kind: int  # _READ or _WRITE; in a request also _UNLOCK
     start: int
     end: int
 
@@ -50,14 +58,17 @@ class _Table:
     """The locks on one file that can conflict with each other."""
 
     def __init__(self) -> None:
-        self.changed = WaitQueue()
+        self.changed = WaitQueue()  # fires when a lock is taken or released
         self.held: dict[Process | Description, list[_Lock]] = {}  # by owner, sorted by start
 
     def conflict(self, wanted: _Lock) -> _Lock | None:
         """Return the first lock of another owner that excludes ``wanted``."""
         for owner, locks in self.held.items():
-            for lock in locks if owner is not wanted.owner else ():
-                if lock.start < wanted.end and wanted.start < lock.end and _WRITE in (lock.kind, wanted.kind):
+            if owner is wanted.owner:
+                continue
+            for lock in locks:
+                overlaps = lock.start < wanted.end and wanted.start < lock.end
+                if overlaps and _WRITE in (lock.kind, wanted.kind):
                     return lock
         return None
 
@@ -65,11 +76,14 @@ class _Table:
         """Replace the owner's locks in a range. Adjacent locks of the same kind become one."""
         kept = []
         for old in self.held.get(new.owner, ()):
-            if old.kind == new.kind and old.start <= new.end and new.start <= old.end:
+            touches = old.start <= new.end and new.start <= old.end
+            if touches and old.kind == new.kind:
                 new = new._replace(start=min(old.start, new.start), end=max(old.end, new.end))
                 continue
-            parts = old._replace(end=min(old.end, new.start)), old._replace(start=max(old.start, new.end))
-            kept += [part for part in parts if part.start < part.end]
+            # Keep the parts of the old lock that lie outside the new range.
+            before = old._replace(end=min(old.end, new.start))
+            after = old._replace(start=max(old.start, new.end))
+            kept += [part for part in (before, after) if part.start < part.end]
         if new.kind != _UNLOCK:
             kept.append(new)
         self.held[new.owner] = sorted(kept, key=lambda lock: lock.start)
@@ -78,6 +92,7 @@ class _Table:
         self.changed.fire()
 
     def release(self, owner: Process | Description) -> None:
+        """Release all locks of an owner."""
         if self.held.pop(owner, None):
             self.changed.fire()
 
@@ -91,25 +106,32 @@ class _Locks:
         current_kernel().on_close.append(self._on_close)
 
     def table(self, file: Description, is_flock: bool) -> _Table:
+        """Return a file's table of ``flock`` locks, or that of its POSIX and OFD locks."""
         return self._tables.setdefault((_identity(file), is_flock), _Table())
 
     def _on_close(self, file: Description, process: Process) -> None:
+        """Release the locks that end when ``process`` closes a descriptor of ``file``."""
         for is_flock in (False, True):
-            if (table := self._tables.get((_identity(file), is_flock))) is not None:
-                table.release(process)
-                if not file.references:
-                    table.release(file)
+            table = self._tables.get((_identity(file), is_flock))
+            if table is None:
+                continue
+            table.release(process)
+            if not file.references:  # that was the last descriptor
+                table.release(file)
 
     def acquire(self, call: str, table: _Table, wanted: _Lock, waits: bool) -> None:
         """Take or release a lock. Raise ``OSError`` (EAGAIN or EDEADLK), which leaves the locks unchanged."""
-        while wanted.kind != _UNLOCK and (holder := table.conflict(wanted)) is not None:
+        while wanted.kind != _UNLOCK:
+            blocker = table.conflict(wanted)
+            if blocker is None:
+                break
             if not waits:
                 raise os_error(errno.EAGAIN)
-            if self._would_deadlock(wanted.owner, holder.owner):
+            if self._would_deadlock(wanted.owner, blocker.owner):
                 raise os_error(errno.EDEADLK)
             self._waiting.append((table, wanted))
             try:
-                block(call, lambda: table.conflict(wanted) != holder, None, table.changed)
+                block(call, lambda: table.conflict(wanted) != blocker, None, table.changed)  # noqa: B023
             finally:
                 self._waiting.remove((table, wanted))
         _release_with_process(table, wanted.owner)
@@ -117,19 +139,29 @@ class _Locks:
 
     def _would_deadlock(self, owner: object, holder: object) -> bool:
         """Return whether ``holder`` waits for ``owner``, even indirectly. Linux checks only POSIX locks."""
-        for _ in self._waiting:
+        for _ in self._waiting:  # a longer chain would be a cycle of other processes
             if not isinstance(holder, Process) or not isinstance(owner, Process):
                 break
-            conflicts = (table.conflict(lock) for table, lock in self._waiting if lock.owner is holder)
-            holder = next((lock.owner for lock in conflicts if lock is not None), None)
+            holder = self._blocker_of(holder)
             if holder is owner:
                 return True
         return False
 
+    def _blocker_of(self, process: Process) -> Process | Description | None:
+        """Return the owner of a lock for which ``process`` waits, or None."""
+        for table, request in self._waiting:
+            if request.owner is process:
+                blocker = table.conflict(request)
+                if blocker is not None:
+                    return blocker.owner
+        return None
+
 
 def _release_with_process(table: _Table, owner: Process | Description) -> None:
+    """Release an owner's locks when its process ends, or now if that has ended."""
     process = owner if isinstance(owner, Process) else owner.process
-    if process.alive:  # by the time of the next call, a child may have taken over the description
+    if process.alive:
+        # The callback checks again, because a child may have taken over the description by then.
         process.on_end.setdefault((table, owner), lambda: _release_with_process(table, owner))
     else:
         table.release(owner)
@@ -149,10 +181,11 @@ def flock(descriptor: Any, operation: int, /) -> None:
     if descriptors.number_of(descriptor) > _DESCRIPTOR_MAX:
         raise OverflowError("Python int too large to convert to C int")
     file = descriptors.find(descriptor)
-    kind = {_LOCK_SH: _READ, _LOCK_EX: _WRITE, _LOCK_UN: _UNLOCK}.get(index(operation) & ~_LOCK_NB)
+    kind = _KIND_OF_OPERATION.get(index(operation) & ~_LOCK_NB)
     if kind is None:
         raise os_error(errno.EINVAL)
-    table, wanted = _locks().table(file, is_flock=True), _Lock(file, kind, 0, _END)
+    table = _locks().table(file, is_flock=True)
+    wanted = _Lock(file, kind, 0, _END)
     if table.held.get(file) != [wanted]:
         table.release(file)
         _locks().acquire("fcntl.flock", table, wanted, waits=not operation & _LOCK_NB)
@@ -165,51 +198,76 @@ def lockf(descriptor: Any, command: int, length: int = 0, start: int = 0, whence
     file = descriptors.find(descriptor)
     if command != _LOCK_UN and not command & (_LOCK_SH | _LOCK_EX):
         raise ValueError("unrecognized lockf argument")
-    kind = _UNLOCK if command == _LOCK_UN else _READ if command & _LOCK_SH else _WRITE
+    if command == _LOCK_UN:
+        kind = _UNLOCK
+    elif command & _LOCK_SH:
+        kind = _READ
+    else:
+        kind = _WRITE
     wanted = _request(file, current_process(), kind, whence, index(start), index(length))
     _set_record_lock("fcntl.lockf", file, wanted, waits=not command & _LOCK_NB)
 
 
 def control(descriptor: Any, command: int, argument: Any = 0, /) -> Any:
     """Stand in for ``fcntl.fcntl``. It passes the commands that are not about locks to ``descriptors``."""
-    is_ofd, action = command in _OFD_COMMANDS, _OFD_COMMANDS.get(command, command)
+    is_ofd = command in _OFD_COMMANDS
+    action = _OFD_COMMANDS.get(command, command)
     if action not in (_GET, _SET, _SET_WAITING):
         return descriptors.control(descriptor, command, argument)
     file = descriptors.find(descriptor)
     if isinstance(argument, int):
         raise os_error(errno.EFAULT)
     given = argument.encode() if isinstance(argument, str) else bytes(argument)
-    kind, whence, start, length, pid = _FLOCK_STRUCT.unpack_from(given.ljust(_FLOCK_STRUCT.size, b"\0"))
+    padded = given.ljust(_FLOCK_STRUCT.size, b"\0")
+    kind, whence, start, length, pid = _FLOCK_STRUCT.unpack_from(padded)
     if (is_ofd and pid) or (command == _GET and kind == _UNLOCK):
         raise os_error(errno.EINVAL)
-    wanted = _request(file, file if is_ofd else current_process(), kind, whence, start, length)
+    owner = file if is_ofd else current_process()
+    wanted = _request(file, owner, kind, whence, start, length)
     if action != _GET:
         _set_record_lock("fcntl.fcntl", file, wanted, waits=action == _SET_WAITING)
         return given
-    if (found := _locks().table(file, is_flock=False).conflict(wanted)) is None:
+    blocker = _locks().table(file, is_flock=False).conflict(wanted)
+    if blocker is None:
         result = _FLOCK_STRUCT.pack(_UNLOCK, whence, start, length, pid)
     else:
-        length = 0 if found.end == _END else found.end - found.start
-        pid = found.owner.pid if isinstance(found.owner, Process) else -1
-        result = _FLOCK_STRUCT.pack(found.kind, os.SEEK_SET, found.start, length, pid)
+        result = _pack_lock(blocker)
+    # The result overwrites the caller's buffer, whose length stays the same.
     return result[: len(given)] + given[len(result) :]
+
+
+def _pack_lock(lock: _Lock) -> bytes:
+    """Return the ``struct flock`` with which F_GETLK reports a lock."""
+    length = 0 if lock.end == _END else lock.end - lock.start
+    pid = lock.owner.pid if isinstance(lock.owner, Process) else -1
+    return _FLOCK_STRUCT.pack(lock.kind, os.SEEK_SET, lock.start, length, pid)
 
 
 def _request(file: Any, owner: Process | Description, kind: int, whence: int, start: int, size: int) -> _Lock:
     """Return the lock that the fields of a ``struct flock`` describe. A negative size extends backward."""
-    origins = 0, getattr(file, "offset", 0), getattr(getattr(file, "inode", None), "size", 0)
-    if kind not in (_READ, _WRITE, _UNLOCK) or whence not in range(len(origins)):
+    if kind not in (_READ, _WRITE, _UNLOCK) or whence not in (os.SEEK_SET, os.SEEK_CUR, os.SEEK_END):
         raise os_error(errno.EINVAL)
-    start += origins[whence]
+    position = getattr(file, "offset", 0)  # pipes and sockets have neither a position nor a size
+    inode = getattr(file, "inode", None)
+    file_size = 0 if inode is None else inode.size
+    offset_by_whence = (0, position, file_size)
+    start += offset_by_whence[whence]
     if start >= _END or start + size > _END:
         raise os_error(errno.EOVERFLOW)
-    start, end = sorted((start, start + size if size else _END))
+    if size == 0:
+        end = _END
+    elif size > 0:
+        end = start + size
+    else:
+        end = start
+        start += size
     if start < 0:
         raise os_error(errno.EINVAL)
     return _Lock(owner, kind, start, end)
 
 
 def _set_record_lock(call: str, file: Description, wanted: _Lock, waits: bool) -> None:
+    """Take or release a POSIX or OFD lock. The file must be open for the access that the lock protects."""
     mode = getattr(file, "flags", os.O_RDWR) & (os.O_WRONLY | os.O_RDWR)
     if (wanted.kind, mode) in ((_READ, os.O_WRONLY), (_WRITE, os.O_RDONLY)):
         raise os_error(errno.EBADF)

@@ -15,10 +15,9 @@ import mmap
 import os
 import tempfile
 import weakref
-from contextlib import nullcontext
 from functools import partial
 from operator import index
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from ...engine.escape_guard import harness, is_guarded_thread, refuse
 from ...world.inode import SECTOR, Inode
@@ -39,44 +38,73 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 __all__ = ["MemoryMap"]
 
 _RealMap: Any = mmap.mmap
-_MAP_SHARED, _PROT_READ, _PROT_WRITE = 1, 1, 2
+_MAP_SHARED = 1
+_PROT_READ = 1
+_PROT_WRITE = 2
 _ACCESS_MODE: Final = os.O_WRONLY | os.O_RDWR
-_COMPARED_BYTES: Final = 1 << 16
+_COMPARED_BYTES: Final = 1 << 16  # how much of the mirror is read and compared at a time
+#: The methods of a map that access its memory, and those among them that change it.
 _ACCESSORS: Final = (
-    "__getitem__", "__setitem__", "find", "move", "read", "read_byte", "readline", "rfind", "write",
+    "__getitem__",
+    "__setitem__",
+    "find",
+    "move",
+    "read",
+    "read_byte",
+    "readline",
+    "rfind",
+    "write",
     "write_byte",
-)  # fmt: skip
+)
+_STORING_ACCESSORS: Final = ("__setitem__", "move", "write", "write_byte")
+
+
+class _Span(NamedTuple):
+    """The part of a file that one map covers."""
+
+    offset: int
+    length: int
+    is_shared: bool  # stores into the map reach the file
+
+
+def _round_up(size: int, unit: int) -> int:
+    return (size + unit - 1) // unit * unit
 
 
 class _Mirror:
     """The real file behind the maps that one process has of one inode. It observes the inode."""
 
     def __init__(self, file: OpenFile, inode: Inode) -> None:
-        self._write = partial(file.system.write, file.node)
-        self.inode, self.kernel, self.process = inode, current_kernel(), current_process()
-        #: The offset and length of each map, and whether its stores reach the file.
-        self.spans: dict[int, tuple[int, int, bool]] = {}
+        self._write = partial(file.system.write, file.node)  # writes to the inode at an offset
+        self.inode = inode
+        self.kernel = current_kernel()
+        self.process = current_process()
+        #: The span of each open map, by the map's ``id``.
+        self.spans: dict[int, _Span] = {}
+        #: The open maps, by their ``id``.
         self.maps: weakref.WeakValueDictionary[int, MemoryMap] = weakref.WeakValueDictionary()
         with harness():
-            if memfd_create := getattr(os, "memfd_create", None):
-                self.file: Any = open(memfd_create("tercet-mmap"), "r+b", 0)  # noqa: SIM115
+            memfd_create = getattr(os, "memfd_create", None)
+            if memfd_create is not None:
+                self.file: Any = open(memfd_create("tercet-mmap"), "r+b", buffering=0)  # noqa: SIM115
             else:
                 self.file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
         self.extent = 0  # the size of the real file; it never shrinks, or an access could raise SIGBUS
-        self._is_collecting = False
+        self._is_collecting = False  # ``collect`` is writing to the inode, so ``changed`` must not copy back
         self.reload()
         inode.mirrors += (self,)
+        # When a process ends, it calls ``cut`` of each entry in ``sockets``.
         self._handle = self.process.next_handle()
         self.process.sockets[self._handle] = self
         self.kernel.cleanups.append(self.file.close)
 
     def reload(self) -> None:
-        """Copy the whole inode."""
+        """Copy the whole inode to the real file."""
         self.resized(self.inode.size)
         self.changed(0, bytes(self.inode.data))
 
     def changed(self, offset: int, data: bytes) -> None:
-        """Copy a write to the inode."""
+        """Apply a write to the real file. The inode calls this after each of its writes."""
         if not self._is_collecting:
             self.extent = max(self.extent, offset + len(data))
             self.file.seek(offset)
@@ -92,41 +120,59 @@ class _Mirror:
         self._check_maps()
 
     def _check_maps(self) -> None:
-        for key, one in self.maps.items():
-            offset, length, _ = self.spans[key]
-            one._is_cut_off = offset + length > -(-self.inode.size // mmap.PAGESIZE) * mmap.PAGESIZE
+        """Tell each map whether it has pages beyond the end of the file."""
+        for key, memory_map in self.maps.items():
+            span = self.spans[key]
+            end_of_last_page = _round_up(self.inode.size, mmap.PAGESIZE)
+            memory_map._is_cut_off = span.offset + span.length > end_of_last_page
 
     def collect(self, start: int, end: int) -> bool:
-        """Write the sectors of a range that maps have changed to the inode. Return whether there were any."""
-        if self._is_collecting:
+        """Copy to the inode what maps have stored in a range of bytes. Return whether there was anything."""
+        if self._is_collecting:  # reading the inode below flushes its mirrors
             return False
-        inode, changes = self.inode, 0
+        has_changed = False
+        sector_start = start - start % SECTOR
         self._is_collecting = True
         try:
-            for offset, length, is_shared in list(self.spans.values()):
-                stop = min(end, offset + length, inode.size) if is_shared else 0
-                for at in range(max(start - start % SECTOR, offset), stop, _COMPARED_BYTES):
-                    size = min(_COMPARED_BYTES, stop - at + -stop % SECTOR, inode.size - at)
-                    self.file.seek(at)
-                    if (new := self.file.read(size)) != (old := inode.read(at, size)):
-                        changes += 1
-                        for i in range(0, size, SECTOR):
-                            if (sector := new[i : i + SECTOR]) != old[i : i + SECTOR]:
-                                self._write(at + i, sector)
+            for span in list(self.spans.values()):
+                if not span.is_shared:
+                    continue
+                stop = min(end, span.offset + span.length, self.inode.size)
+                sector_stop = _round_up(stop, SECTOR)
+                for offset in range(max(sector_start, span.offset), stop, _COMPARED_BYTES):
+                    size = min(_COMPARED_BYTES, sector_stop - offset, self.inode.size - offset)
+                    if self._copy_changed_sectors(offset, size):
+                        has_changed = True
         finally:
             self._is_collecting = False
-        return changes > 0
+        return has_changed
+
+    def _copy_changed_sectors(self, offset: int, size: int) -> bool:
+        """Write to the inode the sectors in which the real file differs. Return whether there were any."""
+        self.file.seek(offset)
+        new = self.file.read(size)
+        old = self.inode.read(offset, size)
+        if new == old:
+            return False
+        for start in range(0, size, SECTOR):
+            sector = new[start : start + SECTOR]
+            if sector != old[start : start + SECTOR]:
+                self._write(offset + start, sector)
+        return True
 
     def flush(self, start: int, end: int) -> None:
-        """Collect the stores through buffers, before a range of the inode is used."""
+        """Copy to the inode what a program has stored through a map's buffer, before the range is used.
+
+        Such stores were no crash points, so the run's report lists them as trusted.
+        """
         if self.collect(start, end):
             self.kernel.trusted.add("stores through the buffer of an mmap")
 
     def remove(self, key: int) -> None:
         """Forget a map that was closed."""
         if self in self.inode.mirrors:
-            offset, length, _ = self.spans[key]
-            self.flush(offset, offset + length)
+            span = self.spans[key]
+            self.flush(span.offset, span.offset + span.length)
             del self.spans[key]
             self.maps.pop(key, None)
             if not self.spans:
@@ -136,18 +182,45 @@ class _Mirror:
         """End the mirror with its process. Stores by the ``finally`` blocks of a dead program are lost."""
         if self in self.inode.mirrors:
             self.flush(0, self.inode.size)
-            self.inode.mirrors = tuple(one for one in self.inode.mirrors if one is not self)
+            self.inode.mirrors = tuple(mirror for mirror in self.inode.mirrors if mirror is not self)
             self.process.sockets.pop(self._handle, None)
             self.file.close()
 
 
 def _mirror_of(file: OpenFile, inode: Inode, is_shared: bool) -> _Mirror:
+    """Return the calling process's mirror of an inode for a new map, and create it if necessary."""
     process = current_process()
-    mirrors: list[Any] = list(inode.mirrors)
-    for other in mirrors:
-        if other.process is not process and (is_shared or any(span[2] for span in other.spans.values())):
+    mirrors: tuple[Any, ...] = inode.mirrors
+    own_mirror: _Mirror | None = None
+    for mirror in mirrors:
+        if mirror.process is process:
+            own_mirror = mirror
+        elif is_shared or any(span.is_shared for span in mirror.spans.values()):
             refuse("mmap.mmap", "processes cannot share memory; another one has mapped this file")
-    return next((one for one in mirrors if one.process is process), None) or _Mirror(file, inode)
+    return own_mirror or _Mirror(file, inode)
+
+
+def _is_shared_and_writable(arguments: dict[str, Any]) -> bool:
+    """Return whether stores reach the file, given the arguments of ``mmap.mmap`` by name."""
+    access = arguments.get("access", mmap.ACCESS_DEFAULT)
+    if access != mmap.ACCESS_DEFAULT:
+        return bool(access == mmap.ACCESS_WRITE)
+    flags = arguments.get("flags", _MAP_SHARED)
+    protection = arguments.get("prot", _PROT_WRITE)
+    return bool(flags & _MAP_SHARED and protection & _PROT_WRITE)
+
+
+def _length_of_map(length: int, offset: int, file_size: int) -> int:
+    """Check a new map against the file's size, and return its length. A length of 0 means up to the end."""
+    if index(length) < 0 or index(offset) < 0:
+        return length  # the real constructor raises the error
+    if not length and not file_size:
+        raise ValueError("cannot mmap an empty file")
+    if not length and offset >= file_size:
+        raise ValueError("mmap offset is greater than file size")
+    if offset + length > file_size:
+        raise ValueError("mmap length is greater than file size")
+    return length or file_size - offset
 
 
 class _MapType(type):
@@ -163,43 +236,39 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
     _mirror: _Mirror | None = None
     _is_shared = False  # stores reach the file
     _is_cut_off = False  # the file ends before the last page
-    _file: OpenFile
-    _offset: int
+    _file: OpenFile  # the mapped file, if there is a mirror
+    _offset: int  # at which the map starts in that file
 
     def __new__(cls, fileno: int, length: int, *args: Any, **options: Any) -> Any:
         is_simulated = Kernel.current is not None and is_guarded_thread()
-        given = dict(zip(("flags", "prot", "access", "offset"), args, strict=False)) | options
-        access, offset = given.get("access", mmap.ACCESS_DEFAULT), given.get("offset", 0)
-        is_shared = access == mmap.ACCESS_WRITE or bool(
-            access == mmap.ACCESS_DEFAULT
-            and given.get("flags", _MAP_SHARED) & _MAP_SHARED
-            and given.get("prot", _PROT_WRITE) & _PROT_WRITE
-        )
-        if not is_simulated or index(fileno) < FIRST_DESCRIPTOR:
-            with harness() if is_simulated else nullcontext():
+        arguments = dict(zip(("flags", "prot", "access", "offset"), args, strict=False)) | options
+        is_shared = _is_shared_and_writable(arguments)
+        if not is_simulated:
+            return _RealMap.__new__(cls, fileno, length, *args, **options)
+        if index(fileno) < FIRST_DESCRIPTOR:  # a real file, or -1 for an anonymous map
+            with harness():
                 real = _RealMap.__new__(cls, fileno, length, *args, **options)
-            if is_simulated and is_shared and fileno >= 0:
+            if is_shared and fileno >= 0:
                 real.close()
                 refuse_real("mmap.mmap", fileno)
             return real
+
         file = find(fileno)
-        if not isinstance(file, OpenFile) or (inode := file.inode) is None:
+        if not isinstance(file, OpenFile) or file.inode is None:
             raise os_error(errno.ENODEV if length else errno.EINVAL)
-        if index(length) >= 0 and index(offset) >= 0:
-            if not length and not inode.size:
-                raise ValueError("cannot mmap an empty file")
-            if not length and offset >= inode.size:
-                raise ValueError("mmap offset is greater than file size")
-            if offset + length > inode.size:
-                raise ValueError("mmap length is greater than file size")
-            length = length or inode.size - offset
+        offset = arguments.get("offset", 0)
+        length = _length_of_map(length, offset, file.inode.size)
         if file.flags & _ACCESS_MODE == os.O_WRONLY or (is_shared and not file.flags & os.O_RDWR):
             raise os_error(errno.EACCES)
-        mirror = _mirror_of(file, inode, is_shared)
+        mirror = _mirror_of(file, file.inode, is_shared)
         with harness():
             self = _RealMap.__new__(cls, mirror.file.fileno(), length, *args, **options)
-        self._mirror, self._file, self._offset, self._is_shared = mirror, file, offset, is_shared
-        mirror.spans[id(self)], mirror.maps[id(self)] = (offset, length, is_shared), self
+        self._mirror = mirror
+        self._file = file
+        self._offset = offset
+        self._is_shared = is_shared
+        mirror.spans[id(self)] = _Span(offset, length, is_shared)
+        mirror.maps[id(self)] = self
         return self
 
     def __del__(self) -> None:
@@ -224,30 +293,41 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
         if mirror is None or mirror.kernel is not Kernel.current or not is_guarded_thread():
             return None
         system_call()
-        return mirror if mirror in mirror.inode.mirrors and not self.closed else None
+        if mirror not in mirror.inode.mirrors or self.closed:  # another thread can run in ``system_call``
+            return None
+        return mirror
 
     def size(self) -> Any:
         size = _RealMap.size(self)
         return size if self._mirror is None else self._mirror.inode.size
 
     def flush(self, offset: int = 0, size: int | None = None, /) -> None:
-        _RealMap.flush(self, offset, *(() if size is None else (size,)))  # checks the arguments
-        if (mirror := self._begin_call()) is not None and self._is_shared:
-            if self._offset + offset or (len(self) if size is None else size) < mirror.inode.size:
-                mirror.kernel.trusted.add("mmap.flush of a part of a file, which synced all of it")
-            self._file.sync()
+        # The real method checks the arguments.
+        if size is None:
+            _RealMap.flush(self, offset)
+        else:
+            _RealMap.flush(self, offset, size)
+        mirror = self._begin_call()
+        if mirror is None or not self._is_shared:
+            return
+        if size is None:
+            size = len(self)
+        covers_file = self._offset + offset == 0 and size >= mirror.inode.size
+        if not covers_file:
+            mirror.kernel.trusted.add("mmap.flush of a part of a file, which synced all of it")
+        self._file.sync()
 
     def resize(self, newsize: int, /) -> None:
         if (mirror := self._begin_call()) is None:
             _RealMap.resize(self, newsize)
             return
         mirror.flush(0, mirror.inode.size)
-        old = len(self)
+        old_length = len(self)
         self._remap(mirror, newsize)
         try:
             self._file.truncate(self._offset + newsize)
         except OSError:
-            self._remap(mirror, old)
+            self._remap(mirror, old_length)
             raise
 
     def _remap(self, mirror: _Mirror, length: int) -> None:
@@ -255,27 +335,37 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
         try:
             _RealMap.resize(self, length)
         finally:
-            mirror.spans[id(self)] = (self._offset, len(self), self._is_shared)
+            mirror.spans[id(self)] = _Span(self._offset, len(self), self._is_shared)
             mirror.extent = max(mirror.extent, self._offset + len(self))
             mirror.reload()
 
 
-def _stored_range(self: MemoryMap, name: str, args: tuple[Any, ...]) -> tuple[int, int]:
-    """Return the range of the map that a method has just changed."""
+def _stored_range(memory_map: MemoryMap, name: str, args: tuple[Any, ...]) -> tuple[int, int]:
+    """Return the start and end of the bytes that the method ``name`` has just changed, given its ``args``."""
     if name == "__setitem__":
-        span = range(len(self))[args[0]]
-        ends = (span, span) if isinstance(span, int) else (span[0], span[-1]) if span else (0, -1)
+        positions = range(len(memory_map))[args[0]]  # resolves negative indexes and slices
+        if isinstance(positions, int):
+            return positions, positions + 1
+        if not positions:  # an empty slice changes nothing, so any short range will do
+            return -1, 1
+        ends = (positions[0], positions[-1])  # a slice can run backward
         return min(ends), max(ends) + 1
     if name == "move":
-        return args[0], args[0] + args[2]
-    return self.tell() - (memoryview(args[0]).nbytes if name == "write" else 1), self.tell()
+        destination, _, count = args
+        return destination, destination + count
+    count = memoryview(args[0]).nbytes if name == "write" else 1
+    return memory_map.tell() - count, memory_map.tell()
 
 
 def _accessor(name: str) -> Any:
-    inherited, stores = getattr(_RealMap, name), name in ("__setitem__", "move", "write", "write_byte")
+    """Return the stand-in for a method that accesses a map. A store into a shared map is a system call."""
+    inherited = getattr(_RealMap, name)
+    stores = name in _STORING_ACCESSORS
 
     def method(self: MemoryMap, *args: Any) -> Any:
-        mirror = self._begin_call() if stores and self._is_shared else None
+        mirror = None
+        if stores and self._is_shared:
+            mirror = self._begin_call()
         if self._is_cut_off and not self.closed:
             refuse("mmap", "the file has become shorter than its map, so Linux can send SIGBUS")
         if mirror is None:

@@ -31,14 +31,30 @@ from .paths import (
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
-    "access", "chmod", "chown", "drop_privileges", "getxattr", "limit", "listxattr", "look_up", "removexattr",
-    "set_times", "set_umask", "setxattr", "space", "status",
-]  # fmt: skip
+    "access",
+    "chmod",
+    "chown",
+    "drop_privileges",
+    "getxattr",
+    "limit",
+    "listxattr",
+    "look_up",
+    "removexattr",
+    "set_times",
+    "set_umask",
+    "setxattr",
+    "space",
+    "status",
+]
 
-_BLOCK: Final = 4096
+_BLOCK: Final = 4096  # in bytes
+_STAT_BLOCK: Final = 512  # the unit of ``st_blocks``, in bytes
+_UNCHANGED_ID: Final = -1  # as an argument of ``chown``
 _REPORTED_CAPACITY: Final = 1 << 40  # in bytes, of a disk that has no limit
 _NULL_DEVICE: Final = 0x103
-_XATTR_CREATE, _XATTR_REPLACE, _XATTR_SIZE_MAX = 1, 2, 65_536
+_XATTR_CREATE = 1
+_XATTR_REPLACE = 2
+_XATTR_SIZE_MAX = 65_536
 _NO_ATTRIBUTE: Final = errno.ENODATA
 _LIMITS: Final = {"PC_NAME_MAX": NAME_MAX, "PC_PATH_MAX": PATH_MAX, "PC_PIPE_BUF": 4096}
 
@@ -54,27 +70,33 @@ def look_up(path: Any, dir_fd: int | None = None, follow: bool = True) -> Node:
 def status(path: Any, *, dir_fd: int | None = None, follow_symlinks: bool = True) -> os.stat_result:
     """Stand in for ``os.stat``, ``os.fstat`` and ``os.lstat``."""
     if isinstance(path, int) and not isinstance(current_kernel().find(path), NodeDescription):
+        # A pipe or socket is not in the file system, so a temporary node describes it.
         system_call()
         system = current_file_system()
         kind = current_kernel().find(path).file_type
-        mode = kind | (0o777 if kind == stat.S_IFSOCK else 0o600)
-        node = Node(path, 0, Attributes(mode, system.uid, system.gid), system.now())
+        permissions = 0o777 if kind == stat.S_IFSOCK else 0o600
+        attributes = Attributes(kind | permissions, system.uid, system.gid)
+        node = Node(number=path, device=0, attributes=attributes, now=system.now())
         node.links = 1
     else:
         with naming(path):
             node = look_up(path, dir_fd, follow_symlinks)
     mode, uid, gid, _ = node.attributes
     size = _BLOCK if node.kind == stat.S_IFDIR else node.contents.size
-    more: dict[str, float] = {
+    blocks = 0 if node.kind == stat.S_IFLNK else (size + _BLOCK - 1) // _BLOCK
+    # ``stat_result`` is a tuple with times in whole seconds. It has these further fields only by name.
+    named_fields: dict[str, float] = {
         "st_blksize": _BLOCK,
-        "st_blocks": 0 if node.kind == stat.S_IFLNK else -(-size // _BLOCK) * (_BLOCK // 512),
+        "st_blocks": blocks * _BLOCK // _STAT_BLOCK,
         "st_rdev": _NULL_DEVICE if node.kind == stat.S_IFCHR else 0,
     }
     times = {"st_atime": node.accessed, "st_mtime": node.modified, "st_ctime": node.changed}
     for name, ns in times.items():
-        more[name], more[f"{name}_ns"] = ns // SECOND + ns % SECOND * 1e-9, ns
+        named_fields[name] = ns // SECOND + (ns % SECOND) * 1e-9  # rounded as CPython does
+        named_fields[f"{name}_ns"] = ns
     seconds = [ns // SECOND for ns in times.values()]
-    return os.stat_result((mode, node.number, node.device, node.links, uid, gid, size, *seconds), more)
+    fields = (mode, node.number, node.device, node.links, uid, gid, size, *seconds)
+    return os.stat_result(fields, named_fields)
 
 
 def access(
@@ -90,22 +112,40 @@ def access(
         node = look_up(parse(path), dir_fd, follow_symlinks)
     except OSError:
         return False
-    return not mode & ~0o7 and is_permitted(current_file_system(), node, mode)
+    if mode & ~(os.R_OK | os.W_OK | os.X_OK):
+        return False
+    return is_permitted(current_file_system(), node, mode)
 
 
 def space(path: Any) -> os.statvfs_result:
     """Stand in for ``os.statvfs`` and ``os.fstatvfs``. A block has one byte."""
-    device, disk = status(path).st_dev, current_file_system().disk
+    device = status(path).st_dev
+    disk = current_file_system().disk
     capacity = _REPORTED_CAPACITY if disk.capacity is None else disk.capacity
-    total, free = capacity + _BLOCK, max(capacity - disk.used(), 0)  # the root directory takes space, too
-    return os.statvfs_result((1, 1, total, free, free, *[_REPORTED_CAPACITY] * 3, 0, NAME_MAX, device))
+    total = capacity + _BLOCK  # the root directory takes space, too
+    free = max(capacity - disk.used(), 0)
+    return os.statvfs_result(
+        (
+            1,  # f_bsize
+            1,  # f_frsize
+            total,  # f_blocks
+            free,  # f_bfree
+            free,  # f_bavail
+            _REPORTED_CAPACITY,  # f_files: the number of inodes has no limit
+            _REPORTED_CAPACITY,  # f_ffree
+            _REPORTED_CAPACITY,  # f_favail
+            0,  # f_flag
+            NAME_MAX,  # f_namemax
+            device,  # f_fsid
+        )
+    )
 
 
 def limit(path: Any, name: str | int) -> int:
     """Stand in for ``os.pathconf`` and ``os.fpathconf``."""
-    status(path)
-    for known, value in _LIMITS.items():
-        if name in (known, os.pathconf_names[known]):
+    status(path)  # raises if the path does not exist
+    for limit_name, value in _LIMITS.items():
+        if name in (limit_name, os.pathconf_names[limit_name]):
             return value
     refuse(f"os.pathconf({name!r})", f"only {', '.join(_LIMITS)} are simulated")
 
@@ -113,31 +153,42 @@ def limit(path: Any, name: str | int) -> int:
 def set_umask(mask: int, /) -> int:
     """Stand in for ``os.umask``."""
     state = current_kernel().state()
-    previous, state.umask = state.umask, operator.index(mask) & 0o777
+    previous = state.umask
+    state.umask = operator.index(mask) & 0o777
     return previous
 
 
 def _begin_change(path: Any, dir_fd: int | None, follow: bool) -> tuple[FileSystem, Node]:
+    """Begin a system call, and return the caller's file system and the node of a path or descriptor."""
     system_call()
     return current_file_system(), find_node(path, dir_fd, follow)
 
 
 def _is_owner(system: FileSystem, node: Node) -> bool:
+    """Return whether the user has an owner's rights. Root has them, and so has any user for a real file."""
     return system.uid in (0, node.attributes.uid) or node.real is not None
 
 
 def _change(system: FileSystem, node: Node, call: str, **fields: Any) -> None:
+    """Replace these fields of the node's ``Attributes``. ``call`` names the crash point before the change."""
     report_io("write", call, node.path)
     system.set_attributes(node, node.attributes._replace(**fields))
 
 
 def _unprivileged(mode: int) -> int:
-    return mode & ~stat.S_ISUID & ~(stat.S_ISGID if mode & stat.S_IXGRP else 0)
+    """Return a mode without the bits that let a program run as the file's user or group."""
+    mode &= ~stat.S_ISUID
+    if mode & stat.S_IXGRP:  # otherwise, the set-group-ID bit grants no privilege
+        mode &= ~stat.S_ISGID
+    return mode
 
 
 def drop_privileges(system: FileSystem, node: Node) -> None:
     """Clear the set-user-ID and set-group-ID bits of a file that an ordinary user is about to change."""
-    if system.uid and (mode := _unprivileged(node.attributes.mode)) != node.attributes.mode:
+    if system.uid == 0:
+        return
+    mode = _unprivileged(node.attributes.mode)
+    if mode != node.attributes.mode:
         system.set_attributes(node, node.attributes._replace(mode=mode))
 
 
@@ -153,10 +204,11 @@ def chmod(path: Any, mode: int, *, dir_fd: int | None = None, follow_symlinks: b
     _change(system, node, "chmod", mode=node.kind | mode)
 
 
-def _identifier(value: int, unchanged: int) -> int:
-    if not -1 <= operator.index(value) < 0xFFFF_FFFF:
+def _identifier(value: int, current: int) -> int:
+    """Return the user or group ID that results from an argument of ``chown``."""
+    if not _UNCHANGED_ID <= operator.index(value) < 0xFFFF_FFFF:
         raise OverflowError("the user or group ID is out of range")
-    return unchanged if value == -1 else operator.index(value)
+    return current if value == _UNCHANGED_ID else operator.index(value)
 
 
 def chown(path: Any, uid: int, gid: int, *, dir_fd: int | None = None, follow_symlinks: bool = True) -> None:
@@ -164,15 +216,20 @@ def chown(path: Any, uid: int, gid: int, *, dir_fd: int | None = None, follow_sy
     with naming(path):
         system, node = _begin_change(path, dir_fd, follow_symlinks)
         mode, old_uid, old_gid, _ = node.attributes
-        new_uid, new_gid = _identifier(uid, old_uid), _identifier(gid, old_gid)
-        is_allowed = _is_owner(system, node) and new_uid == old_uid and new_gid in {old_gid, *system.groups}
-        if system.uid and (uid, gid) != (-1, -1) and not is_allowed:
-            raise os_error(errno.EPERM)
-    mode = mode if node.kind == stat.S_IFDIR else _unprivileged(mode)
+        new_uid = _identifier(uid, old_uid)
+        new_gid = _identifier(gid, old_gid)
+        if system.uid != 0 and (uid, gid) != (_UNCHANGED_ID, _UNCHANGED_ID):
+            # Other users than root can only give their own files to one of their own groups.
+            is_own_group = new_gid == old_gid or new_gid in system.groups
+            if not _is_owner(system, node) or new_uid != old_uid or not is_own_group:
+                raise os_error(errno.EPERM)
+    if node.kind != stat.S_IFDIR:
+        mode = _unprivileged(mode)
     _change(system, node, "chown", mode=mode, uid=new_uid, gid=new_gid)
 
 
 def _nanoseconds(seconds: Any) -> int:
+    """Convert an integer or a float to ns, rounding down as ``os.utime`` does."""
     if not isinstance(seconds, float):
         return operator.index(seconds) * SECOND
     fraction, whole = math.modf(seconds)
@@ -183,31 +240,57 @@ def set_times(
     path: Any, times: Any = None, *, ns: Any = None, dir_fd: int | None = None, follow_symlinks: bool = True
 ) -> None:
     """Stand in for ``os.utime``."""
-    if times is not None and ns is not None:
-        raise ValueError("utime: you may specify either 'times' or 'ns' but not both")
-    given = ns if times is None else times
-    if given is not None and (type(given) is not tuple or len(given) != 2):
-        raise TypeError(f"utime: {'ns' if times is None else 'times'!r} must be a tuple of two numbers")
-    wanted = given and tuple(map(operator.index if times is None else _nanoseconds, given))
-    with naming(path) if sys.version_info >= (3, 13) else naming():
+    new_times = _parse_times(times, ns)
+    named_paths = [path] if sys.version_info >= (3, 13) else []  # earlier errors have no file name
+    with naming(*named_paths):
         system, node = _begin_change(path, dir_fd, follow_symlinks)
-        if not _is_owner(system, node):
-            if wanted:
+        if not _is_owner(system, node):  # another user can only set the current time
+            if new_times is not None:
                 raise os_error(errno.EPERM)
             require(system, node, os.W_OK)
     report_io("write", "utime", node.path)
     node.changed = system.now()
-    node.accessed, node.modified = wanted or (node.changed, node.changed)
+    if new_times is None:
+        node.accessed = node.modified = node.changed
+    else:
+        node.accessed, node.modified = new_times
+
+
+def _parse_times(times: Any, ns: Any) -> tuple[int, int] | None:
+    """Return the access and modification time in ns from the arguments of ``os.utime``, or None for now."""
+    if times is not None and ns is not None:
+        raise ValueError("utime: you may specify either 'times' or 'ns' but not both")
+    if times is not None:
+        accessed, modified = _require_pair("times", times)
+        return _nanoseconds(accessed), _nanoseconds(modified)
+    if ns is not None:
+        accessed, modified = _require_pair("ns", ns)
+        return operator.index(accessed), operator.index(modified)
+    return None
+
+
+def _require_pair(parameter: str, value: Any) -> tuple[Any, Any]:
+    if type(value) is not tuple or len(value) != 2:
+        raise TypeError(f"utime: {parameter!r} must be a tuple of two numbers")
+    return value
 
 
 def _extended(path: Any, name: str, follow: bool, wanted: int) -> tuple[FileSystem, Node, dict[str, bytes]]:
-    """Begin a call on an extended attribute. The file system has the namespaces user and trusted."""
+    """Begin a call on the extended attribute ``name``, for which the caller needs the ``wanted`` permissions.
+
+    Return the file system, the node, and a copy of all its extended attributes. The file system has the
+    namespaces "user" and "trusted".
+    """
     system, node = _begin_change(path, None, follow)
     if not 0 < len(os.fsencode(name)) <= NAME_MAX:
         raise os_error(errno.ERANGE)
     if not name.startswith(("user.", "trusted.")):
         raise os_error(errno.ENOTSUP)
-    if node.kind not in (stat.S_IFREG, stat.S_IFDIR) if name.startswith("user.") else system.uid != 0:
+    if name.startswith("user."):
+        is_available = node.kind in (stat.S_IFREG, stat.S_IFDIR)
+    else:
+        is_available = system.uid == 0
+    if not is_available:
         raise os_error(errno.EPERM if wanted == os.W_OK else _NO_ATTRIBUTE)
     require(system, node, wanted)
     if name in ("user.", "trusted."):
@@ -218,7 +301,8 @@ def _extended(path: Any, name: str, follow: bool, wanted: int) -> tuple[FileSyst
 def getxattr(path: Any, attribute: Any, *, follow_symlinks: bool = True) -> bytes:
     """Stand in for ``os.getxattr``."""
     with naming(path):
-        values = _extended(path, name := parse(attribute), follow_symlinks, os.R_OK)[2]
+        name = parse(attribute)
+        _, _, values = _extended(path, name, follow_symlinks, os.R_OK)
         if name not in values:
             raise os_error(_NO_ATTRIBUTE)
     return values[name]
@@ -226,26 +310,33 @@ def getxattr(path: Any, attribute: Any, *, follow_symlinks: bool = True) -> byte
 
 def setxattr(path: Any, attribute: Any, value: Any, flags: int = 0, *, follow_symlinks: bool = True) -> None:
     """Stand in for ``os.setxattr``."""
-    name, data = parse(attribute), bytes(memoryview(value))
+    name = parse(attribute)
+    data = bytes(memoryview(value))
     with naming(path):
         system, node, values = _extended(path, name, follow_symlinks, os.W_OK)
         if len(data) > _XATTR_SIZE_MAX:
             raise os_error(errno.E2BIG)
-        if flags & (_XATTR_CREATE if name in values else _XATTR_REPLACE):
-            raise os_error(errno.EEXIST if name in values else _NO_ATTRIBUTE)
-    _change(system, node, "setxattr", extended=tuple((values | {name: data}).items()))
+        if flags & _XATTR_CREATE and name in values:
+            raise os_error(errno.EEXIST)
+        if flags & _XATTR_REPLACE and name not in values:
+            raise os_error(_NO_ATTRIBUTE)
+    values[name] = data
+    _change(system, node, "setxattr", extended=tuple(values.items()))
 
 
 def removexattr(path: Any, attribute: Any, *, follow_symlinks: bool = True) -> None:
     """Stand in for ``os.removexattr``."""
     with naming(path):
-        system, node, values = _extended(path, name := parse(attribute), follow_symlinks, os.W_OK)
-        if values.pop(name, None) is None:
+        name = parse(attribute)
+        system, node, values = _extended(path, name, follow_symlinks, os.W_OK)
+        if name not in values:
             raise os_error(_NO_ATTRIBUTE)
+    del values[name]
     _change(system, node, "removexattr", extended=tuple(values.items()))
 
 
 def listxattr(path: Any = None, *, follow_symlinks: bool = True) -> list[str]:
     """Stand in for ``os.listxattr``."""
     with naming(path):
-        return list(dict(look_up("." if path is None else path, None, follow_symlinks).attributes.extended))
+        node = look_up("." if path is None else path, follow=follow_symlinks)
+    return [name for name, _ in node.attributes.extended]

@@ -19,13 +19,27 @@ from ..nodes import Directory, Node
 from .file_system import HOME, FileSystem
 
 __all__ = [
-    "NAME_MAX", "PATH_MAX", "NodeDescription", "Place", "Resolver", "current_file_system", "find_node",
-    "is_permitted", "naming", "parse", "real_file", "real_node", "require", "working_directory",
-]  # fmt: skip
+    "NAME_MAX",
+    "PATH_MAX",
+    "NodeDescription",
+    "Place",
+    "Resolver",
+    "current_file_system",
+    "find_node",
+    "is_permitted",
+    "naming",
+    "parse",
+    "real_file",
+    "real_node",
+    "require",
+    "working_directory",
+]
 
-#: The longest name, and the size of the longest path with its final NUL, in bytes.
-NAME_MAX, PATH_MAX = 255, 4096
-_MAX_LINKS: Final = 40
+NAME_MAX: Final = 255  # the longest name, in bytes
+PATH_MAX: Final = 4096  # the longest path with its final NUL, in bytes
+_MAX_LINKS: Final = 40  # how many symbolic links the resolution of one path may follow
+_CHARACTER_BYTES_MAX: Final = 4  # in UTF-8; a short string needs no encoding to check its length
+_EXECUTE_BITS: Final = stat.S_IXUSR | stat.S_IXGRP | stat.S_IXOTH
 
 
 class NodeDescription(Description):
@@ -35,7 +49,7 @@ class NodeDescription(Description):
 
 
 def current_file_system() -> FileSystem:
-    """Return the file system of the caller's host."""
+    """Return the file system of the caller's host. The first call on a host creates it."""
     machine = machine_of(current_process())
     mounted = machine.disk.mounted
     if isinstance(mounted, FileSystem):
@@ -48,9 +62,12 @@ def current_file_system() -> FileSystem:
 
 
 def _open_nodes(kernel: Kernel, machine: SimMachine) -> Iterator[Node]:
-    for one in kernel.descriptors.values():
-        if isinstance(one, NodeDescription) and one.process.host is machine and one.process.alive:
-            yield one.node
+    """Yield the nodes that the live processes of a host have open, once per descriptor."""
+    for description in kernel.descriptors.values():
+        if isinstance(description, NodeDescription):
+            process = description.process
+            if process.host is machine and process.alive:
+                yield description.node
 
 
 def working_directory() -> Directory:
@@ -59,7 +76,7 @@ def working_directory() -> Directory:
 
 
 class naming:
-    """Adds the caller's one or two paths to an ``OSError`` that the body raises."""
+    """A context manager that sets ``filename`` and ``filename2`` of an ``OSError`` to the given paths."""
 
     def __init__(self, *paths: Any) -> None:
         self._paths = paths
@@ -75,7 +92,10 @@ class naming:
 
 def parse(path: Any) -> str:
     """Return a path as a string. Raise ``TypeError`` or ``ValueError`` as the functions of ``os`` do."""
-    text = path if type(path) is str and path.isascii() else os.fsdecode(os.fsencode(path))
+    if type(path) is str and path.isascii():  # the fast path
+        text = path
+    else:
+        text = os.fsdecode(os.fsencode(path))
     if "\0" in text:
         raise ValueError("embedded null byte")
     return text
@@ -85,8 +105,16 @@ def is_permitted(system: FileSystem, node: Node, wanted: int) -> bool:
     """Return whether the user has the ``wanted`` permissions, a sum of ``os.R_OK``, ``W_OK`` and ``X_OK``."""
     mode, uid, gid, _ = node.attributes
     if system.uid == 0 or node.real is not None:
-        return not wanted & os.X_OK or node.kind == stat.S_IFDIR or bool(mode & 0o111)
-    granted = mode >> 6 if uid == system.uid else mode >> 3 if gid in system.groups else mode
+        # Everything is permitted, except to execute a file that has no execute bit.
+        if wanted & os.X_OK and node.kind != stat.S_IFDIR:
+            return bool(mode & _EXECUTE_BITS)
+        return True
+    if uid == system.uid:
+        granted = (mode & stat.S_IRWXU) >> 6
+    elif gid in system.groups:
+        granted = (mode & stat.S_IRWXG) >> 3
+    else:
+        granted = mode & stat.S_IRWXO
     return granted & wanted == wanted
 
 
@@ -97,11 +125,14 @@ def require(system: FileSystem, node: Node, wanted: int) -> None:
 
 
 class Place(NamedTuple):
-    """The last component of a path, in its directory. ``name`` is "" for the root."""
+    """A path that is resolved up to its last component: a directory, and a name that need not exist in it.
+
+    ``name`` is "" for the path "/".
+    """
 
     directory: Directory
     name: str
-    has_slash: bool  # the path ends with one
+    has_slash: bool  # the path ends with a slash, so it must name a directory
 
     @property
     def is_entry(self) -> bool:
@@ -115,11 +146,16 @@ class Place(NamedTuple):
 
     def get(self) -> Node | None:
         """Return the node at this place, or None."""
+        directory = self.directory
         if not self.is_entry:
-            return (self.directory.parent if self.name == ".." else None) or self.directory
-        if self.directory.links and len(self.name) > NAME_MAX // 4 and len(os.fsencode(self.name)) > NAME_MAX:
-            raise os_error(errno.ENAMETOOLONG)
-        return self.directory.get(self.name)
+            if self.name == ".." and directory.parent is not None:
+                return directory.parent
+            return directory  # the root is its own parent
+        # In a directory that has been removed, Linux reports a long name as missing.
+        if directory.links and len(self.name) > NAME_MAX // _CHARACTER_BYTES_MAX:
+            if len(os.fsencode(self.name)) > NAME_MAX:
+                raise os_error(errno.ENAMETOOLONG)
+        return directory.get(self.name)
 
 
 class Resolver:
@@ -127,13 +163,13 @@ class Resolver:
 
     def __init__(self, system: FileSystem) -> None:
         self._system = system
-        self._links = 0
+        self._links = 0  # how many symbolic links it has followed
 
     def place(self, path: str, dir_fd: int | None) -> Place:
-        """Resolve all components but the last."""
+        """Resolve all components but the last. A relative path starts at ``dir_fd``, if that is given."""
         if not path:
             raise os_error(errno.ENOENT)
-        if len(path) >= PATH_MAX // 4 and len(os.fsencode(path)) >= PATH_MAX:
+        if len(path) >= PATH_MAX // _CHARACTER_BYTES_MAX and len(os.fsencode(path)) >= PATH_MAX:
             raise os_error(errno.ENAMETOOLONG)
         if dir_fd is None or path[0] == "/":
             return self._walk(working_directory(), path)
@@ -143,17 +179,19 @@ class Resolver:
         return self._walk(opened.node, path)
 
     def _walk(self, directory: Directory, path: str) -> Place:
+        """Resolve all components but the last. A relative path starts at ``directory``."""
         if path[0] == "/":
             directory = self._system.root
-        *parents, last = [name for name in path.split("/") if name] or [""]
-        for name in parents:
+        components = [name for name in path.split("/") if name]
+        last = components.pop() if components else ""
+        for name in components:
             require(self._system, directory, os.X_OK)
-            found = self.node(Place(directory, name, True), follow=True)
-            assert isinstance(found, Directory)
-            directory = found
+            child = self.node(Place(directory, name, has_slash=True), follow=True)
+            assert isinstance(child, Directory)
+            directory = child
         if last:
             require(self._system, directory, os.X_OK)
-        return Place(directory, last, path[-1] == "/")
+        return Place(directory, last, has_slash=path[-1] == "/")
 
     def through(self, place: Place, link: Node) -> Place:
         """Return the place to which the symbolic link at ``place`` points."""
@@ -165,8 +203,10 @@ class Resolver:
 
     def node(self, place: Place, *, follow: bool) -> Node:
         """Return the node at a place. ``follow`` tells whether to follow a symbolic link there."""
-        while (node := place.get()) is not None and node.kind == stat.S_IFLNK and (follow or place.has_slash):
+        node = place.get()
+        while node is not None and node.kind == stat.S_IFLNK and (follow or place.has_slash):
             place = self.through(place, node)
+            node = place.get()
         if node is None:
             raise os_error(errno.ENOENT)
         if place.has_slash and node.kind != stat.S_IFDIR:
@@ -179,23 +219,29 @@ def find_node(path: Any, dir_fd: int | None = None, follow: bool = True) -> Node
     if isinstance(path, int):
         if dir_fd is not None or not follow:
             raise ValueError("a descriptor cannot be combined with dir_fd or follow_symlinks")
-        if not isinstance(opened := current_kernel().find(path), NodeDescription):
+        opened = current_kernel().find(path)
+        if not isinstance(opened, NodeDescription):
             raise os_error(errno.EINVAL)
         return opened.node
     resolver = Resolver(current_file_system())
-    return resolver.node(resolver.place(parse(path), dir_fd), follow=follow)
+    place = resolver.place(parse(path), dir_fd)
+    return resolver.node(place, follow=follow)
 
 
 def real_node(path: Any, dir_fd: int | None = None, follow: bool = True) -> Node | None:
     """Return the node of a real file or directory, or None for any other path.
 
-    Reading those is not a system call. Libraries cache such reads, and so make them only in the first run.
+    Reading a real file does not count as a system call. Libraries cache such reads, so only the first run in
+    an interpreter would make the call, and runs would differ.
     """
     if isinstance(path, int):
         return None
     text = parse(path)
-    is_at_home = text.startswith(f"{HOME}/") if text[:1] == "/" else working_directory().real is None
-    if is_at_home and dir_fd is None:
+    if text[:1] == "/":
+        is_in_simulated_directory = text.startswith(f"{HOME}/")
+    else:
+        is_in_simulated_directory = working_directory().real is None
+    if is_in_simulated_directory and dir_fd is None:  # the common case needs no lookup
         return None
     try:
         node = find_node(text, dir_fd, follow)

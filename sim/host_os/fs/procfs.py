@@ -30,6 +30,7 @@ _TICKS_PER_SECOND: Final = 100
 _BOOT_TIME: Final = 1_699_999_000  # in seconds since 1970, before every run
 _STAT_FIELDS: Final = 52
 _DEVICE: Final = 22
+_NAME_CHARACTERS: Final = 15  # Linux truncates the name of a process
 
 
 class _Link(NamedTuple):
@@ -65,33 +66,38 @@ class ProcDirectory(Directory):
         return list(self._contents())
 
     def _contents(self) -> Mapping[str, _Content]:
+        """Generate the entries of this directory, as the calling process sees them."""
         caller = current_process()
         processes = {str(process.pid): process for process in (*caller.host.children, caller)}
-        if self.path != "/proc":
-            return _files_of_process(processes[self.name]) if self.name in processes else {}
-        directories: dict[str, _Content] = {pid: {} for pid in processes}
-        return {**_files_of_host(caller), "self": _Link(str(caller.pid)), **directories}
+        if self.path == "/proc":
+            directories: dict[str, _Content] = {pid: {} for pid in processes}
+            return {**_files_of_host(caller), "self": _Link(str(caller.pid)), **directories}
+        if self.name in processes:
+            return _files_of_process(processes[self.name])
+        return {}  # the process has ended
 
 
 def _files_of_host(caller: Process) -> dict[str, str]:
+    """Return the text of each file directly in ``/proc``, by name."""
     uptime = machine_of(caller).clock.wall_ns() / SECOND - _BOOT_TIME
-    idle = max(round(uptime * _TICKS_PER_SECOND), 0)
-    times = [f"cpu  0 0 0 {idle * CPU_COUNT} 0 0 0 0 0 0"]
-    times += [f"cpu{number} 0 0 0 {idle} 0 0 0 0 0 0" for number in range(CPU_COUNT)]
+    idle_ticks = max(round(uptime * _TICKS_PER_SECOND), 0)
+    cpu_lines = [f"cpu  0 0 0 {idle_ticks * CPU_COUNT} 0 0 0 0 0 0"]
+    cpu_lines += [f"cpu{number} 0 0 0 {idle_ticks} 0 0 0 0 0 0" for number in range(CPU_COUNT)]
     memory = {"MemTotal": _MEMORY_KIB, "MemFree": _MEMORY_KIB // 2, "MemAvailable": _MEMORY_KIB // 2}
     memory |= dict.fromkeys(("Buffers", "Cached", "Active", "Inactive", "Shmem", "SwapTotal", "SwapFree"), 0)
     return {
         "cpuinfo": "".join(f"processor\t: {number}\n\n" for number in range(CPU_COUNT)),
         "loadavg": f"0.00 0.00 0.00 1/{len(caller.host.children) + 1} {caller.host.last_pid}\n",
         "meminfo": "".join(f"{name}: {size} kB\n" for name, size in memory.items()),
-        "stat": "\n".join([*times, "intr 0", "ctxt 0", f"btime {_BOOT_TIME}", "softirq 0\n"]),
+        "stat": "\n".join([*cpu_lines, "intr 0", "ctxt 0", f"btime {_BOOT_TIME}", "softirq 0\n"]),
         "uptime": f"{uptime:.2f} {uptime * CPU_COUNT:.2f}\n",
     }
 
 
 def _files_of_process(process: Process) -> dict[str, str]:
+    """Return the text of each file in ``/proc/PID``, by name."""
     state = current_kernel().state(process)
-    name = process.name[:15]
+    name = process.name[:_NAME_CHARACTERS]
     parent = 1 if state.parent is None else state.parent.pid
     threads = max(len(state.threads), 1)
     pages = RESIDENT_KIB // _PAGE_KIB

@@ -18,9 +18,18 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 __all__ = ["BUFFER_CLASSES", "StandInType", "add_layers"]
 
 _METHODS: Final = (
-    "close", "flush", "peek", "read", "read1", "readinto", "readinto1", "readline", "seek", "truncate",
+    "close",
+    "flush",
+    "peek",
+    "read",
+    "read1",
+    "readinto",
+    "readinto1",
+    "readline",
+    "seek",
+    "truncate",
     "write",
-)  # fmt: skip
+)
 
 
 class StandInType(ABCMeta):
@@ -30,31 +39,41 @@ class StandInType(ABCMeta):
         return cls.__subclasscheck__(type(instance))
 
     def __subclasscheck__(cls, subclass: type) -> bool:
+        """Check against the real class if ``cls`` is a stand-in. A program's subclass is checked as usual."""
         is_stand_in = cls.__module__ == "_io" and cls.__base__ is not None
-        return type.__subclasscheck__(cls.__base__ if is_stand_in else cls, subclass)  # type: ignore[arg-type]
+        expected: Any = cls.__base__ if is_stand_in else cls
+        return type.__subclasscheck__(expected, subclass)
 
 
 def _lock_of(buffered: Any) -> Any:
     """Return the lock of a buffered file. A subclass need not have called ``__init__``."""
     fields = buffered.__dict__
-    return fields.get("_tercet_lock") or fields.setdefault("_tercet_lock", threading.RLock())
+    lock = fields.get("_tercet_lock")
+    if lock is None:
+        lock = fields.setdefault("_tercet_lock", threading.RLock())
+    return lock
 
 
 def _locked(base: type) -> type:
+    """Return a subclass of a buffered class of ``io`` whose methods hold the file's simulated lock."""
+
     def wrap(inherited: Any) -> Any:
         def method(self: Any, *args: Any) -> Any:
             with _lock_of(self):
                 try:
                     return inherited(self, *args)
                 except BlockingIOError as error:  # the C code takes the number from the real ``errno``
-                    error.errno, error.args = errno.EAGAIN, (errno.EAGAIN, *error.args[1:])
+                    error.errno = errno.EAGAIN
+                    error.args = (errno.EAGAIN, *error.args[1:])
                     raise
 
         return method
 
     def describe(self: Any) -> str:
         text: str = base.__repr__(self)  # type: ignore[call-arg]
-        return f"<_io.{text[1:]}" if type(self).__base__ is base else text
+        if type(self).__base__ is base:  # the stand-in itself, whose name lacks the module
+            return f"<_io.{text[1:]}"
+        return text
 
     def reduce(self: Any, protocol: int) -> NoReturn:
         raise TypeError(f"cannot pickle '_io.{base.__name__}' object")
@@ -65,7 +84,9 @@ def _locked(base: type) -> type:
     return StandInType(base.__name__, (base,), methods | others)
 
 
-_Reader, _Writer, _Random = map(_locked, (io.BufferedReader, io.BufferedWriter, io.BufferedRandom))
+_Reader = _locked(io.BufferedReader)
+_Writer = _locked(io.BufferedWriter)
+_Random = _locked(io.BufferedRandom)
 #: The stand-ins, by the name of their class in ``io``.
 BUFFER_CLASSES: Final = {kind.__name__: kind for kind in (_Reader, _Writer, _Random)}
 
@@ -79,8 +100,12 @@ def add_layers(raw: Any, mode: str, size: int, *, is_duplex: bool = False, **tex
     """
     if is_duplex and raw.readable() and raw.writable():
         buffered: Any = _Pair(_Reader(raw, size), _Writer(raw, size))
+    elif not raw.readable():
+        buffered = _Writer(raw, size)
+    elif raw.writable():
+        buffered = _Random(raw, size)
     else:
-        buffered = (_Writer if not raw.readable() else _Random if raw.writable() else _Reader)(raw, size)
+        buffered = _Reader(raw, size)
     if "b" in mode:
         return buffered
     if text_options.get("encoding") is None:
@@ -94,7 +119,8 @@ class _Pair(io.BufferedIOBase):
     """Stands in for ``io.BufferedRWPair``, which would create its own reader and writer."""
 
     def __init__(self, reader: Any, writer: Any) -> None:
-        self._reader, self._writer = reader, writer
+        self._reader = reader
+        self._writer = writer
         for name in ("peek", "read", "read1", "readable", "readinto", "readinto1", "readline"):
             setattr(self, name, getattr(reader, name))
         for name in ("flush", "writable", "write"):

@@ -59,14 +59,29 @@ __all__ = [
     "writable_view",
     "write",
     "write_parts",
-]  # fmt: skip
+]
 
-_F_DUPFD, _F_GETFD, _F_SETFD, _F_GETFL, _F_SETFL = range(5)
-_F_DUPFD_CLOEXEC, _F_SETPIPE_SZ, _F_GETPIPE_SZ = 1030, 1031, 1032
-_FIONREAD, _FIONBIO, _TCGETS, _TIOCGWINSZ = 0x541B, 0x5421, 0x5401, 0x5413
-_O_NONBLOCK, _O_CLOEXEC, _O_ASYNC, _O_DIRECT = (
-    getattr(os, name, 0) for name in ("O_NONBLOCK", "O_CLOEXEC", "O_ASYNC", "O_DIRECT")
-)
+# The values of Linux
+_F_DUPFD = 0
+_F_GETFD = 1
+_F_SETFD = 2
+_F_GETFL = 3
+_F_SETFL = 4
+_FD_CLOEXEC = 1
+_F_DUPFD_CLOEXEC = 1030
+_F_SETPIPE_SZ = 1031
+_F_GETPIPE_SZ = 1032
+_FIONREAD = 0x541B
+_FIONBIO = 0x5421
+_TCGETS = 0x5401
+_TIOCGWINSZ = 0x5413
+_O_NONBLOCK: Final = getattr(os, "O_NONBLOCK", 0)
+_O_CLOEXEC: Final = getattr(os, "O_CLOEXEC", 0)
+_O_ASYNC: Final = getattr(os, "O_ASYNC", 0)
+_O_DIRECT: Final = getattr(os, "O_DIRECT", 0)
+_C_INT: Final = struct.Struct("i")
+_C_INT_LIMIT: Final = 1 << 31
+_STDERR: Final = 2  # the highest descriptor of a standard stream
 #: The flags of ``open`` that F_GETFL does not return.
 _CREATION_FLAGS: Final = os.O_CREAT | os.O_EXCL | os.O_TRUNC | _O_CLOEXEC | _O_NONBLOCK
 _COPY_BYTES_MAX: Final = 1 << 20  # of one call of ``sendfile`` or ``copy_file_range``
@@ -77,9 +92,10 @@ def number_of(file: Any) -> int:
     if not isinstance(file, int):
         if not hasattr(file, "fileno"):
             raise TypeError("argument must be an int, or have a fileno() method.")
-        if not isinstance(file := file.fileno(), int):
+        file = file.fileno()
+        if not isinstance(file, int):
             raise TypeError("fileno() returned a non-integer")
-    if not -(1 << 31) <= file < 1 << 31:
+    if not -_C_INT_LIMIT <= file < _C_INT_LIMIT:
         raise OverflowError("Python int too large to convert to C int")
     if file < 0:
         raise ValueError(f"file descriptor cannot be a negative integer ({file})")
@@ -94,7 +110,7 @@ def find(descriptor: Any) -> Description:
 
 def resolve_standard(descriptor: int) -> int:
     """Return the simulated descriptor for 0, 1 or 2 in a command, and otherwise the argument."""
-    if not 0 <= descriptor <= 2 or CURRENT_PROCESS.get(None) is None:
+    if not 0 <= descriptor <= _STDERR or CURRENT_PROCESS.get(None) is None:
         return descriptor
     streams = current_kernel().state().standard_streams
     return streams[descriptor] if streams else descriptor
@@ -103,10 +119,10 @@ def resolve_standard(descriptor: int) -> int:
 def is_standard_stream(descriptor: int) -> bool:
     """Return whether a real descriptor refers to standard output or error. Raise EBADF if it is closed."""
     with harness():
-        found = os.fstat(descriptor)
+        file_status = os.fstat(descriptor)
         for stream in (sys.stdout, sys.stderr, 1, 2):
             with suppress(OSError, TypeError, ValueError):  # a stream can be closed or have no descriptor
-                if os.path.samestat(found, os.fstat(number_of(stream))):
+                if os.path.samestat(file_status, os.fstat(number_of(stream))):
                     return True
     return False
 
@@ -139,7 +155,9 @@ def scatter(buffers: Sequence[Any], source: Callable[[int], bytes]) -> int:
     """Fill ``buffers`` in order with the result of ``source(total size)``, and return its length."""
     with ExitStack() as stack:
         views = [stack.enter_context(writable_view(buffer)) for buffer in buffers]
-        data, start = source(sum(map(len, views))), 0
+        total_size = sum(map(len, views))
+        data = source(total_size)
+        start = 0
         for view in views:
             part = data[start : start + len(view)]
             view[: len(part)] = part
@@ -148,18 +166,21 @@ def scatter(buffers: Sequence[Any], source: Callable[[int], bytes]) -> int:
 
 
 def _wait(call: str, description: Description, ready: Callable[[], bool]) -> None:
-    if not block(call, ready, None if description.blocking else 0, description.changed):
+    """Wait until ``ready()`` is true. For a non-blocking description, raise EAGAIN instead."""
+    timeout = None if description.blocking else 0
+    if not block(call, ready, timeout, description.changed):
         raise os_error(errno.EAGAIN)
 
 
 def read(descriptor: int, size: int) -> bytes:
     """Stand in for ``os.read``."""
-    size, description = index(size), find(descriptor)
+    size = index(size)
+    description = find(descriptor)
     if size < 0:
         raise os_error(errno.EINVAL)
     if size:
         _wait("os.read", description, description.readable)
-    elif description.file_type:
+    elif description.file_type:  # a pipe or socket; a file checks even an empty read for errors
         return b""
     return description.read(size)
 
@@ -190,8 +211,9 @@ def _write(call: str, description: Description, data: bytes) -> int:
         except OSError:
             if not written:
                 raise
-            return written
-        if written == len(data) or not (description.blocking and description.file_type):
+            return written  # after some bytes, a write reports their number instead of the error
+        is_blocking_stream = description.blocking and description.file_type
+        if written == len(data) or not is_blocking_stream:
             return written
 
 
@@ -200,43 +222,61 @@ def write_parts(descriptor: int, buffers: Sequence[Any]) -> int:
     return write(descriptor, b"".join(buffers))
 
 
-def _copy(call: str, source: int, target: int, count: int, offsets: tuple[int | None, int | None]) -> int:
-    """Copy from a file, which may be real, and return the number of bytes. None selects a file's position."""
+def _copy(
+    call: str, source: int, target: int, count: int, source_offset: int | None, target_offset: int | None
+) -> int:
+    """Copy at most ``count`` bytes between descriptors, and return the number. The source may be real.
+
+    An offset of None means that the copy starts at the file's position, and advances it.
+    """
     if target < FIRST_DESCRIPTOR:
         refuse_real(call, target)
     destination: Any = find(target)
-    file: Any = current_kernel().find(source) if source >= FIRST_DESCRIPTOR else None
-    if index(count) < 0 or any(index(offset) < 0 for offset in offsets if offset is not None):
+    is_source_real = source < FIRST_DESCRIPTOR
+    file: Any = None if is_source_real else current_kernel().find(source)
+    if index(count) < 0:
         raise os_error(errno.EINVAL)
+    for offset in (source_offset, target_offset):
+        if offset is not None and index(offset) < 0:
+            raise os_error(errno.EINVAL)
     is_range = call == "os.copy_file_range"
     if destination.flags & os.O_APPEND:
         raise os_error(errno.EBADF if is_range else errno.EINVAL)
-    if (file is not None and not hasattr(file, "read_at")) or (is_range and destination.file_type):
+    if not is_source_real and not hasattr(file, "read_at"):  # the source must be a file
         raise os_error(errno.EINVAL)
-    count, start = min(count, _COPY_BYTES_MAX), offsets[0]
+    if is_range and destination.file_type:  # only ``sendfile`` writes to pipes and sockets
+        raise os_error(errno.EINVAL)
+
+    count = min(count, _COPY_BYTES_MAX)
+    start = source_offset
     if start is None:
-        start = os.lseek(source, 0, os.SEEK_CUR) if file is None else file.offset
-    data = os.pread(source, count, start) if file is None else file.read_at(count, start)
+        start = os.lseek(source, 0, os.SEEK_CUR) if is_source_real else file.offset
+    data = os.pread(source, count, start) if is_source_real else file.read_at(count, start)
     if not data:
         return 0
-    copied: int = (
-        _write(call, destination, data) if offsets[1] is None else destination.write_at(data, offsets[1])
-    )
-    if offsets[0] is None:
-        os.lseek(source, start + copied, os.SEEK_SET) if file is None else file.seek(start + copied)
+
+    if target_offset is None:
+        copied = _write(call, destination, data)
+    else:
+        copied = destination.write_at(data, target_offset)
+    if source_offset is None:
+        if is_source_real:
+            os.lseek(source, start + copied, os.SEEK_SET)
+        else:
+            file.seek(start + copied)
     return copied
 
 
 def sendfile(out_fd: int, in_fd: int, offset: int | None, count: int) -> int:
     """Stand in for ``os.sendfile``."""
-    return _copy("os.sendfile", in_fd, out_fd, count, (offset, None))
+    return _copy("os.sendfile", in_fd, out_fd, count, source_offset=offset, target_offset=None)
 
 
 def copy_file_range(
     src: int, dst: int, count: int, offset_src: int | None = None, offset_dst: int | None = None
 ) -> int:
     """Stand in for ``os.copy_file_range``."""
-    return _copy("os.copy_file_range", src, dst, count, (offset_src, offset_dst))
+    return _copy("os.copy_file_range", src, dst, count, offset_src, offset_dst)
 
 
 # -- the table ------------------------------------------------------------------------------------
@@ -246,12 +286,12 @@ def close(fd: int) -> None:
     """Stand in for ``os.close``."""
     if index(fd) < FIRST_DESCRIPTOR:
         require_standard_stream("os.close", fd)
-        if fd <= 2:
+        if fd <= _STDERR:
             refuse(f"os.close({fd})", "all hosts and the test share the standard streams")
         with harness():
             os.close(fd)
         return
-    find(fd)
+    find(fd)  # begins the system call, and raises EBADF
     current_kernel().close(fd)
 
 
@@ -263,15 +303,17 @@ def release(kernel: Kernel, owner: Process, descriptor: int) -> None:
     """
     try:
         if kernel is Kernel.current and is_guarded_thread() and owner.alive:
-            if owner is (CURRENT_PROCESS.get(None) if kernel.thread is None else kernel.thread.process):
-                find(descriptor)
+            caller = CURRENT_PROCESS.get(None) if kernel.thread is None else kernel.thread.process
+            if caller is owner:
+                find(descriptor)  # begins the system call
     finally:
         kernel.close(descriptor, owner)
 
 
 def close_range(low: int, high: int) -> None:
     """Stand in for ``os.closerange``. It leaves real descriptors open, because they belong to the test."""
-    process, kernel = system_call(), current_kernel()
+    process = system_call()
+    kernel = current_kernel()
     for number in kernel.descriptors_of(process):
         if low <= number < high:
             kernel.close(number)
@@ -289,15 +331,18 @@ def dup2(fd: int, fd2: int, inheritable: bool = True) -> int:
     if min(fd, fd2) < 0:
         raise os_error(errno.EBADF)
     if fd < FIRST_DESCRIPTOR:
-        os.fstat(fd)
-    description = find(fd) if fd >= FIRST_DESCRIPTOR else None
+        os.fstat(fd)  # raises EBADF if the real descriptor is closed
+        description = None
+    else:
+        description = find(fd)
     if description is None or not kernel.was_issued(fd2):
         refuse(f"os.dup2({fd}, {fd2})", "both numbers must be of descriptors that the simulation has opened")
     if fd == fd2:
         if not inheritable:
             raise os_error(errno.EINVAL)
         return fd2
-    if kernel.holders.get(fd2, [current_process()]) != [current_process()]:
+    only_caller = [current_process()]
+    if kernel.holders.get(fd2, only_caller) != only_caller:
         refuse(f"os.dup2({fd}, {fd2})", "another process has the second descriptor too")
     kernel.close(fd2)
     kernel.install(fd2, description)
@@ -312,9 +357,9 @@ def pipe(flags: int = _O_CLOEXEC) -> tuple[int, int]:
     system_call()
     if flags & ~(_O_NONBLOCK | _O_CLOEXEC):
         raise os_error(errno.EINVAL)
-    new = Pipe()
-    new.reader.blocking = new.writer.blocking = not flags & _O_NONBLOCK
-    numbers = current_kernel().add(new.reader), current_kernel().add(new.writer)
+    new_pipe = Pipe()
+    new_pipe.reader.blocking = new_pipe.writer.blocking = not flags & _O_NONBLOCK
+    numbers = current_kernel().add(new_pipe.reader), current_kernel().add(new_pipe.writer)
     for number in numbers:
         _mark_inheritable(number, not flags & _O_CLOEXEC)
     return numbers
@@ -329,8 +374,10 @@ def set_blocking(descriptor: int, blocking: bool) -> None:
 
 
 def _mark_inheritable(descriptor: int, inheritable: object) -> None:
-    marked = current_kernel().inheritable
-    marked.add(descriptor) if inheritable else marked.discard(descriptor)
+    if inheritable:
+        current_kernel().inheritable.add(descriptor)
+    else:
+        current_kernel().inheritable.discard(descriptor)
 
 
 def set_inheritable(descriptor: int, inheritable: bool) -> None:
@@ -359,28 +406,36 @@ def no_terminal(descriptor: int, *_: object) -> None:
 
 def control(descriptor: Any, command: int, argument: Any = 0) -> Any:
     """Stand in for ``fcntl.fcntl``."""
-    number, kernel = number_of(descriptor), current_kernel()
+    number = number_of(descriptor)
+    kernel = current_kernel()
     description = find(number)
-    if command in (_F_DUPFD, _F_DUPFD_CLOEXEC) and (
-        argument <= FIRST_DESCRIPTOR or kernel.was_issued(argument)
-    ):
-        _mark_inheritable(copy := kernel.add(description), command == _F_DUPFD)
-        return copy
-    if command == _F_GETFD:
-        return int(number not in kernel.inheritable)
-    if command == _F_SETFD:
-        _mark_inheritable(number, not argument & 1)
+    if command in (_F_DUPFD, _F_DUPFD_CLOEXEC):
+        # The argument is the lowest acceptable number. A new descriptor is above all that were issued.
+        if argument <= FIRST_DESCRIPTOR or kernel.was_issued(argument):
+            duplicate = kernel.add(description)
+            _mark_inheritable(duplicate, command == _F_DUPFD)
+            return duplicate
+    elif command == _F_GETFD:
+        return 0 if number in kernel.inheritable else _FD_CLOEXEC
+    elif command == _F_SETFD:
+        _mark_inheritable(number, not argument & _FD_CLOEXEC)
         return 0
-    if command == _F_GETFL:
-        return description.flags & ~_CREATION_FLAGS | (0 if description.blocking else _O_NONBLOCK)
-    if command == _F_SETFL and not argument & (_O_ASYNC | _O_DIRECT) & ~description.flags:
-        description.blocking = not argument & _O_NONBLOCK
-        description.flags = description.flags & ~os.O_APPEND | argument & os.O_APPEND
-        return 0
-    if command in (_F_GETPIPE_SZ, _F_SETPIPE_SZ):
+    elif command == _F_GETFL:
+        flags = description.flags & ~_CREATION_FLAGS
+        return flags if description.blocking else flags | _O_NONBLOCK
+    elif command == _F_SETFL:
+        added_flags = argument & ~description.flags
+        if not added_flags & (_O_ASYNC | _O_DIRECT):
+            description.blocking = not argument & _O_NONBLOCK
+            description.flags &= ~os.O_APPEND
+            description.flags |= argument & os.O_APPEND
+            return 0
+    elif command in (_F_GETPIPE_SZ, _F_SETPIPE_SZ):
         if not isinstance(description, PipeEnd):
             raise os_error(errno.EBADF)
-        return description.pipe.capacity if command == _F_GETPIPE_SZ else description.pipe.resize(argument)
+        if command == _F_GETPIPE_SZ:
+            return description.pipe.capacity
+        return description.pipe.resize(argument)
     refuse(f"fcntl.fcntl({command}, {argument!r})", "this command or flag is not simulated")
 
 
@@ -393,11 +448,15 @@ def control_device(descriptor: Any, request: int, argument: Any = 0, mutate_flag
         refuse(f"fcntl.ioctl({request:#x})", "only FIONREAD and FIONBIO of pipes and sockets are simulated")
     if isinstance(argument, int):
         raise os_error(errno.EFAULT)
-    result = bytes(argument.encode() if isinstance(argument, str) else argument)
+    # Both requests take a buffer that starts with a C int.
+    given = argument.encode() if isinstance(argument, str) else bytes(argument)
     if request == _FIONBIO:
-        description.blocking = not any(result[:4])
+        description.blocking = not any(given[: _C_INT.size])
+        result = given
     else:
-        result = (struct.pack("i", description.available()) + result[4:])[: len(result)]
+        available = _C_INT.pack(description.available())
+        result = available[: len(given)] + given[_C_INT.size :]
+    # Like ``fcntl.ioctl``, return the result, or store it in a mutable buffer.
     if not mutate_flag or isinstance(argument, str) or memoryview(argument).readonly:
         return result
     scatter([argument], lambda _: result)

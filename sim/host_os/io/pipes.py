@@ -20,19 +20,22 @@ class Pipe:
     """A new pipe and its two ends."""
 
     def __init__(self) -> None:
-        self.capacity = 16 * _PAGE
-        self.pages: deque[bytearray] = deque()
+        self.capacity = 16 * _PAGE  # in bytes
+        self.pages: deque[bytearray] = deque()  # the buffered data, oldest first; a page need not be full
         self.consumed = 0  # bytes of the first page that were read; their space is not reused
-        self.reader, self.writer = _Reader(self, os.O_RDONLY), _Writer(self, os.O_WRONLY)
+        self.reader = _Reader(self, os.O_RDONLY)
+        self.writer = _Writer(self, os.O_WRONLY)
 
     def is_full(self) -> bool:
         return len(self.pages) * _PAGE >= self.capacity
 
     def resize(self, size: int) -> int:
         """Perform F_SETPIPE_SZ, and return the new capacity in bytes."""
-        capacity = 1 << (max(size, _PAGE) - 1).bit_length()
-        if size < 0 or capacity > _CAPACITY_MAX:
-            raise os_error(errno.EINVAL if size < 0 else errno.EPERM)
+        capacity = 1 << (max(size, _PAGE) - 1).bit_length()  # rounded up to a power of 2
+        if size < 0:
+            raise os_error(errno.EINVAL)
+        if capacity > _CAPACITY_MAX:
+            raise os_error(errno.EPERM)
         if capacity < len(self.pages) * _PAGE:
             raise os_error(errno.EBUSY)
         self.capacity = capacity
@@ -41,16 +44,19 @@ class Pipe:
 
 
 class PipeEnd(Description):
-    """One end of a pipe. The operation of the other end fails."""
+    """One end of a pipe. ``read`` and ``write`` fail, except for the one that the subclass overrides."""
 
     file_type = stat.S_IFIFO
     has_local_peer = True
 
     def __init__(self, pipe: Pipe, flags: int) -> None:
         super().__init__()
-        self.pipe, self.flags, self.is_closed = pipe, flags, False
+        self.pipe = pipe
+        self.flags = flags
+        self.is_closed = False
 
     def available(self) -> int:
+        """Return the number of unread bytes in the pipe."""
         return sum(map(len, self.pipe.pages)) - self.pipe.consumed
 
     def read(self, size: int) -> bytes:
@@ -70,15 +76,23 @@ class _Reader(PipeEnd):
         return bool(self.pipe.pages) or self.pipe.writer.is_closed
 
     def events(self) -> int:
-        return (POLLIN if self.pipe.pages else 0) | (POLLHUP if self.pipe.writer.is_closed else 0)
+        events = 0
+        if self.pipe.pages:
+            events |= POLLIN
+        if self.pipe.writer.is_closed:
+            events |= POLLHUP
+        return events
 
     def read(self, size: int) -> bytes:
-        pipe, data = self.pipe, bytearray()
+        pipe = self.pipe
+        data = bytearray()
         while pipe.pages and len(data) < size:
-            part = pipe.pages[0][pipe.consumed : pipe.consumed + size - len(data)]
+            page = pipe.pages[0]
+            missing = size - len(data)
+            part = page[pipe.consumed : pipe.consumed + missing]
             data += part
             pipe.consumed += len(part)
-            if pipe.consumed == len(pipe.pages[0]):
+            if pipe.consumed == len(page):
                 pipe.pages.popleft()
                 pipe.consumed = 0
                 pipe.writer.changed.fire()
@@ -93,18 +107,30 @@ class _Writer(PipeEnd):
         return not size or self.writable() or self._merged(size) > 0
 
     def events(self) -> int:
-        return (0 if self.pipe.is_full() else POLLOUT) | (POLLERR if self.pipe.reader.is_closed else 0)
+        events = 0
+        if not self.pipe.is_full():
+            events |= POLLOUT
+        if self.pipe.reader.is_closed:
+            events |= POLLERR
+        return events
 
     def _merged(self, size: int) -> int:
-        """Return how many bytes of a write go to the last page: all that exceed whole pages, or none."""
+        """Return how many bytes of a write are appended to the last page, instead of going to new pages.
+
+        As on Linux, that is the remainder beyond whole pages if all of it fits, and otherwise 0.
+        """
         pages = self.pipe.pages
-        return size % _PAGE if pages and len(pages[-1]) + size % _PAGE <= _PAGE else 0
+        remainder = size % _PAGE
+        if pages and len(pages[-1]) + remainder <= _PAGE:
+            return remainder
+        return 0
 
     def write(self, data: bytes) -> int:
         pipe = self.pipe
         if data and pipe.reader.is_closed:
             raise os_error(errno.EPIPE)
-        if written := self._merged(len(data)):
+        written = self._merged(len(data))
+        if written:
             pipe.pages[-1] += data[:written]
         while written < len(data) and not pipe.is_full():
             pipe.pages.append(bytearray(data[written : written + _PAGE]))

@@ -12,7 +12,7 @@ import select as _select
 import selectors
 from collections.abc import Iterable
 from operator import index
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from ...engine.escape_guard import is_guarded_thread, refuse
 from ..kernel import (
@@ -37,20 +37,32 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = ["Epoll", "EpollSelector", "new_poll", "select"]
 
-_POLLPRI, _POLLRDNORM, _POLLWRNORM = 2, 0x40, 0x100
+_POLLPRI = 2
+_POLLRDNORM = 0x40
+_POLLWRNORM = 0x100
 _DEFAULT_EVENTS: Final = POLLIN | _POLLPRI | POLLOUT
-_EPOLLONESHOT, _EPOLLET, _EPOLL_CLOEXEC = 1 << 30, 1 << 31, 0o2000000
+_EPOLLONESHOT = 1 << 30
+_EPOLLET = 1 << 31
+_EPOLL_CLOEXEC = 0o2000000
 #: The events that put a descriptor in each of the three results of ``select``.
 _SELECTED: Final = (POLLIN | POLLHUP | POLLERR, POLLOUT | POLLERR, _POLLPRI)
+_EVENTS_MAX: Final = 0xFFFF  # ``poll`` takes the events as an unsigned short
+_C_INT_LIMIT: Final = 1 << 31
 _RealSelector = selectors.DefaultSelector
 _RealEpoll: Any = getattr(_select, "epoll", None)
+
+#: The key of an entry in an epoll instance: a descriptor, and what that referred to when it was registered.
+_Entry: TypeAlias = tuple[int, Description]
 
 
 def _occurred(description: Description, wanted: int) -> int:
     """Return the ``wanted`` events that have occurred. Errors and hangups are always wanted."""
     events = description.events()
-    if wanted & (_POLLRDNORM | _POLLWRNORM):
-        events |= (events & POLLIN and _POLLRDNORM) | (events & POLLOUT and _POLLWRNORM)
+    if wanted & (_POLLRDNORM | _POLLWRNORM):  # synonyms of POLLIN and POLLOUT
+        if events & POLLIN:
+            events |= _POLLRDNORM
+        if events & POLLOUT:
+            events |= _POLLWRNORM
     return events & (wanted | POLLERR | POLLHUP)
 
 
@@ -76,14 +88,18 @@ def _lookup(call: str, number: int) -> Description | None:
 
 
 def _seconds(timeout: Any, per_second: int = 1) -> float | None:
-    """Convert the timeout of ``poll`` or ``epoll``, for which a negative one means no limit."""
-    if timeout is None or (type(timeout) is int and not timeout):
+    """Convert the timeout of ``poll`` or ``epoll`` to seconds. None and negative values give None: no limit.
+
+    ``per_second`` is the number of the timeout's units in a second.
+    """
+    if timeout is None or (type(timeout) is int and timeout == 0):  # the common cases
         return timeout
     if not isinstance(timeout, float) and not hasattr(timeout, "__index__"):
         raise TypeError("timeout must be an integer or None")
     if math.isnan(timeout):
         raise ValueError("Invalid value NaN (not a number)")
-    if not -(1 << 31) <= timeout * 1000 / per_second < 1 << 31:
+    milliseconds = timeout * 1000 / per_second
+    if not -_C_INT_LIMIT <= milliseconds < _C_INT_LIMIT:
         raise OverflowError("timeout is too large")
     return None if timeout < 0 else float(timeout / per_second)
 
@@ -94,21 +110,27 @@ def select(
     """Stand in for ``select.select``."""
     if timeout is not None and timeout < 0:
         raise ValueError("timeout must be non-negative")
-    groups = [[(file, number_of(file)) for file in group] for group in (readers, writers, others)]
+    groups = []  # for each of the three arguments, its files with their descriptors
+    for files in (readers, writers, others):
+        groups.append([(file, number_of(file)) for file in files])
     system_call()
     watched: dict[int, Description] = {}
-    for _, number in (*groups[0], *groups[1], *groups[2]):
-        if (description := _lookup("select", number)) is None:
-            raise os_error(errno.EBADF)
-        watched[number] = description
+    for group in groups:
+        for _, number in group:
+            description = _lookup("select", number)
+            if description is None:
+                raise os_error(errno.EBADF)
+            watched[number] = description
 
     def selected() -> tuple[list[Any], ...]:
-        return tuple(
-            [file for file, number in group if watched[number].events() & events]
-            for group, events in zip(groups, _SELECTED, strict=True)
-        )
+        """Return the files of each group that are ready now."""
+        results = []
+        for group, events in zip(groups, _SELECTED, strict=True):
+            results.append([file for file, number in group if watched[number].events() & events])
+        return tuple(results)
 
-    block("select", lambda: any(selected()), timeout, *(one.changed for one in watched.values()))
+    queues = [description.changed for description in watched.values()]
+    block("select", lambda: any(selected()), timeout, *queues)
     if any(_lookup("select", number) is None for number in watched):  # another thread has closed one
         raise os_error(errno.EBADF)
     return selected()
@@ -122,8 +144,10 @@ def new_poll() -> _Poll:
 
 
 class _Poll:
-    _wanted: dict[int, int]
-    _is_polling = False
+    """The result of ``select.poll()``. Like the real class, it cannot be instantiated directly."""
+
+    _wanted: dict[int, int]  # the event mask of each registered descriptor
+    _is_polling = False  # a thread is in ``poll``
 
     def __new__(cls) -> _Poll:
         raise TypeError(f"cannot create '{cls.__module__}.{cls.__name__}' instances")
@@ -131,12 +155,12 @@ class _Poll:
     def register(self, fd: Any, eventmask: int = _DEFAULT_EVENTS, /) -> None:
         if index(eventmask) < 0:
             raise ValueError("value must be positive")
-        if eventmask > 0xFFFF:
+        if eventmask > _EVENTS_MAX:
             raise OverflowError("Python int too large for C unsigned short")
         self._wanted[number_of(fd)] = eventmask
 
     def modify(self, fd: Any, eventmask: int, /) -> None:
-        if 0 <= index(eventmask) <= 0xFFFF and number_of(fd) not in self._wanted:
+        if 0 <= index(eventmask) <= _EVENTS_MAX and number_of(fd) not in self._wanted:
             raise os_error(errno.ENOENT)
         self.register(fd, eventmask)
 
@@ -144,27 +168,33 @@ class _Poll:
         del self._wanted[number_of(fd)]
 
     def poll(self, timeout: float | None = None, /) -> list[tuple[int, int]]:
-        seconds = _seconds(timeout, 1000)
+        seconds = _seconds(timeout, per_second=1000)
         system_call()
         if self._is_polling:
             raise RuntimeError("concurrent poll() invocation")
-        wanted = dict(self._wanted)
-        queues = [one.changed for number in wanted if (one := _lookup("poll", number)) is not None]
-        found: list[tuple[int, int]] = []
+        wanted = dict(self._wanted)  # another thread can register descriptors during the wait
+        queues = []
+        for number in wanted:
+            description = _lookup("poll", number)
+            if description is not None:
+                queues.append(description.changed)
+        results: list[tuple[int, int]] = []
 
-        def ready() -> bool:
+        def collect_events() -> bool:
+            """Add the descriptors that have events to ``results``. Return whether the wait is over."""
             for number, events in wanted.items():
-                one = _lookup("poll", number)
-                if mask := POLLNVAL if one is None else _occurred(one, events):
-                    found.append((number, mask))
-            return bool(found)
+                description = _lookup("poll", number)
+                mask = POLLNVAL if description is None else _occurred(description, events)
+                if mask:
+                    results.append((number, mask))
+            return bool(results)
 
         self._is_polling = True
         try:
-            block("select", ready, seconds, *queues)
+            block("select", collect_events, seconds, *queues)
         finally:
             self._is_polling = False
-        return found
+        return results
 
 
 class _Interests(Description):
@@ -172,8 +202,10 @@ class _Interests(Description):
 
     def __init__(self) -> None:
         super().__init__()
-        self.wanted: dict[tuple[int, Description], int | None] = {}  # None: EPOLLONESHOT has disabled it
-        self.version = 0  # counts the additions, whose queues a waiting thread does not watch yet
+        #: The event mask of each entry, or None if EPOLLONESHOT has disabled the entry.
+        self.wanted: dict[_Entry, int | None] = {}
+        #: Counts the added and modified entries, so that a waiting thread notices them.
+        self.version = 0
 
     def events(self) -> int:
         refuse("select", "waiting for an epoll descriptor is not simulated; call its poll method")
@@ -187,36 +219,47 @@ class _Interests(Description):
     def write(self, data: bytes) -> int:
         raise os_error(errno.EINVAL)
 
-    def wait(self, seconds: float | None) -> list[tuple[tuple[int, Description], int]]:
-        """Return the entries that have events, after at most ``seconds``."""
-        found: list[tuple[tuple[int, Description], int]] = []
+    def wait(self, seconds: float | None) -> list[tuple[_Entry, int]]:
+        """Wait at most ``seconds`` for events, and return each entry that has some, with their mask."""
+        results: list[tuple[_Entry, int]] = []
         clock = machine_of(self.process).clock
 
-        def ready() -> bool:
-            for key, events in self.wanted.items():
-                if events is None or (events == POLLIN and not key[1].readable()):  # the common case
+        def collect_events() -> bool:
+            """Add the entries that have events to ``results``. Return whether the thread must wake up."""
+            for entry, events in self.wanted.items():
+                _, description = entry
+                if events is None:
                     continue
-                if key[1].references and (mask := _occurred(key[1], events)):
-                    found.append((key, mask))
-            return bool(found) or self.version != version
+                if events == POLLIN and not description.readable():  # a fast path for the common case
+                    continue
+                if description.references:
+                    mask = _occurred(description, events)
+                    if mask:
+                        results.append((entry, mask))
+            return bool(results) or self.version != watched_version
 
         while True:
-            version, start, queues = self.version, clock.monotonic_ns() if seconds else 0, [self.changed]
-            for key in list(self.wanted):
-                if key[1].references:
-                    queues.append(key[1].changed)
-                else:
-                    del self.wanted[key]
-            if not block("select", ready, seconds, *queues) or found:
-                return found
+            watched_version = self.version
+            started_at = clock.monotonic_ns() if seconds else 0
+            queues = [self.changed]
+            for entry in list(self.wanted):
+                _, description = entry
+                if description.references:
+                    queues.append(description.changed)
+                else:  # its last descriptor has been closed
+                    del self.wanted[entry]
+            has_timed_out = not block("select", collect_events, seconds, *queues)
+            if results or has_timed_out:
+                return results
+            # Another thread has changed the entries. Watch the new ones for the remaining time.
             if seconds:
-                seconds -= (clock.monotonic_ns() - start) / 1e9
+                seconds -= (clock.monotonic_ns() - started_at) / 1e9
 
 
 class Epoll:
     """Stands in for ``select.epoll``. It is level-triggered, and refuses EPOLLET."""
 
-    _fd = -1
+    _fd = -1  # its descriptor, or -1 if it is closed
 
     def __new__(cls, *args: Any, **options: Any) -> Any:
         if Kernel.current is None or not is_guarded_thread():
@@ -228,8 +271,9 @@ class Epoll:
             raise ValueError("negative sizehint")
         if index(flags) not in (0, _EPOLL_CLOEXEC):
             raise OSError("invalid flags")
-        self._process, self._kernel = system_call(), current_kernel()
-        self._owner = Owner(self._process)
+        self._process = system_call()  # its creator
+        self._kernel = current_kernel()
+        self._owner = Owner(self._process)  # rejects calls by other processes
         self._fd = self._kernel.add(_Interests())
 
     @classmethod
@@ -237,7 +281,9 @@ class Epoll:
         if fd < FIRST_DESCRIPTOR:
             return _RealEpoll.fromfd(fd)
         epoll = object.__new__(cls)
-        epoll._process, epoll._kernel, epoll._fd = system_call(), current_kernel(), fd
+        epoll._process = system_call()
+        epoll._kernel = current_kernel()
+        epoll._fd = fd
         epoll._owner = Owner(epoll._process)
         return epoll
 
@@ -257,7 +303,8 @@ class Epoll:
         return self._fd < 0
 
     def close(self) -> None:
-        fd, self._fd = self._fd, -1
+        fd = self._fd
+        self._fd = -1
         if fd in self._kernel.descriptors:
             release(self._kernel, self._process, fd)
 
@@ -267,28 +314,35 @@ class Epoll:
         return self._fd
 
     def _interests(self) -> _Interests:
-        """Begin a system call on this object."""
+        """Begin a system call on this object, and return the epoll instance that its descriptor refers to."""
         fd = self.fileno()
-        self._owner.check(system_call(), "an epoll object")
-        if not isinstance(interests := self._kernel.find(fd), _Interests):
+        caller = system_call()
+        self._owner.check(caller, "an epoll object")
+        interests = self._kernel.find(fd)
+        if not isinstance(interests, _Interests):  # ``fromfd`` accepts any descriptor
             raise os_error(errno.EINVAL)
         return interests
 
     def _control(self, fd: Any, eventmask: int | None, *, must_exist: bool) -> None:
         """Perform ``epoll_ctl``. A mask of None removes the entry."""
-        number, interests = number_of(fd), self._interests()
+        number = number_of(fd)
+        interests = self._interests()
         if (description := _lookup("epoll", number)) is None:
             raise os_error(errno.EBADF)
         if not (description.file_type or isinstance(description, _Interests)):  # a file is always ready
             raise os_error(errno.EPERM)
-        if ((number, description) in interests.wanted) != must_exist:
-            raise os_error(errno.ENOENT if must_exist else errno.EEXIST)
+        entry = (number, description)
+        exists = entry in interests.wanted
+        if must_exist and not exists:
+            raise os_error(errno.ENOENT)
+        if exists and not must_exist:
+            raise os_error(errno.EEXIST)
         if eventmask is None:
-            del interests.wanted[number, description]
+            del interests.wanted[entry]
             return
         if eventmask & _EPOLLET:
             refuse("select.epoll", "EPOLLET is not simulated; use level-triggered events")
-        interests.wanted[number, description] = eventmask
+        interests.wanted[entry] = eventmask
         interests.version += 1
         interests.changed.fire()
 
@@ -304,22 +358,26 @@ class Epoll:
     def poll(self, timeout: float | None = None, maxevents: int = -1) -> list[tuple[int, int]]:
         if index(maxevents) < 1 and maxevents != -1:
             raise ValueError(f"maxevents must be greater than 0, got {maxevents}")
-        seconds, interests = _seconds(timeout), self._interests()
-        found = interests.wait(seconds)
-        if len(found) > 1:
-            self._kernel.io_choices.shuffle(found)
+        seconds = _seconds(timeout)
+        interests = self._interests()
+        results = interests.wait(seconds)
+        if len(results) > 1:
+            self._kernel.io_choices.shuffle(results)
             if maxevents > 0:
-                del found[maxevents:]
-        for key, _ in found:
-            if (interests.wanted.get(key) or 0) & _EPOLLONESHOT:
-                interests.wanted[key] = None
-        return [(key[0], mask) for key, mask in found]
+                del results[maxevents:]
+        for entry, _ in results:
+            wanted = interests.wanted.get(entry)
+            if wanted is not None and wanted & _EPOLLONESHOT:
+                interests.wanted[entry] = None
+        return [(number, mask) for (number, _), mask in results]
 
 
 class EpollSelector(selectors._PollLikeSelector):
     """Stands in for the platform's best selector. Unlike that, it does not round timeouts to milliseconds."""
 
-    _selector_cls, _EVENT_READ, _EVENT_WRITE = Epoll, POLLIN, POLLOUT
+    _selector_cls = Epoll
+    _EVENT_READ = POLLIN
+    _EVENT_WRITE = POLLOUT
     _selector: Epoll
 
     def __new__(cls) -> Any:
@@ -333,11 +391,19 @@ class EpollSelector(selectors._PollLikeSelector):
         super().close()
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        keys, ready = self.get_map(), []
-        for fd, mask in self._selector.poll(timeout and max(timeout, 0)):
-            if (key := keys.get(fd)) is not None:  # another thread may have unregistered it
-                events = (mask & ~POLLOUT and selectors.EVENT_READ) | (
-                    mask & ~POLLIN and selectors.EVENT_WRITE
-                )
-                ready.append((key, events & key.events))
+        keys = self.get_map()
+        if timeout is not None and timeout < 0:  # for ``epoll``, that would mean no limit
+            timeout = 0
+        ready = []
+        for fd, mask in self._selector.poll(timeout):
+            key = keys.get(fd)
+            if key is None:  # another thread has unregistered it
+                continue
+            # An error or hangup counts as both events.
+            events = 0
+            if mask & ~POLLOUT:
+                events |= selectors.EVENT_READ
+            if mask & ~POLLIN:
+                events |= selectors.EVENT_WRITE
+            ready.append((key, events & key.events))
         return ready
