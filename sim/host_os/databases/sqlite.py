@@ -1,13 +1,16 @@
 """Stand-ins for the classes of ``sqlite3``. They run the real SQLite on the VFS in ``sqlite_vfs``.
 
-Each method is a system call. It also holds a simulated lock of the connection: a thread gives up the turn in
-a callback while SQLite holds the connection's real mutex, and no other thread may wait for that mutex.
+Each method is a system call. It also holds a simulated lock of the connection: a thread can be suspended in a
+callback while SQLite holds the connection's real mutex, and no other thread may wait for that mutex.
+
+If the VFS cannot be registered, connections are "trusted": they use real files (see ``sqlite_trusted``).
 
 A connection ends with its process. After a kill, it is closed without I/O, which releases its file locks.
 """
 
 from __future__ import annotations
 
+import ctypes
 import os
 import sqlite3
 import threading
@@ -17,12 +20,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial, wraps
 from itertools import count
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, quote, unquote
 
 from ...engine.escape_guard import is_guarded_thread, refuse
 from ...world.host import Process, ProcessDied
-from ..kernel import Kernel, WaitQueue, block, current_kernel, current_process, system_call
+from ..kernel import HostThread, Kernel, WaitQueue, block, current_kernel, current_process, system_call
 from ..process.threads import sleep
 from . import sqlite_trusted, sqlite_vfs
 from .sqlite_vfs import pending
@@ -35,11 +38,18 @@ _RealConnection: Any = sqlite3.Connection
 _RealCursor: Any = sqlite3.Cursor
 #: The parameters of ``sqlite3.connect`` after the database.
 _PARAMETERS: Final = (
-    "timeout", "detect_types", "isolation_level", "check_same_thread", "factory", "cached_statements", "uri",
-)  # fmt: skip
+    "timeout",
+    "detect_types",
+    "isolation_level",
+    "check_same_thread",
+    "factory",
+    "cached_statements",
+    "uri",
+)
 _IMMUTABLE_TYPE: Final = 1 << 8  # the flag of a class in C; the escape guard refuses its connections
 _DEFAULT_TIMEOUT: Final = 5.0
 _BUSY_POLL_SECONDS: Final = 0.005
+_DEFAULT_BACKUP_SLEEP: Final = 0.25  # in seconds
 #: The methods that a trusted connection repeats while the database is locked.
 _REPEATABLE: Final = ("execute", "executemany", "commit")
 _WRONG_THREAD: Final = (
@@ -56,22 +66,24 @@ class _Mutex:
     """A reentrant simulated lock. Code that cannot wait for it leaves its work to the holder."""
 
     def __init__(self) -> None:
-        self._holder: object = None
-        self._depth = 0
-        self._released = WaitQueue()
-        self._deferred: list[Callable[[], object]] = []
+        self._holder: object = None  # the thread that holds it; None also stands for a Trio task
+        self._depth = 0  # how often the holder has acquired it; 0 if it is free
+        self._released = WaitQueue()  # fires when it becomes free
+        self._deferred: list[Callable[[], object]] = []  # what the holder must call before it frees the lock
 
     def acquire(self) -> None:
         caller = current_kernel().thread
         if self._depth and self._holder is not caller:
-            block("a call of an SQLite connection in use", lambda: not self._depth, None, self._released)
+            block("a call of an SQLite connection in use", lambda: self._depth == 0, None, self._released)
         self._holder = caller
         self._depth += 1
 
     def release(self) -> None:
+        """Release the lock once. The outermost release first calls the deferred functions."""
         try:
             while self._depth == 1 and self._deferred:
-                self._deferred.pop(0)()
+                function = self._deferred.pop(0)
+                function()
         finally:
             self._depth -= 1
             if not self._depth:
@@ -81,8 +93,11 @@ class _Mutex:
     def run_when_free(self, function: Callable[[], object]) -> None:
         """Call ``function`` under the lock: now if the lock is free, or else before its release."""
         self._deferred.append(function)
-        if not self._depth:
-            self._holder, self._depth = Kernel.current and Kernel.current.thread, 1
+        if self._depth == 0:
+            # ``acquire`` needs a run in progress, but a finalizer can call this after the run.
+            kernel = Kernel.current
+            self._holder = None if kernel is None else kernel.thread
+            self._depth = 1
             self.release()
 
 
@@ -93,8 +108,16 @@ class _SharedCache:
     _numbers = count()
 
     def __init__(self) -> None:
-        self.prefix = f"{next(self._numbers)}-"  # SQLite has one namespace for the real process
+        #: Precedes the names of the databases, because SQLite has one namespace for the real process.
+        self.prefix = f"{next(self._numbers)}-"
         self.mutex = _Mutex()  # the connections share a real mutex, too
+
+
+class _Creator(NamedTuple):
+    """The thread that has opened a connection."""
+
+    thread: HostThread | None  # None stands for a Trio task
+    ident: int  # its ``threading.get_ident()``, for the error message
 
 
 class _Session:
@@ -105,11 +128,17 @@ class _Session:
     """
 
     def __init__(self, connection: Any, process: Process, mutex: _Mutex, checks_thread: bool) -> None:
-        self.process, self.mutex = process, mutex
+        self.process = process  # that has opened the connection
+        self.mutex = mutex
+        #: The connection's cursors, by their ``id``.
         self.cursors: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-        self.busy_seconds = 0.0  # the timeout of a trusted connection
+        self.busy_seconds = 0.0  # how long a trusted connection waits for a locked database
         self._connection = weakref.ref(connection)
-        self._creator = (current_kernel().thread, threading.get_ident()) if checks_thread else None
+        #: With ``check_same_thread``, the only thread that may use the connection. Otherwise None.
+        self._creator: _Creator | None = None
+        if checks_thread:
+            self._creator = _Creator(current_kernel().thread, threading.get_ident())
+        # When a process ends, it calls ``cut`` of each entry in ``sockets``.
         self._handle = process.next_handle()
         process.sockets[self._handle] = self
         handlers = current_kernel().state().exit_handlers
@@ -117,36 +146,51 @@ class _Session:
             handlers.insert(0, _EXIT_HANDLER)  # the last one to run
 
     def check_caller(self, process: Process) -> None:
+        """Raise an error unless the calling thread of ``process`` may use the connection."""
         if process is not self.process and self.process.alive:
             refuse("an SQLite connection of another process", "let each program open its own")
-        if self._creator is not None and self._creator[0] is not current_kernel().thread:
-            raise sqlite3.ProgrammingError(_WRONG_THREAD.format(self._creator[1], threading.get_ident()))
+        if self._creator is not None and self._creator.thread is not current_kernel().thread:
+            raise sqlite3.ProgrammingError(_WRONG_THREAD.format(self._creator.ident, threading.get_ident()))
 
     def call(self, function: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
-        """Call a function of the C module under the lock, and raise what its callbacks could not raise."""
+        """Call a function of the C module ``_sqlite3`` while holding the connection's lock.
+
+        No exception can pass through SQLite. So if a callback of the VFS has failed or the process has been
+        killed during the call, this raises that exception afterward, instead of SQLite's own error.
+        """
         self.mutex.acquire()
-        was_expected, pending.is_expected = pending.is_expected, True
-        was_alive, thread = self.process.alive, current_kernel().thread
-        # CPython runs signal handlers after the C function has returned. They must not abort its I/O.
-        state = thread.state if thread is not None and thread.thread is thread.main else None
-        if state is not None:
-            was_deferring, state.defers_handlers = state.defers_handlers, True
+        was_expected = pending.is_expected
+        pending.is_expected = True
+        was_alive = self.process.alive
+        # Signal handlers run in the main thread. CPython runs them only after the C function has returned,
+        # so they must not abort its I/O here either.
+        thread = current_kernel().thread
+        process_state = None
+        if thread is not None and thread.thread is thread.main:
+            process_state = thread.state
+            was_deferring = process_state.defers_handlers
+            process_state.defers_handlers = True
         try:
             return function(*args, **options)
         finally:
-            error, pending.error, pending.is_expected = pending.error, None, was_expected
+            callback_error = pending.error
+            pending.error = None
+            pending.is_expected = was_expected
             self.mutex.release()
-            if state is not None:
-                state.defers_handlers = was_deferring
-            if error is not None:
-                raise error from None
+            if process_state is not None:
+                process_state.defers_handlers = was_deferring
+            if callback_error is not None:
+                raise callback_error from None
             if was_alive and not self.process.alive:  # the C module swallows the errors of user functions
                 raise ProcessDied(self.process.host.name) from None
-            if state is not None:
-                state.run_signal_handlers()
+            if process_state is not None:
+                process_state.run_signal_handlers()
 
     def call_until_free(self, function: Callable[..., Any], /, *args: Any) -> Any:
-        """Like ``call``. A trusted SQLite would wait for a locked database in real time, so this retries."""
+        """Like ``call``, but retry for ``busy_seconds`` of virtual time while the database is locked.
+
+        Trusted connections need this, because SQLite's own wait would take real time.
+        """
         for _ in range(int(self.busy_seconds / _BUSY_POLL_SECONDS)):
             try:
                 return self.call(function, *args)
@@ -170,11 +214,12 @@ class _Session:
         self.mutex.run_when_free(self._close_without_io)
 
     def _close_without_io(self) -> None:
-        saved, pending.error = pending.error, ProcessDied()
+        previous_error = pending.error
+        pending.error = ProcessDied()  # while an error is pending, the callbacks of the VFS do no I/O
         try:
             self.close()
         finally:
-            pending.error = saved
+            pending.error = previous_error
 
     def close(self) -> None:
         """Close the connection and its cursors. The caller holds the lock."""
@@ -198,6 +243,7 @@ def _close_at_exit() -> None:
             session.call(session.close)
 
 
+#: An entry of ``exit_handlers``: the registered function, and the call to make.
 _EXIT_HANDLER: Final = (_close_at_exit, _close_at_exit)
 
 
@@ -212,34 +258,44 @@ def _session_of(subject: Any) -> _Session | None:
 
 
 def _system_call(real: Any, *, checks_caller: bool = True) -> Any:
-    """Return a method that makes a method of the C module a system call."""
+    """Wrap a method of the C module, so that in a simulation it is a system call and holds the lock.
+
+    With ``checks_caller``, the wrapper rejects threads and processes that may not use the connection.
+    """
     is_repeatable = real.__name__ in _REPEATABLE
 
     @wraps(real)
     def method(self: Any, /, *args: Any, **options: Any) -> Any:
-        if (session := _session_of(self)) is None:
+        session = _session_of(self)
+        if session is None:
             return real(self, *args, **options)
         process = system_call()
         if checks_caller:
             session.check_caller(process)
         call = session.call_until_free if is_repeatable and session.busy_seconds else session.call
-        if (log := current_kernel().call_log) is not None:
-            return log.sql_call(real.__name__, (self, *args), partial(call, real, self, *args, **options))
+        log = current_kernel().call_log
+        if log is not None:
+            perform = partial(call, real, self, *args, **options)
+            return log.sql_call(real.__name__, (self, *args), perform)
         return call(real, self, *args, **options)
 
     return method
 
 
 def _with_system_calls(real: type, names: str) -> Callable[[type], Any]:
-    """Return a class decorator that adds the methods and attributes of ``real`` that this Python has."""
+    """Return a class decorator that adds members of the class ``real`` as system calls.
+
+    ``names`` has the names of methods and attributes, separated by spaces.
+    """
 
     def decorate(kind: type) -> type:
         for name in names.split():
-            if (member := vars(real).get(name)) is None:
+            member = vars(real).get(name)
+            if member is None:  # this version of Python lacks it
                 continue
             if callable(member):
                 setattr(kind, name, _system_call(member))
-            else:  # setting it can commit
+            else:  # an attribute, such as ``autocommit``; setting it can commit
                 setter = _system_call(member.__set__, checks_caller=False)
                 setattr(kind, name, property(member.__get__, setter, member.__delete__))
         return kind
@@ -254,6 +310,8 @@ def _with_system_calls(real: type, names: str) -> Callable[[type], Any]:
     _RealCursor, "execute executemany executescript fetchone fetchmany fetchall __next__ close"
 )
 class _CursorMethods:
+    """A mixin with the simulated methods of a cursor."""
+
     __slots__ = ()
     _tercet_session: _Session | None = None
 
@@ -264,7 +322,8 @@ class _CursorMethods:
             return
         session.check_caller(current_process())
         session.call(_RealCursor.__init__, self, connection)
-        vars(self)["_tercet_session"], session.cursors[id(self)] = session, self
+        vars(self)["_tercet_session"] = session  # bypasses the ``__setattr__`` of a subclass
+        session.cursors[id(self)] = self
 
     def __del__(self) -> None:
         """Reset the statement under the simulated lock. The C module would wait for the real mutex."""
@@ -273,6 +332,7 @@ class _CursorMethods:
 
 
 def _blob_method(name: str) -> Any:
+    """Return a method of ``_Blob`` that calls the real blob's method as a system call."""
     return _system_call(lambda self, *args: getattr(self._blob, name)(*args))
 
 
@@ -283,11 +343,20 @@ class _Blob:
     __iter__ = None  # or Python would derive it from ``__getitem__``
 
     def __init__(self, session: _Session, blob: sqlite3.Blob) -> None:
-        self._tercet_session, self._blob = session, blob
+        self._tercet_session = session
+        self._blob = blob
 
-    read, write, seek, tell, close = map(_blob_method, ("read", "write", "seek", "tell", "close"))
-    __len__, __getitem__, __exit__ = map(_blob_method, ("__len__", "__getitem__", "__exit__"))
-    __setitem__, __delitem__, _enter = map(_blob_method, ("__setitem__", "__delitem__", "__enter__"))
+    read = _blob_method("read")
+    write = _blob_method("write")
+    seek = _blob_method("seek")
+    tell = _blob_method("tell")
+    close = _blob_method("close")
+    __len__ = _blob_method("__len__")
+    __getitem__ = _blob_method("__getitem__")
+    __setitem__ = _blob_method("__setitem__")
+    __delitem__ = _blob_method("__delitem__")
+    _enter = _blob_method("__enter__")
+    __exit__ = _blob_method("__exit__")
 
     def __contains__(self, item: object) -> bool:
         return item in self._blob  # type: ignore[operator]  # raises the real TypeError
@@ -298,33 +367,48 @@ class _Blob:
 
     def __del__(self) -> None:
         """Drop the last reference to the real blob, which closes it, under the simulated lock."""
-        self._tercet_session.mutex.run_when_free([vars(self).pop("_blob")].clear)
+        last_reference = [vars(self).pop("_blob")]
+        self._tercet_session.mutex.run_when_free(last_reference.clear)
 
 
 # -- connections ----------------------------------------------------------------------------------
 
 
+def _split_uri(name: bytes, is_uri: bool, library: ctypes.CDLL | None) -> tuple[str, str]:
+    """Return the quoted path and the query of a database name, which is a file name or a URI."""
+    if name.startswith(b"file:"):
+        # A library that is compiled with USE_URI accepts URIs even without ``uri=True``.
+        if is_uri or (library is not None and library.sqlite3_compileoption_used(b"USE_URI")):
+            uri = os.fsdecode(name).removeprefix("file:")
+            without_fragment, _, _ = uri.partition("#")
+            path, _, query = without_fragment.partition("?")
+            return path, query
+    return quote(name, safe=""), ""
+
+
 def _locate(database: Any, is_uri: bool, process: Process) -> tuple[str, _Mutex]:
     """Return the URI with which the real SQLite opens a database, and the lock of the connection."""
-    name, library, mutex = os.fsencode(database), sqlite_vfs.load_library(), _Mutex()
+    name = os.fsencode(database)
+    library = sqlite_vfs.load_library()
+    mutex = _Mutex()
     if b"\0" in name:
         raise ValueError("embedded null byte")
-    if name.startswith(b"file:") and (is_uri or (library and library.sqlite3_compileoption_used(b"USE_URI"))):
-        path, _, query = os.fsdecode(name).removeprefix("file:").partition("#")[0].partition("?")
-    else:
-        path, query = quote(name, safe=""), ""
+    path, query = _split_uri(name, is_uri, library)
     parameters = dict(parse_qsl(query))
     if parameters.get("vfs", "unix") != "unix":
         refuse(f"SQLite's VFS {parameters['vfs']!r}", "only the default VFS is simulated")
     is_in_memory = unquote(path) in ("", ":memory:") or parameters.get("mode") == "memory"
     if is_in_memory and path and parameters.get("cache") == "shared":
         cache = _SharedCache.by_process.setdefault(process, _SharedCache())
-        path, query, mutex = cache.prefix + path, f"{query}&mode=memory", cache.mutex
+        path = cache.prefix + path
+        query = f"{query}&mode=memory"
+        mutex = cache.mutex
     if library is not None:
         sqlite_vfs.activate(library)
         return f"file:{path}?{query}&vfs={sqlite_vfs.NAME}", mutex
-    if not is_in_memory:
-        path = quote(sqlite_trusted.real_file(unquote(path, errors="surrogateescape")))
+    if not is_in_memory:  # without the VFS, the database is in a real file
+        simulated_path = unquote(path, errors="surrogateescape")
+        path = quote(sqlite_trusted.real_file(simulated_path))
     return f"file:{path}?{query}", mutex
 
 
@@ -335,24 +419,35 @@ def _locate(database: Any, is_uri: bool, process: Process) -> tuple[str, _Mutex]
     " getconfig setconfig isolation_level autocommit",
 )
 class _ConnectionMethods:
+    """A mixin with the simulated methods of a connection.
+
+    They call each other through the class, because the C module does not call a subclass's overrides either.
+    """
+
     __slots__ = ()
     _tercet_session: _Session | None = None
-    _close, _exit = _system_call(_RealConnection.close), _system_call(_RealConnection.__exit__)
-    _cursor, _open_blob = _system_call(_RealConnection.cursor), _system_call(_RealConnection.blobopen)
+    _close = _system_call(_RealConnection.close)
+    _exit = _system_call(_RealConnection.__exit__)
+    _cursor = _system_call(_RealConnection.cursor)
+    _open_blob = _system_call(_RealConnection.blobopen)
 
     def __init__(self, database: Any, *args: Any, **options: Any) -> None:
-        if not _is_simulated() or len(args) > len(_PARAMETERS) or options.keys() & _PARAMETERS[: len(args)]:
+        has_too_many_arguments = len(args) > len(_PARAMETERS)
+        repeats_argument = any(name in options for name in _PARAMETERS[: len(args)])
+        if not _is_simulated() or has_too_many_arguments or repeats_argument:
             _RealConnection.__init__(self, database, *args, **options)  # in a simulation, it raises TypeError
             return
         options |= dict(zip(_PARAMETERS, args, strict=False))
-        process, is_trusted = system_call(), sqlite_vfs.load_library() is None
+        process = system_call()
+        is_trusted = sqlite_vfs.load_library() is None
         uri, mutex = _locate(database, options.get("uri", False), process)
         session = _Session(self, process, mutex, options.get("check_same_thread", True))
         vars(self)["_tercet_session"] = session
-        options.update(uri=True, check_same_thread=False)
+        options.update(uri=True, check_same_thread=False)  # the session checks the thread
         if is_trusted:
             current_kernel().trusted.add("SQLite")
-            session.busy_seconds, options["timeout"] = options.get("timeout", _DEFAULT_TIMEOUT), 0
+            session.busy_seconds = options.get("timeout", _DEFAULT_TIMEOUT)
+            options["timeout"] = 0  # the session waits instead, in virtual time
         # The escape guard permits this call of the C module only from this module.
         perform = partial(session.call, _RealConnection.__init__, self, uri, **options)
         if (log := current_kernel().call_log) is not None:
@@ -365,8 +460,9 @@ class _ConnectionMethods:
             _RealConnection.set_authorizer(self, sqlite_trusted.authorize)
 
     def cursor(self, factory: Any = _RealCursor) -> Any:
-        is_default = factory is _RealCursor and _session_of(self) is not None
-        return _ConnectionMethods._cursor(self, Cursor if is_default else factory)
+        if factory is _RealCursor and _session_of(self) is not None:
+            factory = Cursor
+        return _ConnectionMethods._cursor(self, factory)
 
     def execute(self, /, *args: Any) -> Any:
         return _ConnectionMethods.cursor(self).execute(*args)
@@ -378,19 +474,23 @@ class _ConnectionMethods:
         return _ConnectionMethods.cursor(self).executescript(*args)
 
     def blobopen(self, /, *args: Any, **options: Any) -> Any:
-        blob, session = _ConnectionMethods._open_blob(self, *args, **options), _session_of(self)
+        blob = _ConnectionMethods._open_blob(self, *args, **options)
+        session = _session_of(self)
         return blob if session is None else _Blob(session, blob)
 
     def backup(self, target: Any, **options: Any) -> None:
         """Copy the database. The real method would sleep in real time while a database is locked."""
-        session, progress = _session_of(self), options.get("progress")
-        other = _session_of(target) if isinstance(target, _ConnectionMethods) else None
-        if session is None or not (progress is None or callable(progress)):
+        session = _session_of(self)
+        progress = options.get("progress")
+        target_session = _session_of(target) if isinstance(target, _ConnectionMethods) else None
+        is_progress_invalid = progress is not None and not callable(progress)  # the real method raises
+        if session is None or is_progress_invalid:
             _RealConnection.backup(self, target, **options)
             return
-        seconds, process = max(options.get("sleep", 0.25), 0), system_call()
+        retry_seconds = max(options.get("sleep", _DEFAULT_BACKUP_SLEEP), 0)
+        process = system_call()
         session.check_caller(process)
-        if other is None and isinstance(target, _RealConnection):
+        if target_session is None and isinstance(target, _RealConnection):
             refuse("a backup to an SQLite connection from before the run", "it could change a real file")
 
         def between_steps(status: int, remaining: int, total: int) -> None:
@@ -398,18 +498,24 @@ class _ConnectionMethods:
             if progress is not None:
                 progress(status, remaining, total)
             if status in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
-                sleep(seconds)
+                sleep(retry_seconds)
 
         options.update(progress=between_steps, sleep=0)
-        (other or session).call(session.call, _RealConnection.backup, self, target, **options)
+        copy_database = partial(session.call, _RealConnection.backup, self, target, **options)
+        outer_session = target_session or session  # hold the target's lock too
+        outer_session.call(copy_database)
 
     def close(self) -> None:
         _ConnectionMethods._close(self)
-        if (session := _session_of(self)) is not None and not session.cursors:
+        session = _session_of(self)
+        # A remaining cursor can keep the files open, so the end of the process must still close it.
+        if session is not None and not session.cursors:
             session.forget()
 
     def __exit__(self, kind: Any, *error: Any) -> Any:
-        if kind is None and (session := _session_of(self)) is not None and session.busy_seconds:
+        session = _session_of(self)
+        # The commit in the C module would not wait for a locked database, so a trusted session commits first.
+        if kind is None and session is not None and session.busy_seconds:
             with suppress(sqlite3.Error):  # the C module tries again, rolls back and raises
                 _ConnectionMethods.commit(self)  # type: ignore[attr-defined]
         return _ConnectionMethods._exit(self, kind, *error)
@@ -425,7 +531,10 @@ class _StandIn(ABCMeta):
         return cls.__subclasscheck__(type(instance))
 
     def __subclasscheck__(cls, subclass: type) -> bool:
-        return type.__subclasscheck__(cls.__bases__[-1] if cls in (Connection, Cursor) else cls, subclass)
+        if cls in (Connection, Cursor):
+            real_class = cls.__bases__[-1]
+            return type.__subclasscheck__(real_class, subclass)
+        return type.__subclasscheck__(cls, subclass)
 
 
 class Connection(_ConnectionMethods, sqlite3.Connection, metaclass=_StandIn):
@@ -442,21 +551,27 @@ class Cursor(_CursorMethods, sqlite3.Cursor, metaclass=_StandIn):
 
 def connect(database: Any, *args: Any, **options: Any) -> Any:
     """Stand in for ``sqlite3.connect``."""
-    factory = (dict(zip(_PARAMETERS, args, strict=False)) | options).get("factory", Connection)
-    return (Connection if factory is _RealConnection else factory)(database, *args, **options)
+    arguments = dict(zip(_PARAMETERS, args, strict=False)) | options
+    factory = arguments.get("factory", Connection)
+    if factory is _RealConnection:
+        factory = Connection
+    return factory(database, *args, **options)
 
 
 @contextmanager
 def simulated_subclasses() -> Iterator[None]:
     """In the body, give the simulated methods to the subclasses that were defined before the run."""
-    originals = {}
-    for real, methods in ((_RealConnection, _ConnectionMethods), (_RealCursor, _CursorMethods)):
-        for kind in real.__subclasses__():
-            if not (issubclass(kind, methods) or kind.__flags__ & _IMMUTABLE_TYPE):
-                bases = originals[kind] = kind.__bases__
-                kind.__bases__ = (*bases[: bases.index(real)], methods, *bases[bases.index(real) :])
+    original_bases: dict[type, tuple[type, ...]] = {}
+    for real_class, mixin in ((_RealConnection, _ConnectionMethods), (_RealCursor, _CursorMethods)):
+        for subclass in real_class.__subclasses__():
+            if issubclass(subclass, mixin) or subclass.__flags__ & _IMMUTABLE_TYPE:
+                continue
+            original_bases[subclass] = subclass.__bases__
+            bases = list(subclass.__bases__)
+            bases.insert(bases.index(real_class), mixin)
+            subclass.__bases__ = tuple(bases)
     try:
         yield
     finally:
-        for kind, bases in originals.items():
-            kind.__bases__ = bases
+        for subclass in original_bases:
+            subclass.__bases__ = original_bases[subclass]

@@ -34,13 +34,14 @@ def real_file(path: str) -> str:
     assert file.inode is not None
     file.system.persist_path(file.node)
     with harness():
-        if kernel.scratch is None:
+        if kernel.scratch is None:  # the run's temporary directory
             kernel.scratch = tempfile.mkdtemp(prefix="tercet-sqlite-")
             kernel.allow_real(os.path.realpath(kernel.scratch))
             kernel.cleanups.append(partial(shutil.rmtree, kernel.scratch, ignore_errors=True))
         real = os.path.join(kernel.scratch, f"{file.process.host.index}-{file.inode.number}")
         if not os.path.exists(real):
-            with open(real, "wb") as copy:  # of a real database, if the path names one
+            # The simulated file is empty, unless it shows a real database that existed before the run.
+            with open(real, "wb") as copy:
                 copy.write(file.inode.read(0, file.inode.size))
     return real
 
@@ -49,5 +50,7 @@ def authorize(action: int, name: str | None, value: str | None, *_: object) -> i
     """Deny ``ATTACH`` and ``VACUUM INTO``, which would write real files, and ignore pragmas that wait."""
     if action == sqlite3.SQLITE_ATTACH and name not in ("", ":memory:"):
         return sqlite3.SQLITE_DENY
-    is_ignored = action == sqlite3.SQLITE_PRAGMA and str(name).lower() in ("busy_timeout", "synchronous")
-    return sqlite3.SQLITE_IGNORE if is_ignored and value is not None else sqlite3.SQLITE_OK
+    sets_pragma = action == sqlite3.SQLITE_PRAGMA and value is not None
+    if sets_pragma and str(name).lower() in ("busy_timeout", "synchronous"):
+        return sqlite3.SQLITE_IGNORE
+    return sqlite3.SQLITE_OK

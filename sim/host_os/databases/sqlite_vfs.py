@@ -22,7 +22,7 @@ from contextlib import suppress
 from ctypes import CFUNCTYPE, POINTER, c_char_p, c_int, c_int64, c_void_p
 from functools import cache
 from itertools import count
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from ...engine.escape_guard import is_guarded_thread, refuse
 from ...engine.seeds import stream
@@ -40,18 +40,41 @@ __all__ = ["NAME", "activate", "load_library", "pending"]
 NAME: Final = "tercet"
 
 # The constants of sqlite3.h, without the prefix SQLITE_.
-_OK, _BUSY, _IOERR, _NOTFOUND, _FULL, _CANTOPEN = 0, 5, 10, 12, 13, 14
-_IOERR_READ, _IOERR_SHORT_READ, _IOERR_WRITE, _IOERR_FSYNC, _IOERR_DIR_FSYNC, _IOERR_TRUNCATE = (
-    _IOERR | number << 8 for number in range(1, 7)
-)
-_IOERR_FSTAT, _IOERR_DELETE, _IOERR_SHMSIZE, _IOERR_DELETE_NOENT, _IOERR_CORRUPTFS = (
-    _IOERR | number << 8 for number in (7, 10, 19, 23, 33)
-)
-_LOCK_NONE, _LOCK_SHARED, _LOCK_RESERVED, _LOCK_PENDING, _LOCK_EXCLUSIVE = range(5)
-_OPEN_READONLY, _OPEN_READWRITE, _OPEN_CREATE, _OPEN_DELETEONCLOSE, _OPEN_EXCLUSIVE = 1, 2, 4, 8, 16
-_OPEN_MAIN_DB, _OPEN_MAIN_JOURNAL, _OPEN_SUPER_JOURNAL, _OPEN_WAL = 0x100, 0x800, 0x4000, 0x80000
-_SHM_UNLOCK, _SHM_EXCLUSIVE = 1, 8
-_ACCESS_EXISTS, _ACCESS_READWRITE = 0, 1
+_OK = 0
+_BUSY = 5
+_IOERR = 10
+_NOTFOUND = 12
+_FULL = 13
+_CANTOPEN = 14
+_IOERR_READ = _IOERR | (1 << 8)
+_IOERR_SHORT_READ = _IOERR | (2 << 8)
+_IOERR_WRITE = _IOERR | (3 << 8)
+_IOERR_FSYNC = _IOERR | (4 << 8)
+_IOERR_DIR_FSYNC = _IOERR | (5 << 8)
+_IOERR_TRUNCATE = _IOERR | (6 << 8)
+_IOERR_FSTAT = _IOERR | (7 << 8)
+_IOERR_DELETE = _IOERR | (10 << 8)
+_IOERR_SHMSIZE = _IOERR | (19 << 8)
+_IOERR_DELETE_NOENT = _IOERR | (23 << 8)
+_IOERR_CORRUPTFS = _IOERR | (33 << 8)
+_LOCK_NONE = 0
+_LOCK_SHARED = 1
+_LOCK_RESERVED = 2
+_LOCK_PENDING = 3
+_LOCK_EXCLUSIVE = 4
+_OPEN_READONLY = 1
+_OPEN_READWRITE = 2
+_OPEN_CREATE = 4
+_OPEN_DELETEONCLOSE = 8
+_OPEN_EXCLUSIVE = 16
+_OPEN_MAIN_DB = 0x100
+_OPEN_MAIN_JOURNAL = 0x800
+_OPEN_SUPER_JOURNAL = 0x4000
+_OPEN_WAL = 0x80000
+_SHM_UNLOCK = 1
+_SHM_EXCLUSIVE = 8
+_ACCESS_EXISTS = 0
+_ACCESS_READWRITE = 1
 _MUTEX_STATIC_OPEN: Final = 4
 _FCNTL_HAS_MOVED: Final = 20
 _IOCAP_POWERSAFE_OVERWRITE: Final = 0x1000
@@ -93,6 +116,7 @@ def _is_caller(process: Process) -> bool:
 
 
 def _sync_parent(path: str) -> None:
+    """Make a file's directory entry durable, by an fsync of its directory."""
     try:
         descriptor = files.open_descriptor(posixpath.dirname(path), os.O_RDONLY)
     except OSError:  # the Unix VFS ignores this, too
@@ -107,7 +131,7 @@ class _Shared:
     """What all connections of a host to one file share."""
 
     def __init__(self) -> None:
-        self.files: list[_File] = []
+        self.files: list[_File] = []  # one for each connection that has it open
         self.regions: list[ctypes.Array[ctypes.c_char]] = []  # the WAL index
 
 
@@ -115,16 +139,20 @@ class _File:
     """An ``sqlite3_file``. Its public methods are the ``sqlite3_io_methods``; None means SQLITE_OK."""
 
     def __init__(self, vfs: _Vfs, address: int, descriptor: int, path: str, flags: int) -> None:
-        self._vfs, self._address, self._descriptor, self._path = vfs, address, descriptor, path
-        self.process = current_process()
+        self._vfs = vfs
+        self._address = address  # of the C structure, by which callbacks find this object
+        self._descriptor = descriptor
+        self._path = path
+        self.process = current_process()  # that has opened it
         self.node = files.find_file(descriptor).node
         is_journal = flags & (_OPEN_MAIN_JOURNAL | _OPEN_SUPER_JOURNAL | _OPEN_WAL)
+        #: Whether the next sync also syncs the directory, as the first sync of a new journal does.
         self._syncs_parent = bool(is_journal and flags & _OPEN_CREATE)
         #: Whether the removal of this file is a commit. A rollback first reads the journal's header.
         self._removal_commits = bool(flags & _OPEN_MAIN_JOURNAL and flags & _OPEN_CREATE)
-        self._level = _LOCK_NONE
-        self._shm_locks: dict[int, int] = {}  # the flags of each locked slot
-        self._is_mapped = False
+        self._level = _LOCK_NONE  # of its lock on the database
+        self._shm_locks: dict[int, int] = {}  # the flags of each slot of the WAL index that it has locked
+        self._is_mapped = False  # it uses the WAL index
         shared = vfs.shared.get(self.node)
         # After a power cut, the threads of the dead process may not have closed their files yet.
         if shared is None or not any(file.process.alive for file in shared.files):
@@ -133,6 +161,7 @@ class _File:
         shared.files.append(self)
 
     def _others(self) -> list[_File]:
+        """Return the files of the other connections to the same database."""
         return [file for file in self._shared.files if file is not self]
 
     def close(self) -> None:
@@ -145,21 +174,24 @@ class _File:
         self._vfs.kernel.close(self._descriptor)
 
     def read(self, buffer: int, size: int, offset: int) -> int | None:
-        self._removal_commits &= offset > 0
+        if offset == 0:  # SQLite reads the header of a journal, so it is rolling back
+            self._removal_commits = False
         try:
             data = files.find_file(self._descriptor).read_at(size, offset)
         except OSError as error:  # SQLite reports this code as "database disk image is malformed"
             if error.errno == errno.EIO and sqlite3.sqlite_version_info >= (3, 34):
                 return _IOERR_CORRUPTFS
             raise
-        ctypes.memmove(buffer, data.ljust(size, b"\0"), size)
+        ctypes.memmove(buffer, data.ljust(size, b"\0"), size)  # SQLite requires zeros after a short read
         return _IOERR_SHORT_READ if len(data) < size else None
 
     def write(self, buffer: int, size: int, offset: int) -> int | None:
-        data, written = ctypes.string_at(buffer, size), 0
+        data = ctypes.string_at(buffer, size)
+        written = 0
         try:
             while written < size:
-                written += files.find_file(self._descriptor).write_at(data[written:], offset + written)
+                file = files.find_file(self._descriptor)  # each part is a system call
+                written += file.write_at(data[written:], offset + written)
         except OSError as error:
             return _FULL if error.errno == errno.ENOSPC else _IOERR_WRITE
         return None
@@ -178,12 +210,15 @@ class _File:
         result[0] = files.status(self._descriptor).st_size
 
     def lock(self, level: int) -> int | None:
+        """Raise the lock to ``level``, or return SQLITE_BUSY. See https://sqlite.org/lockingv3.html."""
         if level <= self._level:
             return None
-        highest = max((file._level for file in self._others()), default=_LOCK_NONE)
-        if highest >= (_LOCK_PENDING if level == _LOCK_SHARED else _LOCK_RESERVED):
+        highest_other = max((file._level for file in self._others()), default=_LOCK_NONE)
+        # A reader can join a writer until that is about to commit. There is only one writer at a time.
+        conflicting_level = _LOCK_PENDING if level == _LOCK_SHARED else _LOCK_RESERVED
+        if highest_other >= conflicting_level:
             return _BUSY
-        if level == _LOCK_EXCLUSIVE and highest != _LOCK_NONE:
+        if level == _LOCK_EXCLUSIVE and highest_other != _LOCK_NONE:  # readers remain
             if self._level == _LOCK_RESERVED:
                 self._level = _LOCK_PENDING  # keeps new readers out
             return _BUSY
@@ -197,6 +232,7 @@ class _File:
         result[0] = any(file._level >= _LOCK_RESERVED for file in self._shared.files)
 
     def file_control(self, operation: int, argument: int) -> int | None:
+        """Handle SQLITE_FCNTL_HAS_MOVED: store in ``argument`` whether the file was renamed or removed."""
         if operation != _FCNTL_HAS_MOVED or not _is_caller(self.process):
             return _NOTFOUND
         try:
@@ -213,6 +249,10 @@ class _File:
         return _IOCAP_POWERSAFE_OVERWRITE
 
     def shm_map(self, region: int, size: int, extends: int, result: Any) -> None:
+        """Store the address of a region of the WAL index in ``result``.
+
+        Each region has ``size`` bytes. A missing one is created if ``extends`` is set, and is otherwise NULL.
+        """
         regions = self._shared.regions
         self._is_mapped = True
         if extends and len(regions) <= region:
@@ -227,6 +267,7 @@ class _File:
         result[0] = ctypes.addressof(regions[region]) if region < len(regions) else None
 
     def shm_lock(self, first: int, number: int, flags: int) -> int | None:
+        """Lock or unlock ``number`` slots of the WAL index, from ``first``. A conflict gives SQLITE_BUSY."""
         slots = range(first, first + number)
         if flags & _SHM_UNLOCK:
             for slot in slots:
@@ -235,10 +276,9 @@ class _File:
         if not _is_caller(self.process):
             return _IOERR
         for file in self._others():
-            if any(
-                (held | flags) & _SHM_EXCLUSIVE for slot, held in file._shm_locks.items() if slot in slots
-            ):
-                return _BUSY
+            for slot, held_flags in file._shm_locks.items():
+                if slot in slots and (held_flags & _SHM_EXCLUSIVE or flags & _SHM_EXCLUSIVE):
+                    return _BUSY
         self._shm_locks.update(dict.fromkeys(slots, flags))
         return None
 
@@ -246,7 +286,9 @@ class _File:
         """Do nothing, because only one thread runs at a time."""
 
     def shm_unmap(self, deletes: int) -> None:
-        was_mapped, self._is_mapped = self._is_mapped, False
+        """Stop using the WAL index. Its last user frees it and, if ``deletes`` is set, removes its file."""
+        was_mapped = self._is_mapped
+        self._is_mapped = False
         self._shm_locks.clear()
         if was_mapped and not any(file._is_mapped for file in self._shared.files):
             self._shared.regions.clear()
@@ -261,22 +303,25 @@ class _Vfs:
     current: _Vfs | None = None
 
     def __init__(self, kernel: Kernel, library: ctypes.CDLL) -> None:
-        self.kernel, self._library = kernel, library
-        self.entropy = stream(kernel.sim.seed, "sqlite")
-        self.shared: dict[Node, _Shared] = {}
+        self.kernel = kernel
+        self._library = library
+        self.entropy = stream(kernel.sim.seed, "sqlite")  # seeds SQLite's random generator
+        self.shared: dict[Node, _Shared] = {}  # for each open file
         #: By host and path, the last closed journal whose removal is a commit.
         self.closed_journals: dict[tuple[str, str], Node] = {}
-        self._committed_journals: set[Node] = set()  # removed without a sync
-        self._temporary_files = count(1)
+        #: The journals whose removal was a commit, but was not synced. A power cut can restore them.
+        self._committed_journals: set[Node] = set()
+        self._temporary_files = count(1)  # numbers their names
 
     @property
     def process(self) -> Process:
         return current_process()
 
     def _is_opening_shared_cache(self) -> bool:
-        """Return whether SQLite holds the mutex that it takes only for this. The flags do not tell.
+        """Return whether SQLite is opening a database in shared-cache mode.
 
-        All hosts would share the cache of one path.
+        The flags of ``open`` do not show that, but SQLite holds SQLITE_MUTEX_STATIC_OPEN only then. The mode
+        cannot be simulated, because all hosts would share the cache of one path.
         """
         mutex = c_void_p(self._library.sqlite3_mutex_alloc(_MUTEX_STATIC_OPEN))
         if self._library.sqlite3_mutex_try(mutex) != _OK:
@@ -285,33 +330,50 @@ class _Vfs:
         return False
 
     def open(self, name: bytes | None, address: int, flags: int, flags_out: Any) -> None:
+        """Open a file, and initialize the ``sqlite3_file`` at ``address``. A temporary file has no name."""
         if flags & _OPEN_MAIN_DB and self._is_opening_shared_cache():
             refuse("SQLite's shared-cache mode", "it is simulated only for in-memory databases; use WAL")
-        path = f"/tmp/etilqs_{next(self._temporary_files)}" if name is None else os.fsdecode(name)
-        mode = os.O_RDWR if flags & _OPEN_READWRITE else os.O_RDONLY
-        mode |= os.O_CREAT if flags & _OPEN_CREATE else 0
-        mode |= os.O_EXCL if flags & _OPEN_EXCLUSIVE and name is not None else 0
+        if name is None:
+            path = f"/tmp/etilqs_{next(self._temporary_files)}"
+        else:
+            path = os.fsdecode(name)
+        os_flags = os.O_RDWR if flags & _OPEN_READWRITE else os.O_RDONLY
+        if flags & _OPEN_CREATE:
+            os_flags |= os.O_CREAT
+        if flags & _OPEN_EXCLUSIVE and name is not None:
+            os_flags |= os.O_EXCL
         try:
-            descriptor = files.open_descriptor(path, mode, _FILE_MODE)
+            descriptor = files.open_descriptor(path, os_flags, _FILE_MODE)
         except OSError as error:
             if error.errno == errno.EISDIR or not flags & _OPEN_READWRITE:
                 raise
-            flags = flags & ~(_OPEN_READWRITE | _OPEN_CREATE) | _OPEN_READONLY
+            # Like the Unix VFS, try again for reading only.
+            flags &= ~(_OPEN_READWRITE | _OPEN_CREATE)
+            flags |= _OPEN_READONLY
             descriptor = files.open_descriptor(path, os.O_RDONLY)
         if flags & _OPEN_DELETEONCLOSE:
             with suppress(OSError):
                 files.remove(path)
-        file = _open_files[address] = _File(self, address, descriptor, path, flags)
-        c_void_p.from_address(address).value = ctypes.addressof(_IO_METHODS)
+
+        file = _File(self, address, descriptor, path, flags)
+        _open_files[address] = file
+        c_void_p.from_address(address).value = ctypes.addressof(_IO_METHODS)  # the field ``pMethods``
         if flags_out:
             flags_out[0] = flags
+        # SQLite opens an existing journal for writing in order to roll it back.
         is_hot_journal = flags & _OPEN_MAIN_JOURNAL and flags & _OPEN_READWRITE and not flags & _OPEN_CREATE
         if is_hot_journal and file.node in self._committed_journals:
-            self._committed_journals.remove(file.node)
-            if (on_loss := machine_of(file.process).disk.on_loss) is not None:
-                on_loss(_UNDONE_COMMIT.format(path))
+            self._report_undone_commit(file, path)
+
+    def _report_undone_commit(self, journal: _File, path: str) -> None:
+        """Report that a power cut has restored the journal of a committed transaction."""
+        self._committed_journals.remove(journal.node)
+        on_loss = machine_of(journal.process).disk.on_loss
+        if on_loss is not None:
+            on_loss(_UNDONE_COMMIT.format(path))
 
     def delete(self, name: bytes, syncs_parent: int) -> int | None:
+        """Remove a file. If that is a commit and the directory is not synced, remember the journal."""
         path = os.fsdecode(name)
         journal = self.closed_journals.pop((self.process.host.name, path), None)
         try:
@@ -328,12 +390,16 @@ class _Vfs:
         return None
 
     def access(self, name: bytes, kind: int, result: Any) -> None:
-        if kind != _ACCESS_EXISTS:
-            result[0] = metadata.access(name, os.R_OK | os.W_OK if kind == _ACCESS_READWRITE else os.R_OK)
-            return
-        result[0] = False
-        with suppress(OSError):
-            result[0] = files.status(os.fsdecode(name)).st_size > 0
+        """Store in ``result`` whether a file exists, is readable, or is readable and writable."""
+        if kind == _ACCESS_EXISTS:
+            result[0] = False
+            with suppress(OSError):
+                size = files.status(os.fsdecode(name)).st_size
+                result[0] = size > 0  # the Unix VFS treats an empty file as missing
+        elif kind == _ACCESS_READWRITE:
+            result[0] = metadata.access(name, os.R_OK | os.W_OK)
+        else:
+            result[0] = metadata.access(name, os.R_OK)
 
     def full_pathname(self, name: bytes, size: int, buffer: int) -> int | None:
         path = os.path.realpath(name) + b"\0"
@@ -360,7 +426,10 @@ ctypes.pythonapi.Py_IncRef(ctypes.py_object(_c_objects))
 
 
 def _c_function(function: Callable[..., int], *arguments: Any) -> int | None:
-    _c_objects.append(pointer := CFUNCTYPE(c_int, c_void_p, *arguments)(function))
+    """Return the address of a C function that calls ``function`` with a pointer and these further types."""
+    prototype = CFUNCTYPE(c_int, c_void_p, *arguments)
+    pointer = prototype(function)
+    _c_objects.append(pointer)
     return ctypes.cast(pointer, c_void_p).value
 
 
@@ -378,14 +447,16 @@ def _callback(method: Callable[..., int | None], failure: int | None, *arguments
         if is_finalizing():
             return failure or 0
         try:
-            if method is _Vfs.open:  # or SQLite would close the file after a failure
-                c_void_p.from_address(args[1]).value = None
-            target = _open_files.get(address) or _Vfs.current
+            if method is _Vfs.open:
+                # Clear the new file's ``pMethods``, or SQLite would close the file after a failure.
+                file_address = args[1]
+                c_void_p.from_address(file_address).value = None
+            target = _open_files.get(address) or _Vfs.current  # the address is that of a file or of the VFS
             if target is not None and (failure is None or _is_caller(target.process)):
                 return method(target, *args) or _OK
         except OSError:
             pass
-        except BaseException as error:
+        except BaseException as error:  # such as ``ProcessDied``; ``sqlite`` raises it later
             if pending.is_expected and pending.error is None:
                 pending.error = error
         return failure or _IOERR
@@ -394,9 +465,12 @@ def _callback(method: Callable[..., int | None], failure: int | None, *arguments
 
 
 def _randomness(vfs: int, size: int, buffer: int) -> int:
-    """Seed SQLite's generator. It must not give up the turn, because SQLite holds a global mutex."""
-    current = _Vfs.current  # None if the run has ended since another real thread made this call
-    seed = os.urandom(size) if current is None else current.entropy.getrandbits(8 * size).to_bytes(size)
+    """Seed SQLite's generator. No other thread may run meanwhile, because SQLite holds a global mutex."""
+    current = _Vfs.current
+    if current is None:  # the run has ended since another real thread made this call
+        seed = os.urandom(size)
+    else:
+        seed = current.entropy.getrandbits(8 * size).to_bytes(size)
     ctypes.memmove(buffer, seed, size)
     return size
 
@@ -411,12 +485,23 @@ class _CVfs(ctypes.Structure):
     """``sqlite3_vfs`` in version 2."""
 
     _fields_ = (
-        ("version", c_int), ("file_size", c_int), ("path_max", c_int), ("next", c_void_p), ("name", c_void_p),
-        ("data", c_void_p), ("open", c_void_p), ("delete", c_void_p), ("access", c_void_p),
-        ("full_pathname", c_void_p), ("dynamic_loading", c_void_p * 4), ("randomness", c_void_p),
-        ("sleep", c_void_p), ("current_time", c_void_p), ("last_error", c_void_p),
+        ("version", c_int),
+        ("file_size", c_int),
+        ("path_max", c_int),
+        ("next", c_void_p),
+        ("name", c_void_p),
+        ("data", c_void_p),
+        ("open", c_void_p),
+        ("delete", c_void_p),
+        ("access", c_void_p),
+        ("full_pathname", c_void_p),
+        ("dynamic_loading", c_void_p * 4),
+        ("randomness", c_void_p),
+        ("sleep", c_void_p),
+        ("current_time", c_void_p),
+        ("last_error", c_void_p),
         ("current_time_int64", c_void_p),
-    )  # fmt: skip
+    )
 
 
 _IO_METHODS: Final = _IoMethods(
@@ -465,8 +550,32 @@ def load_library() -> ctypes.CDLL | None:
         library.sqlite3_vfs_find.restype = library.sqlite3_mutex_alloc.restype = c_void_p
     except (AttributeError, OSError, TypeError):
         return None
-    _C_VFS.dynamic_loading = _CVfs.from_address(library.sqlite3_vfs_find(None)).dynamic_loading
+    default = _CVfs.from_address(library.sqlite3_vfs_find(None))
+    _C_VFS.dynamic_loading = default.dynamic_loading  # extensions are real libraries
     return library
+
+
+class _Assignment(NamedTuple):
+    """A value for a field of a real VFS."""
+
+    vfs: _CVfs
+    field: str
+    value: Any
+
+
+def _isolating_assignments(library: ctypes.CDLL) -> list[_Assignment]:
+    """Return the changes that keep the real VFSs from affecting a run."""
+    default = _CVfs.from_address(library.sqlite3_vfs_find(None))
+    assignments = [_Assignment(default, "randomness", _C_VFS.randomness)]
+    # ``ATTACH 'file:name?vfs=unix'`` would open a real file, so the real VFSs lose their names. Other
+    # threads still get the default one. "memdb" has no files, and ``deserialize`` needs it.
+    address = ctypes.addressof(default)  # the head of a linked list
+    while address:
+        vfs = _CVfs.from_address(address)
+        if ctypes.string_at(vfs.name) != b"memdb":
+            assignments.append(_Assignment(vfs, "name", ctypes.addressof(_HIDDEN_NAME)))
+        address = vfs.next
+    return assignments
 
 
 def activate(library: ctypes.CDLL) -> None:
@@ -475,21 +584,13 @@ def activate(library: ctypes.CDLL) -> None:
         return
     kernel = current_kernel()
     _Vfs.current = _Vfs(kernel, library)
-    default = _CVfs.from_address(library.sqlite3_vfs_find(None))
-    # ``ATTACH 'file:name?vfs=unix'`` would open a real file, so the real VFSs lose their names. Other
-    # threads still get the default one. "memdb" has no files, and ``deserialize`` needs it.
-    changes, address = [(default, "randomness", _C_VFS.randomness)], ctypes.addressof(default)
-    while address:
-        vfs = _CVfs.from_address(address)
-        if ctypes.string_at(vfs.name) != b"memdb":
-            changes.append((vfs, "name", ctypes.addressof(_HIDDEN_NAME)))
-        address = vfs.next
-    originals = [(vfs, field, getattr(vfs, field)) for vfs, field, _ in changes]
+    changes = _isolating_assignments(library)
+    originals = [_Assignment(vfs, field, getattr(vfs, field)) for vfs, field, _ in changes]
 
-    def apply(values: list[tuple[_CVfs, str, Any]]) -> None:
-        for vfs, field, value in values:
+    def apply(assignments: list[_Assignment]) -> None:
+        for vfs, field, value in assignments:
             setattr(vfs, field, value)
-        # The real process has one generator. This makes it take a new seed from the default VFS.
+        # The real process has one random generator. This makes it take a new seed from the default VFS.
         library.sqlite3_randomness(0, None)
 
     def deactivate() -> None:
