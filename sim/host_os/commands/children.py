@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any, Final, NoReturn
@@ -26,6 +26,7 @@ __all__ = ["INHERITED", "exit_now", "log_event", "reporting_errors", "start_chil
 
 #: Instead of a descriptor: the child gets the parent's standard stream.
 INHERITED: Final = -1
+_STDERR: Final = 2
 
 
 def start_child(
@@ -35,7 +36,7 @@ def start_child(
     descriptors: Iterable[int] = (),
     streams: tuple[int, ...] = (INHERITED, INHERITED, INHERITED),
 ) -> Process:
-    """Return a new child of the caller. It begins to run when the caller gives up the turn.
+    """Return a new child of the caller. It begins to run when the caller waits or is preempted.
 
     Args:
         name: For reports, which show it after the name of the parent.
@@ -53,19 +54,18 @@ def start_child(
         refuse("starting a process", "only a program on a host can have children; use host.run(command)")
     kernel.on_command()
     state = kernel.state(parent)
-    defaults = state.standard_streams or (INHERITED,) * 3
-    chosen = [
-        default if given == INHERITED else given for given, default in zip(streams, defaults, strict=True)
-    ]
-    inherited = [number for number in (*chosen, *descriptors) if number != INHERITED]
+    parent_streams = state.standard_streams or (INHERITED, INHERITED, INHERITED)  # a function has none
+    child_streams = _replace_inherited(streams, parent_streams)
+    inherited = [number for number in (*child_streams, *descriptors) if number != INHERITED]
     for number in inherited:
-        kernel.find(number)
+        kernel.find(number)  # raises if it is closed
 
     state.child_names[name] += 1
     if state.child_names[name] > 1:
         name = f"{name}#{state.child_names[name]}"
     name = f"{parent.name}:{name}"
-    child = _Child(command, target, chosen, manager, has_own_errors=chosen[2] != defaults[2])
+    has_own_errors = child_streams[_STDERR] != parent_streams[_STDERR]
+    child = _Child(command, target, child_streams, manager, has_own_errors)
     kernel.durations.add_start(machine_of(parent))
     process = kernel.sim.spawn(parent.host.name, child.run, f"{parent.host.name}: {name}")
     process.name = name
@@ -73,6 +73,14 @@ def start_child(
     family.adopt(process, inherited)
     manager.is_shared = True
     return process
+
+
+def _replace_inherited(streams: Sequence[int], replacements: Sequence[int]) -> list[int]:
+    """Return the three standard streams, with the corresponding replacement for each ``INHERITED``."""
+    return [
+        replacement if stream == INHERITED else stream
+        for stream, replacement in zip(streams, replacements, strict=True)
+    ]
 
 
 class _Child:
@@ -98,6 +106,7 @@ class _Child:
         self._has_exited = False
 
     async def run(self, process: Process) -> None:
+        """Run the command in the process's main thread, and then end the process with its exit status."""
         with ExitStack() as stack, suppress(ProcessDied), process.scope:
             stack.callback(process.done.set)
             process.check()
@@ -106,7 +115,9 @@ class _Child:
             self._exit(status)
 
     def on_end(self, process: Process) -> None:
+        """Clean up after the process has exited or has been killed."""
         kernel = current_kernel()
+        # An exit kills the daemon threads that still run.
         process.was_killed = not self._has_exited or bool(kernel.state(process).threads)
         kernel.durations.note_end()
         shutdown.clean_up(process)
@@ -123,12 +134,14 @@ class _Child:
         current_kernel().sim.end_process(process)
 
     def _main(self) -> int:
+        """Run the command and Python's shutdown, and return the exit status."""
         current_kernel().state().exit_now = self._exit
         status = self._run_command()
         shutdown.shut_down(lambda: None)
         if status is None:
             current_kernel().sim.end_process(current_process(), "SIGINT")
-        return status or 0
+            return 0
+        return status
 
     def _run_command(self) -> int | None:
         """Return the exit status, or None after ``KeyboardInterrupt``, which Python turns into a signal."""
@@ -138,22 +151,24 @@ class _Child:
         except SystemExit as request:
             if request.code is None or isinstance(request.code, int):
                 return request.code or 0
-            _print_safely(print, request.code, file=sys.stderr)
+            _print_safely(print, request.code, file=sys.stderr)  # as in ``sys.exit("message")``
+            return 1
         except BaseException as error:
             current_process().check()
             _print_safely(sys.excepthook, type(error), error, error.__traceback__)
             if isinstance(error, KeyboardInterrupt):
                 return None
-        else:
-            return 0
-        return 1
+            return 1
+        return 0
 
     def _open_streams(self) -> tuple[int, int, int]:
+        """Return the child's standard streams. Output that it would inherit from a function is logged."""
         streams = self._streams
         if INHERITED in streams:
-            own = open_standard_streams(Output(self._on_line), Output(self._on_line))
-            streams = [new if old == INHERITED else old for old, new in zip(streams, own, strict=True)]
-        return streams[0], streams[1], streams[2]
+            logged_streams = open_standard_streams(Output(self._on_line), Output(self._on_line))
+            streams = _replace_inherited(streams, logged_streams)
+        stdin, stdout, stderr = streams
+        return stdin, stdout, stderr
 
     def _on_line(self, line: str) -> None:
         if line and not current_kernel().state().is_logging:  # the timeline already has the log record
@@ -167,12 +182,12 @@ def _print_safely(function: Callable[..., object], *args: Any, **options: Any) -
 
 @contextmanager
 def reporting_errors(is_expected: bool = False) -> Iterator[None]:
-    """Fail the test with an exception that ends the body and thus a child, unless a fault explains it.
+    """Fail the test if the body, which is a child's program, raises an exception that no fault explains.
 
     The exception propagates in any case.
 
     Args:
-        is_expected: Only a failed assertion fails the test.
+        is_expected: The parent expects that the child can fail, so only a failed assertion fails the test.
     """
     try:
         yield
@@ -201,8 +216,8 @@ def log_event(text: str) -> None:
 def exit_now(status: int) -> NoReturn:
     """Stand in for ``os._exit``."""
     process = system_call()
-    perform = current_kernel().state().exit_now
-    if perform is None:
+    exit_process = current_kernel().state().exit_now
+    if exit_process is None:
         refuse("os._exit", "only a command can call it; use sys.exit")
-    perform(status)
+    exit_process(status)
     raise ProcessDied(process.host.name)

@@ -6,6 +6,7 @@ documentation.
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import shlex
@@ -104,7 +105,7 @@ def parse_command(line: str | Sequence[str], environment: Mapping[str, str], dir
         words = [_expand(word, environment) for word in words]
         while words and (words[0] == "exec" or _ASSIGNMENT.match(words[0])):
             name, equals, value = words.pop(0).partition("=")
-            if equals:
+            if equals:  # an assignment, and not ``exec``
                 variables[name] = value
     else:
         words = [os.fspath(word) for word in line]
@@ -127,6 +128,8 @@ def _protect(token: re.Match[str]) -> str:
 
 
 def _expand(word: str, environment: Mapping[str, str]) -> str:
+    """Replace the variables in a word with their values, and restore the dollar signs of ``_protect``."""
+
     def value_of(variable: re.Match[str]) -> str:
         name = variable["bare"] or variable["name"]
         if variable["default"] is not None:
@@ -162,32 +165,49 @@ def find_target(command: Command) -> Target:
         path = _find_program(program, command)
         with open(path, "rb") as file:
             header = file.read(_HEADER_BYTES)
-    first_line, _, rest = header.partition(b"\n")
-    if not first_line.startswith(b"#!") or not (b"python" in first_line or rest.startswith(b"'''exec'")):
+    if not _is_python_script(header):
         raise NotPython(f"{program} is not a Python program, and only those are simulated")
-    return Target(TargetKind.SCRIPT, program if os.sep in program else path, tuple(arguments))
+    script = program if os.sep in program else path  # as in ``sys.argv[0]``
+    return Target(TargetKind.SCRIPT, script, tuple(arguments))
+
+
+def _is_python_script(header: bytes) -> bool:
+    """Return whether a file starts with a shebang for Python, or with pip's shell wrapper for long paths."""
+    first_line, _, rest = header.partition(b"\n")
+    if not first_line.startswith(b"#!"):
+        return False
+    return b"python" in first_line or rest.startswith(b"'''exec'")
 
 
 def _find_program(program: str, command: Command) -> str:
-    search_path = command.environment.get("PATH", os.defpath).split(os.pathsep)
-    for directory in [""] if os.sep in program else search_path:
+    """Return the path of a program. Like the shell, search ``PATH`` only for a name without a slash."""
+    if os.sep in program:
+        directories = [""]
+    else:
+        directories = command.environment.get("PATH", os.defpath).split(os.pathsep)
+    for directory in directories:
         path = os.path.join(command.directory, directory, program)
         if os.path.isfile(path):
             return path
-    raise FileNotFoundError(2, "No such program; install its package in the environment of the test", program)
+    raise FileNotFoundError(
+        errno.ENOENT, "No such program; install its package in the environment of the test", program
+    )
 
 
 def _parse_python_arguments(arguments: list[str]) -> Target:
+    """Return the target of the ``python`` program with these arguments. Consumes the list."""
     while arguments:
         word = arguments.pop(0)
         if not word.startswith("-"):
             return Target(TargetKind.SCRIPT, word, tuple(arguments))
-        if word[:2] in ("-m", "-c") and (word[2:] or arguments):
-            kind = TargetKind.MODULE if word[:2] == "-m" else TargetKind.CODE
-            source = word[2:] or arguments.pop(0)
+        option = word[:2]
+        attached_value = word[2:]  # as in "-mhttp.server"
+        if option in ("-m", "-c") and (attached_value or arguments):
+            kind = TargetKind.MODULE if option == "-m" else TargetKind.CODE
+            source = attached_value if attached_value else arguments.pop(0)
             return Target(kind, source, tuple(arguments))
         if word in _IGNORED_OPTIONS:
-            del arguments[:1]
+            del arguments[:1]  # the option's value
         elif not _IGNORED_FLAGS.fullmatch(word):
             raise ValueError(f"Python's option {word} is not simulated; remove it from the command")
     raise ValueError("python needs a script, -m MODULE or -c CODE")

@@ -48,12 +48,21 @@ def hint_for_caller() -> str | None:
     modules = [str(frame.f_globals.get("__name__")) for frame, _ in walk_stack(sys._getframe())]
     callers = [name for name in modules if not name.startswith(("tercet.", "multiprocessing.", "contextlib"))]
     for depth, module in enumerate(callers):
-        if depth and module.startswith(_ONLY_AS_CALLER):
+        is_direct_caller = depth == 0
+        if not is_direct_caller and module.startswith(_ONLY_AS_CALLER):
             continue
-        while module and module not in HINTS:
-            module = module.rpartition(".")[0]
-        if module:
-            return HINTS[module]
+        hint = _hint_for_module(module)
+        if hint is not None:
+            return hint
+    return None
+
+
+def _hint_for_module(name: str) -> str | None:
+    """Return the hint for a module, or else for the nearest package that contains it."""
+    while name:
+        if name in HINTS:
+            return HINTS[name]
+        name, _, _ = name.rpartition(".")
     return None
 
 

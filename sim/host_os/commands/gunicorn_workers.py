@@ -35,7 +35,7 @@ class _Inheritance(NamedTuple):
 
     master_pid: int
     age: int  # its number, from 1
-    listeners: list[int]
+    listeners: list[int]  # the descriptors of the listening sockets
     heartbeat: int  # a descriptor
 
 
@@ -44,7 +44,7 @@ class _Workers(dict[Process, _Inheritance]):
 
 
 def _inheritance() -> _Inheritance | None:
-    """Return None if the caller is the master."""
+    """Return what the calling worker has got from its master, or None if the caller is the master."""
     return current_kernel().singleton(_Workers).get(current_process())
 
 
@@ -62,7 +62,7 @@ class _Heartbeat:
     def __init__(self, _config: object) -> None:
         kernel = current_kernel()
         inherited = _inheritance()
-        #: -1 once it is closed.
+        #: The descriptor through which master and worker share the timestamp; -1 once it is closed.
         self._descriptor = kernel.add(_Timestamp()) if inherited is None else inherited.heartbeat
         self._timestamp: Any = kernel.find(self._descriptor)
         #: The clock with which the master compares it.
@@ -96,7 +96,8 @@ def _start_worker(arbiter: Any) -> int:
     listeners = [listener.fileno() for listener in arbiter.LISTENERS]
     heartbeat = worker.tmp.fileno()
     child = start_child(command, target, f"worker-{age}", [*listeners, heartbeat])
-    current_kernel().singleton(_Workers)[child] = _Inheritance(arbiter.pid, age, listeners, heartbeat)
+    workers = current_kernel().singleton(_Workers)
+    workers[child] = _Inheritance(arbiter.pid, age, listeners, heartbeat)
     worker.pid = child.pid
     arbiter.WORKERS[child.pid] = worker
     return child.pid
@@ -105,7 +106,7 @@ def _start_worker(arbiter: Any) -> int:
 def _become_worker(module: Any, arbiter: Any, inherited: _Inheritance) -> None:
     """Run a worker until it raises ``SystemExit``."""
     arbiter.pid = inherited.master_pid
-    arbiter.worker_age = inherited.age - 1
+    arbiter.worker_age = inherited.age - 1  # ``spawn_worker`` increments it
     arbiter.LISTENERS = module.sock.create_sockets(arbiter.cfg, arbiter.log, inherited.listeners)
     initialize = arbiter.worker_class.init_process
 
@@ -114,11 +115,14 @@ def _become_worker(module: Any, arbiter: Any, inherited: _Inheritance) -> None:
             initialize(worker)
 
     arbiter.worker_class.init_process = init_process
-    module.os = SimpleNamespace(**vars(os) | {"fork": lambda: 0})
+    # In this copy of gunicorn, ``os.fork`` returns 0, so ``spawn_worker`` takes the branch of the child.
+    module.os = SimpleNamespace(**vars(os))
+    module.os.fork = lambda: 0
     arbiter.spawn_worker()
 
 
 def _adapt_arbiter(module: Any) -> None:
+    """Make gunicorn's ``Arbiter`` start its workers as commands, and run as a worker in those."""
     real_setup = module.Arbiter.setup
     real_run = module.Arbiter.run
 

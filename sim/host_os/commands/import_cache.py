@@ -27,6 +27,7 @@ __all__ = ["ImportCache", "WarmUp"]
 
 _PATTERNS_MAX: Final = 20_000
 _DERIVED_KEYS_MAX: Final = 1000
+_COPY_BUFFER_BYTES: Final = 1 << 24
 _TEMPORARY_DIRECTORY: Final = os.environ.get("TMPDIR") or "/tmp"
 
 _find_spec = PathFinder.find_spec
@@ -59,6 +60,18 @@ class WarmUp(NamedTuple):
     extensions: Counter[str]  # how many copies of each file the run has used
 
 
+def _empty_warm_up() -> WarmUp:
+    return WarmUp(
+        locations={},
+        sources={},
+        metadata={},
+        patterns=[],
+        derived_keys={},
+        shared_modules=[],
+        extensions=Counter(),
+    )
+
+
 class ImportCache:
     """The cache of one run, or of all runs that are forked from one interpreter."""
 
@@ -76,7 +89,7 @@ class ImportCache:
         #: For each extension module's file, the names of loaded copies that no process has initialized.
         self._spare_copies: defaultdict[str, list[str]] = defaultdict(list)
         #: What has been added since the last ``preload``.
-        self.added = WarmUp({}, {}, {}, [], {}, [], Counter())
+        self.added = _empty_warm_up()
 
     def find_spec(self, name: str, path: Sequence[str]) -> ModuleSpec | None:
         """Return what ``PathFinder`` finds for a module in these absolute directories."""
@@ -85,7 +98,7 @@ class ImportCache:
             with harness():
                 spec = _find_spec(name, list(path))
             if spec is not None and type(spec.loader) is not SourceFileLoader:
-                return spec
+                return spec  # only source files are cached
             self._locations[query] = None if spec is None else _location_of(spec)
             self.added.locations[query] = self._locations[query]
         location = self._locations[query]
@@ -127,7 +140,7 @@ class ImportCache:
         return self._patterns[key]
 
     def derive_key(self, function: Callable[..., bytes], /, *args: Any, **options: Any) -> bytes:
-        """Call a key derivation function of ``hashlib``, unless the result is known."""
+        """Call a key derivation function of ``hashlib``, unless the result is cached."""
         values = (*args, *options.values())
         is_immutable = all(type(value) in (str, bytes, int, type(None)) for value in values)
         if not is_immutable:
@@ -135,11 +148,11 @@ class ImportCache:
         call = function.__name__, args, tuple(options.items())
         if call in self._derived_keys:
             return self._derived_keys[call]
-        key = function(*args, **options)
+        derived_key = function(*args, **options)
         if len(self._derived_keys) < _DERIVED_KEYS_MAX:
-            self._derived_keys[call] = key
-            self.added.derived_keys[call] = key
-        return key
+            self._derived_keys[call] = derived_key
+            self.added.derived_keys[call] = derived_key
+        return derived_key
 
     def take_copy(self, file: str) -> str:
         """Return the name of a loaded copy of an extension module, which has its own static variables.
@@ -168,8 +181,9 @@ class ImportCache:
                 importlib.import_module(name)
         for file, count in warm_up.extensions.items():
             spare = self._spare_copies[file]
-            spare += [_load_copy(file) for _ in range(count - len(spare))]
-        self.added = WarmUp({}, {}, {}, [], {}, [], Counter())
+            missing = count - len(spare)
+            spare += [_load_copy(file) for _ in range(missing)]
+        self.added = _empty_warm_up()
 
 
 def _location_of(spec: ModuleSpec) -> _Location:
@@ -187,7 +201,7 @@ def _load_copy(file: str) -> str:
     copy = os.path.join(_TEMPORARY_DIRECTORY, f"tercet-{os.urandom(8).hex()}-{os.path.basename(file)}")
     with open(file, "rb") as source, open(copy, "xb") as target:
         try:
-            shutil.copyfileobj(source, target, 1 << 24)
+            shutil.copyfileobj(source, target, _COPY_BUFFER_BYTES)
             target.flush()
             ctypes.CDLL(copy, mode)
         finally:

@@ -71,7 +71,7 @@ class Importer:
                 return self._cache.read_metadata(distribution, name)
             return _read_metadata(distribution, name)
 
-        return {
+        stand_ins: dict[Attribute, Any] = {
             Attribute(_BOOTSTRAP, "_find_and_load"): self._find_and_load,
             Attribute(_BOOTSTRAP, "_lock_unlock_module"): self._await_initialization,
             Attribute(PathFinder, "find_spec"): self._find_spec,
@@ -80,18 +80,17 @@ class Importer:
             Attribute(_imp, "create_dynamic"): self._create_extension,
             Attribute(_imp, "exec_dynamic"): self._execute_extension,
             Attribute(vars(re)["_compiler"], "compile"): self._cache.compile_pattern,
-            **{
-                Attribute(hashlib, name): partial(self._cache.derive_key, getattr(hashlib, name))
-                for name in ("pbkdf2_hmac", "scrypt")
-                if hasattr(hashlib, name)  # it depends on the build of OpenSSL
-            },
             Attribute(time, "tzset"): self._switcher.update_zone,
-            **{Attribute(os, name): self._unless_in_command(name) for name in ("putenv", "unsetenv")},
-            Attribute(os, "register_at_fork"): self._unless_in_command("register_at_fork"),
         }
+        for name in ("pbkdf2_hmac", "scrypt"):
+            if hasattr(hashlib, name):  # it depends on the build of OpenSSL
+                stand_ins[Attribute(hashlib, name)] = partial(self._cache.derive_key, getattr(hashlib, name))
+        for name in ("putenv", "unsetenv", "register_at_fork"):
+            stand_ins[Attribute(os, name)] = self._unless_in_command(name)
+        return stand_ins
 
     def _unless_in_command(self, name: str) -> Callable[..., None]:
-        """Return a stand-in for a function of ``os`` that would change the real process."""
+        """Return a stand-in for a function of ``os`` that changes the real process. Commands skip it."""
         original: Any = getattr(os, name, None)
 
         def stand_in(*args: Any, **options: Any) -> None:
@@ -103,6 +102,7 @@ class Importer:
     # -- modules ----------------------------------------------------------------------------------
 
     def _find_and_load(self, name: str, import_: Any) -> Any:
+        """Stand in for importlib's function that imports one module. It uses a simulated import lock."""
         if not self._switcher.is_in_command:
             return _find_and_load(name, import_)
         if name in self._switcher.shared:
@@ -116,6 +116,7 @@ class Importer:
         return module
 
     def _import_shared(self, name: str, import_: Any) -> Any:
+        """Import a shared module for a command. A new one is loaded with the interpreter of the test."""
         if name in sys.modules:
             return _find_and_load(name, import_)
         command = self._switcher.active
@@ -129,7 +130,7 @@ class Importer:
         return module
 
     def _await_initialization(self, name: str) -> None:
-        """Python calls this when an import finds a module whose top level is still running."""
+        """Wait for the import of a module. Python calls this if the module's top level is still running."""
         if self._switcher.is_in_command and name not in self._switcher.shared:
             _wait_for_importer(self._switcher.active, name)
         else:
@@ -138,8 +139,10 @@ class Importer:
     def _find_spec(self, name: str, path: Sequence[str] | None = None, target: Any = None) -> Any:
         if not self._switcher.is_in_command:
             return _find_spec(name, path, target)
-        entries = [entry for entry in (sys.path if path is None else path) if isinstance(entry, str)]
-        return self._cache.find_spec(name, list(map(_absolute, entries)))
+        if path is None:  # a top-level module
+            path = sys.path
+        directories = [_absolute(entry) for entry in path if isinstance(entry, str)]
+        return self._cache.find_spec(name, directories)
 
     # -- extension modules ------------------------------------------------------------------------
 
@@ -167,11 +170,14 @@ class Importer:
 
 def _absolute(entry: str) -> str:
     """Resolve an entry of ``sys.path`` from the simulated working directory, and not from the real one."""
-    return entry if entry.startswith("/") else os.path.normpath(os.path.join(working_directory().path, entry))
+    if entry.startswith("/"):
+        return entry
+    return os.path.normpath(os.path.join(working_directory().path, entry))
 
 
 @contextmanager
 def _advising_to_share(module: str) -> Iterator[None]:
+    """Add a note about ``shared_packages`` to an exception from the loading of an extension module."""
     try:
         yield
     except Exception as error:

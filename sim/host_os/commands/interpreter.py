@@ -1,6 +1,6 @@
 """The state of Python that each command has for itself, and the switch between the commands of a run.
 
-All simulated processes run in one real interpreter. Whenever the turn passes to another process, ``Switcher``
+All simulated processes run in one real interpreter. Whenever another process gets to run, ``Switcher``
 exchanges the contents of ``sys.modules`` and the other per-process state. Functions and Tercet's members use
 the state of the test.
 """
@@ -48,7 +48,9 @@ _PER_PROCESS: Final = (
     Attribute(asyncio.events, "_event_loop_policy"),
     Attribute(urllib.request, "_opener"),
 )
+#: Those of them that belong to modules, and not to ``os.environ``.
 _OF_MODULES: Final = frozenset(attribute for attribute in _PER_PROCESS if attribute.name != "_data")
+#: The ``__dict__`` and the name of each of them, for a fast switch.
 _NAMESPACES: Final = tuple(vars(attribute.owner) for attribute in _PER_PROCESS)
 _NAMES: Final = tuple(attribute.name for attribute in _PER_PROCESS)
 #: Python ignores these warnings by default.
@@ -86,9 +88,10 @@ class Interpreter:
 
 
 class Switcher(trio.abc.Instrument):
-    """Activates the interpreter of the process that has the turn. Create it while the test's is active."""
+    """Activates the interpreter of the running process. Create it while the test's is active."""
 
     def __init__(self, shared: SharedNames) -> None:
+        #: The names of the modules that all commands share with the test.
         self.shared = shared
         #: The state of the test, its functions and the members.
         self.test = Interpreter({}, [], _zone_of_test())
@@ -96,6 +99,7 @@ class Switcher(trio.abc.Instrument):
         self.active = self.test
         #: The interpreter of each process that runs a command.
         self._interpreters: dict[Process | None, Interpreter] = {}
+        #: Finds the objects that a command has stored in the standard library.
         self._namespaces = SharedNamespaces(shared)
 
     @property
@@ -106,20 +110,7 @@ class Switcher(trio.abc.Instrument):
     def add(self, process: Process, environment: Mapping[str, str]) -> None:
         """Give the calling process a new interpreter, and activate it. It has the test's ``sys.path``."""
         assert self.active is self.test
-        variables = {os.fsencode(name): os.fsencode(value) for name, value in environment.items()}
-        fresh = {
-            Attribute(sys, "path"): list(sys.path),
-            Attribute(sys, "meta_path"): list(filter(_is_installed_at_startup, sys.meta_path)),
-            Attribute(sys, "path_hooks"): list(sys.path_hooks),
-            Attribute(sys, "excepthook"): sys.__excepthook__,
-            Attribute(threading, "excepthook"): threading.__excepthook__,
-            Attribute(warnings, "filters"): [("ignore", None, kind, None, 0) for kind in _IGNORED_WARNINGS],
-            Attribute(warnings, "showwarning"): vars(warnings)["_showwarning_orig"],
-            Attribute(warnings, "_showwarnmsg_impl"): _print_warning,
-        }
-        values = [
-            variables if attribute.name == "_data" else fresh.get(attribute) for attribute in _PER_PROCESS
-        ]
+        values = _initial_values(environment)
         modules = self._shared_modules(sys.modules)
         modules["__main__"] = ModuleType("__main__")
         interpreter = Interpreter(modules, values, environment.get("TZ", _UTC))
@@ -140,7 +131,7 @@ class Switcher(trio.abc.Instrument):
         return selected
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        """A simulated thread runs during a step of its task."""
+        """Switch to the process of the task that Trio is about to run. A thread runs in its task's step."""
         self.switch_to(task.context.get(CURRENT_PROCESS))
 
     def switch_to(self, process: Process | None) -> None:
@@ -155,14 +146,17 @@ class Switcher(trio.abc.Instrument):
         if old.has_imported:
             self._look_for_shared_state(old)
         old.modules = sys.modules.copy()
-        old.values = list(map(dict.get, _NAMESPACES, _NAMES))
+        old.values = list(map(dict.get, _NAMESPACES, _NAMES))  # reads each attribute of ``_PER_PROCESS``
         old.socket_timeout = socket.getdefaulttimeout()
         _exchange(old.overrides)
 
-        # No bytecode runs between these two calls, so the watchdog's thread never sees an empty table.
+        # ``map`` makes both calls in C. No other thread can run between them, so the watchdog's thread never
+        # sees an empty ``sys.modules``.
         steps: list[Any] = [sys.modules.clear, partial(sys.modules.update, new.modules)]
         list(map(operator.call, steps))
-        list(map(operator.setitem, _NAMESPACES, _NAMES, new.values))
+        list(
+            map(operator.setitem, _NAMESPACES, _NAMES, new.values)
+        )  # sets each attribute of ``_PER_PROCESS``
         if new.socket_timeout != old.socket_timeout:
             socket.setdefaulttimeout(new.socket_timeout)
         _exchange(new.overrides)
@@ -172,7 +166,7 @@ class Switcher(trio.abc.Instrument):
         escape_guard.set_modules_private(new is not self.test)
 
     def _look_for_shared_state(self, interpreter: Interpreter) -> None:
-        """Take out of the standard library what the imports of a command have left there."""
+        """Add to a command's ``overrides`` what its imports have stored in the standard library."""
         interpreter.has_imported = False
         known = _OF_MODULES.union(interpreter.overrides)
         interpreter.overrides |= self._namespaces.private_changes(known)
@@ -182,7 +176,8 @@ class Switcher(trio.abc.Instrument):
 
     def update_zone(self) -> None:
         """Give the active interpreter the time zone of its variable TZ, as ``time.tzset`` does."""
-        self.active.zone = os.environ.get("TZ", _UTC) if self.is_in_command else os.environ.get("TZ")
+        default = _UTC if self.is_in_command else None
+        self.active.zone = os.environ.get("TZ", default)
         _apply_zone(self.active.zone)
 
     def finish(self) -> None:
@@ -191,18 +186,48 @@ class Switcher(trio.abc.Instrument):
         _apply_zone(os.environ.get("TZ"))
 
 
+def _initial_values(environment: Mapping[str, str]) -> list[Any]:
+    """Return the value of each attribute in ``_PER_PROCESS`` for a new command.
+
+    Those that ``run_command`` sets, and those that Python creates on demand, are None.
+    """
+    variables = {os.fsencode(name): os.fsencode(value) for name, value in environment.items()}
+    defaults = {
+        Attribute(sys, "path"): list(sys.path),
+        Attribute(sys, "meta_path"): list(filter(_is_installed_at_startup, sys.meta_path)),
+        Attribute(sys, "path_hooks"): list(sys.path_hooks),
+        Attribute(sys, "excepthook"): sys.__excepthook__,
+        Attribute(threading, "excepthook"): threading.__excepthook__,
+        Attribute(warnings, "filters"): [("ignore", None, kind, None, 0) for kind in _IGNORED_WARNINGS],
+        Attribute(warnings, "showwarning"): vars(warnings)["_showwarning_orig"],
+        Attribute(warnings, "_showwarnmsg_impl"): _print_warning,
+    }
+    values: list[Any] = []
+    for attribute in _PER_PROCESS:
+        if attribute.name == "_data":  # ``os.environ`` and ``os.environb`` share it
+            values.append(variables)
+        else:
+            values.append(defaults.get(attribute))
+    return values
+
+
 def _exchange(overrides: dict[Attribute, Any]) -> None:
+    """Swap the current value of each attribute with the one in ``overrides``."""
     for attribute, value in overrides.items():
         overrides[attribute] = attribute.get()
         attribute.set(value)
 
 
 def _zone_of_test() -> str | None:
-    """A switch of the zone reads a file, so it helps to know that the machine's zone is also UTC."""
+    """Return the time zone of the test, as for ``Interpreter.zone``.
+
+    If the machine's zone is UTC, return it by that name. Commands then need no switch, which reads a file.
+    """
     return _UTC if time.tzname == (_UTC, _UTC) else os.environ.get("TZ")
 
 
 def _apply_zone(zone: str | None) -> None:
+    """Set the time zone of the real process. None selects that of the machine."""
     if zone is None:
         _real_unsetenv("TZ")
     else:
@@ -211,9 +236,12 @@ def _apply_zone(zone: str | None) -> None:
 
 
 def _is_installed_at_startup(finder: object) -> bool:
-    """Tell Python's finders and those of ``.pth`` files from those that the test's own modules have added."""
+    """Return whether Python or a ``.pth`` file has installed a finder, and not a module of the test."""
     module = getattr(finder, "__module__", MISSING)
-    return isinstance(module, str) and module.startswith(("_", "editables.")) and "pytest" not in module
+    if not isinstance(module, str) or "pytest" in module:
+        return False
+    # Examples are _frozen_importlib, _distutils_hack and the finders of editable installs.
+    return module.startswith(("_", "editables."))
 
 
 def _print_warning(message: warnings.WarningMessage) -> None:

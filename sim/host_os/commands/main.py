@@ -58,6 +58,7 @@ class Commands:
         self._switcher.add(current_process(), command.environment)
 
     def _install(self) -> Switcher:
+        """Replace the parts of Python that commands need for their own modules. ``close`` undoes that."""
         kernel = current_kernel()
         switcher = Switcher(SharedNames(kernel.shared_packages))
         kernel.trusted.update(f"that commands can share {name}" for name in kernel.shared_packages)
@@ -91,49 +92,61 @@ def run_command(command: Command, target: Target, open_streams: Callable[[], tup
     Raises:
         BaseException: Whatever the program raises, including ``SystemExit``.
     """
-    inherited_path = list(filter(os.path.isabs, sys.path))
+    inherited_path = [entry for entry in sys.path if os.path.isabs(entry)]
     state = current_kernel().state()
     state.is_starting = True
     current_commands().begin(command)
     os.chdir(command.directory)
     _set_standard_streams(open_streams())
     sys.orig_argv = [sys.executable, *_python_arguments(target)]
-    entries = filter(None, command.environment.get("PYTHONPATH", "").split(os.pathsep))
-    sys.path = [*map(os.path.abspath, entries), *inherited_path]
+    python_path = command.environment.get("PYTHONPATH", "").split(os.pathsep)
+    sys.path = [os.path.abspath(entry) for entry in python_path if entry] + inherited_path
     namespace = vars(sys.modules["__main__"])
     namespace["__builtins__"] = builtins
     if target.kind is TargetKind.MODULE:
         sys.argv = ["-m", *target.arguments]
         sys.path.insert(0, command.directory)
         state.is_starting = False
-        vars(runpy)["_run_module_as_main"](target.source)
+        run_module_as_main = vars(runpy)["_run_module_as_main"]  # what ``python -m`` calls
+        run_module_as_main(target.source)
     elif target.kind is TargetKind.CODE:
         sys.argv = ["-c", *target.arguments]
         sys.path.insert(0, "")
         state.is_starting = False
-        exec(compile(target.source, "<string>", "exec", dont_inherit=True), namespace)
+        code = compile(target.source, "<string>", "exec", dont_inherit=True)
+        exec(code, namespace)
     else:
         sys.argv = [target.source, *target.arguments]
         _run_script(os.path.abspath(target.source), namespace)
 
 
 def _python_arguments(target: Target) -> list[str]:
-    option = {TargetKind.MODULE: ["-m"], TargetKind.CODE: ["-c"], TargetKind.SCRIPT: []}[target.kind]
-    return [*option, target.source, *target.arguments]
+    """Return the arguments with which the ``python`` program would run a target."""
+    if target.kind is TargetKind.MODULE:
+        return ["-m", target.source, *target.arguments]
+    if target.kind is TargetKind.CODE:
+        return ["-c", target.source, *target.arguments]
+    return [target.source, *target.arguments]
 
 
 def _set_standard_streams(descriptors: tuple[int, int, int]) -> None:
-    """Output is written line by line, so that a kill loses no complete line of the log."""
+    """Open ``sys.stdin``, ``sys.stdout`` and ``sys.stderr`` on these descriptors.
+
+    Output is line-buffered, so that a kill loses no complete line of the log.
+    """
     current_kernel().state().standard_streams = descriptors
     for name, descriptor in zip(_STREAM_NAMES, descriptors, strict=True):
         mode = "r" if name == "stdin" else "w"
         errors = "backslashreplace" if name == "stderr" else "surrogateescape"
-        stream = open(descriptor, mode, 1, "utf-8", errors, closefd=False)  # noqa: SIM115 - never closed
+        stream = open(  # noqa: SIM115 - never closed
+            descriptor, mode, buffering=1, encoding="utf-8", errors=errors, closefd=False
+        )
         setattr(sys, name, stream)
         setattr(sys, f"__{name}__", stream)
 
 
 def _run_script(path: str, namespace: dict[str, Any]) -> None:
+    """Run a file in the ``namespace`` of the main module, as ``python PATH`` does."""
     sys.path.insert(0, os.path.dirname(os.path.realpath(path)))
     with open(path, "rb") as file:
         code = compile(file.read(), path, "exec", dont_inherit=True)

@@ -47,7 +47,7 @@ class _Counter:
 
     def __init__(self, value: int) -> None:
         self.value = value
-        self.raised = WaitQueue()
+        self.raised = WaitQueue()  # fires when the value increases
 
 
 class _Counters(list[_Counter]):
@@ -73,8 +73,9 @@ class _SemLock:
         return semaphore
 
     def _attach(self, handle: int, kind: int, maxvalue: int) -> None:
-        self.handle = handle
-        self.kind = kind
+        """Connect this instance to a shared counter. ``multiprocessing`` reads the public attributes."""
+        self.handle = handle  # the index in ``_Counters``
+        self.kind = kind  # ``_RECURSIVE_MUTEX``, or another value for a semaphore
         self.maxvalue = maxvalue
         self.name = None  # so nothing is registered for removal
         self._counter = current_kernel().singleton(_Counters)[handle]
@@ -83,8 +84,10 @@ class _SemLock:
 
     def acquire(self, block: bool = True, timeout: float | None = None) -> bool:
         system_call()
-        if self.kind != _RECURSIVE_MUTEX or not self._is_mine():
-            if not _await_unit(self._counter, timeout if block else 0):
+        is_reentry = self.kind == _RECURSIVE_MUTEX and self._is_mine()
+        if not is_reentry:
+            seconds = timeout if block else 0
+            if not _await_unit(self._counter, seconds):
                 return False
             self._counter.value -= 1
             self._holder = threading.current_thread()
@@ -99,7 +102,8 @@ class _SemLock:
         elif self._counter.value >= self.maxvalue:
             raise ValueError("semaphore or lock released too many times")
         self._acquisitions -= 1
-        if self.kind != _RECURSIVE_MUTEX or not self._acquisitions:
+        is_still_held = self.kind == _RECURSIVE_MUTEX and self._acquisitions > 0
+        if not is_still_held:
             self._counter.value += 1
             self._counter.raised.fire()
         system_call()  # afterward, because the exception of a signal handler must not prevent the release
@@ -128,6 +132,7 @@ class _SemLock:
 
 
 def _await_unit(counter: _Counter, seconds: float | None) -> bool:
+    """Wait until the counter is positive. Return False if ``seconds`` pass first."""
     return block("multiprocessing's acquire", lambda: counter.value > 0, seconds, counter.raised)
 
 
@@ -147,6 +152,7 @@ class _Memory(Description):
 
 
 def _open_arena(arena: Any, size: int, fd: int = -1) -> None:
+    """Replaces ``heap.Arena.__init__``. It creates new memory, or shares that of the descriptor ``fd``."""
     kernel = current_kernel()
     arena.size = size
     arena.fd = kernel.add(_Memory(size)) if fd == -1 else fd
@@ -172,11 +178,12 @@ def _adapt_resource_tracker(module: Any) -> None:
 
 def _spawn(path: object, arguments: Sequence[Any], descriptors: Sequence[int | None]) -> int:
     """Replaces ``util.spawnv_passfds``. The arguments end with ``-c``, the code and a marker."""
-    words = tuple(map(os.fsdecode, arguments[-3:]))
-    command = Command((sys.executable, *words), dict(os.environ), os.getcwd())
-    target = Target(TargetKind.CODE, words[1], words[2:])
+    option, code, marker = map(os.fsdecode, arguments[-3:])
+    command = Command((sys.executable, option, code, marker), dict(os.environ), os.getcwd())
+    target = Target(TargetKind.CODE, code, (marker,))
     inherited = [number for number in descriptors if number is not None]  # None is the resource tracker's
-    child: Process = start_child(command, target, getattr(_starting, "name", target.name), inherited)
+    name = getattr(_starting, "name", target.name)
+    child: Process = start_child(command, target, name, inherited)
     return child.pid
 
 
@@ -185,6 +192,7 @@ def _adapt_util(module: Any) -> None:
 
 
 def _adapt_context(module: Any) -> None:
+    """Make every start method behave like "spawn"."""
     real_start = module.SpawnProcess._Popen
 
     def start(process: Any) -> Any:
@@ -202,16 +210,19 @@ def _adapt_context(module: Any) -> None:
 
 
 def _adapt_process(module: Any) -> None:
+    """Let an exception that ends a child's target fail the test."""
     real_bootstrap = module.BaseProcess._bootstrap
 
     def bootstrap(process: Any, *args: Any, **options: Any) -> Any:
-        process.run = reporting_errors()(process.run)  # the package would only print the error
+        decorate = reporting_errors()
+        process.run = decorate(process.run)  # the package would only print the error
         return real_bootstrap(process, *args, **options)
 
     module.BaseProcess._bootstrap = bootstrap
 
 
 def _adapt_spawn(module: Any) -> None:
+    """Add a note to the errors of a child that "fork" would not have caused."""
     real_main = module._main
 
     def main(*args: Any) -> Any:
@@ -225,19 +236,33 @@ def _adapt_spawn(module: Any) -> None:
 
 
 def _adapt_managers(module: Any) -> None:
-    """A manager sends the ``id`` of its objects to its clients, and an address would change the digest."""
-    numbered: dict[int, tuple[int, object]] = {}  # it keeps each object, so that no address is reused
-    module.id = lambda item: numbered.setdefault(id(item), (len(numbered) + 1, item))[0]
+    """Replace ``id`` in the module. A manager sends IDs to its clients, and addresses differ between runs."""
+    numbers: dict[int, int] = {}  # by address
+    kept_alive: list[object] = []  # so that no address is reused
+
+    def sequential_id(item: object) -> int:
+        if id(item) not in numbers:
+            kept_alive.append(item)
+            numbers[id(item)] = len(kept_alive)
+        return numbers[id(item)]
+
+    module.id = sequential_id
 
 
 def _adapt_reduction(module: Any) -> None:
+    """Let a process pickle the stand-ins for sockets and for the class ``threading.Lock``."""
     module.register(Socket, module._reduce_socket)
     module.register(type(Lock), _reduce_lock_class)
 
 
 def _reduce_lock_class(kind: type) -> Any:
-    """A manager's registry has ``threading.Lock``, whose stand-in is not found under its own name."""
-    return (pkgutil.resolve_name, ("threading:Lock",)) if kind is Lock else kind.__qualname__
+    """Tell ``pickle`` how to find a class whose metaclass is that of the stand-in for ``threading.Lock``.
+
+    A manager's registry contains that stand-in, which cannot be imported under its own name.
+    """
+    if kind is Lock:
+        return pkgutil.resolve_name, ("threading:Lock",)
+    return kind.__qualname__
 
 
 #: By the name of a module, the function that changes a command's copy of it.

@@ -25,6 +25,7 @@ class Output:
 
     def __init__(self, on_line: Callable[[str], None]) -> None:
         self._on_line = on_line
+        #: The latest output, at most ``_BYTES_MAX`` bytes.
         self._data = bytearray()
         #: The bytes after the last line ending.
         self._partial_line = b""
@@ -38,7 +39,8 @@ class Output:
         """Append what the command has written."""
         self._data += data
         del self._data[:-_BYTES_MAX]
-        *lines, self._partial_line = (self._partial_line + data).split(b"\n")
+        lines = (self._partial_line + data).split(b"\n")
+        self._partial_line = lines.pop()
         if len(self._partial_line) > _LINE_BYTES_MAX:
             lines.append(self._partial_line)
             self._partial_line = b""

@@ -24,21 +24,23 @@ _address_hash = object.__hash__
 
 @contextmanager
 def seeded_hashes(switcher: Switcher) -> Iterator[None]:
-    """Number the objects of commands in the body, in the order in which they are first hashed."""
-    #: By the usual hash of each object, its new one and the reference that removes the entry.
-    known: dict[int, tuple[int, weakref.ref[Any]]] = {}
+    """In the body, give each object of a command's class a hash from the seed when it is first hashed."""
+    # By an object's usual hash: its new hash, and a weak reference that removes the entry with the object.
+    entries: dict[int, tuple[int, weakref.ref[Any]]] = {}
 
     def __hash__(self: object) -> int:
         address = _address_hash(self)
-        entry = known.get(address)
+        entry = entries.get(address)
         if entry is not None:
-            return entry[0]
+            value, _ = entry
+            return value
         kind = type(self)
-        if not kind.__weakrefoffset__:  # its address could be reused without notice
+        if not kind.__weakrefoffset__:  # without a weak reference, its address could be reused unnoticed
             return address
         is_private = switcher.is_in_command and kind.__module__ not in switcher.shared
         value = next_hash(kind.__qualname__) if is_private else address
-        known[address] = value, weakref.ref(self, partial(known.pop, address))
+        remove_entry = partial(entries.pop, address)
+        entries[address] = (value, weakref.ref(self, remove_entry))
         return value
 
     set_methods(object, {"__hash__": __hash__})

@@ -21,11 +21,24 @@ _PRIVATE: Final = frozenset({"logging", "multiprocessing"})
 #: It is private too, because it builds on ``multiprocessing``.
 _PROCESS_POOL: Final = "concurrent.futures.process"
 #: The simulator and the test runner. ``typing_extensions`` has no state, and changes ``typing``.
-_INFRASTRUCTURE: Final = frozenset({
-    "tercet", "trio", "outcome", "sniffio", "msgspec", "time_machine", "_time_machine", "hypothesis",
-    "pytest", "_pytest", "pluggy", "coverage", "typing_extensions",
-})  # fmt: skip
-_HEAP_TYPE: Final = 1 << 9
+_INFRASTRUCTURE: Final = frozenset(
+    {
+        "tercet",
+        "trio",
+        "outcome",
+        "sniffio",
+        "msgspec",
+        "time_machine",
+        "_time_machine",
+        "hypothesis",
+        "pytest",
+        "_pytest",
+        "pluggy",
+        "coverage",
+        "typing_extensions",
+    }
+)
+_HEAP_TYPE: Final = 1 << 9  # in ``__flags__``; a class without it is static, and cannot be changed
 
 
 class SharedNames:
@@ -37,7 +50,8 @@ class SharedNames:
     def __contains__(self, module: object) -> bool:
         if not isinstance(module, str) or module == _PROCESS_POOL:
             return False
-        return module.partition(".")[0] in self._packages
+        package, _, _ = module.partition(".")
+        return package in self._packages
 
 
 class Attribute(NamedTuple):
@@ -60,9 +74,11 @@ class Attribute(NamedTuple):
 
 
 class _Snapshot(NamedTuple):
+    """The attributes of a shared module or class."""
+
     owner: Any
-    namespace: Mapping[str, Any]  # the live one
-    copy: dict[str, Any]
+    namespace: Mapping[str, Any]  # its live ``__dict__``
+    copy: dict[str, Any]  # the attributes that all processes see
 
 
 class SharedNamespaces:
@@ -90,34 +106,52 @@ class SharedNamespaces:
                     self._snapshots.append(_Snapshot(owner, vars(owner), dict(vars(owner))))
 
     def private_changes(self, known: Collection[Attribute]) -> dict[Attribute, Any]:
-        """Return the attributes that hold an object of a private module, with their previous values.
+        """Return the changes since the snapshots that other processes must not see, with the old values.
 
-        An attribute that a class has lost counts too. All other changes become part of the snapshots. The
-        attributes in ``known`` are skipped.
+        Those are the attributes that hold an object of a private module, and those that a class has lost.
+        All other changes become part of the snapshots. The attributes in ``known`` are skipped.
         """
-        changes = {}
+        old_values: dict[Attribute, Any] = {}
         for snapshot in filter(_has_changed, self._snapshots):
-            for name in snapshot.copy.keys() - snapshot.namespace.keys():
-                if Attribute(snapshot.owner, name) in known:
-                    continue
-                if isinstance(snapshot.owner, type):  # importlib_metadata disables a method of ``PathFinder``
-                    changes[Attribute(snapshot.owner, name)] = snapshot.copy[name]
-                else:
-                    del snapshot.copy[name]
-            for name, value in list(snapshot.namespace.items()):
-                previous = snapshot.copy.get(name, MISSING)
-                if value is previous or Attribute(snapshot.owner, name) in known:
-                    continue
-                if _defining_module(value) in self._shared:
-                    snapshot.copy[name] = value
-                else:
-                    changes[Attribute(snapshot.owner, name)] = previous
-        return changes
+            old_values |= self._private_removals(snapshot, known)
+            old_values |= self._private_assignments(snapshot, known)
+        return old_values
+
+    def _private_removals(self, snapshot: _Snapshot, known: Collection[Attribute]) -> dict[Attribute, Any]:
+        """Return the attributes that a class has lost. Those that a module has lost leave its snapshot."""
+        old_values = {}
+        for name in snapshot.copy.keys() - snapshot.namespace.keys():
+            attribute = Attribute(snapshot.owner, name)
+            if attribute in known:
+                continue
+            if isinstance(snapshot.owner, type):  # importlib_metadata disables a method of ``PathFinder``
+                old_values[attribute] = snapshot.copy[name]
+            else:
+                del snapshot.copy[name]
+        return old_values
+
+    def _private_assignments(self, snapshot: _Snapshot, known: Collection[Attribute]) -> dict[Attribute, Any]:
+        """Return the attributes that now hold a private object. Other new values enter the snapshot."""
+        old_values = {}
+        for name, value in list(snapshot.namespace.items()):
+            old_value = snapshot.copy.get(name, MISSING)
+            if value is old_value:
+                continue
+            attribute = Attribute(snapshot.owner, name)
+            if attribute in known:
+                continue
+            if _defining_module(value) in self._shared:
+                snapshot.copy[name] = value
+            else:
+                old_values[attribute] = old_value
+        return old_values
 
 
 def _classes_of(module: ModuleType, name: str) -> Iterator[type]:
+    """Yield the changeable classes that the module ``name`` defines itself."""
     for value in list(vars(module).values()):
-        if issubclass(type(value), type) and value.__flags__ & _HEAP_TYPE:
+        is_class = issubclass(type(value), type)  # ``isinstance`` would run the code of a lazy proxy
+        if is_class and value.__flags__ & _HEAP_TYPE:
             if vars(value).get("__module__") == name:
                 yield value
 

@@ -23,9 +23,20 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 __all__ = ["execute", "execute_child", "system"]
 
 #: Applications query these for a version or the machine, and must cope with a container that lacks them.
-_NOT_INSTALLED: Final = frozenset({
-    "git", "hg", "svn", "bzr", "uname", "hostname", "lsb_release", "ldconfig", "file", "nvidia-smi",
-})  # fmt: skip
+_NOT_INSTALLED: Final = frozenset(
+    {
+        "git",
+        "hg",
+        "svn",
+        "bzr",
+        "uname",
+        "hostname",
+        "lsb_release",
+        "ldconfig",
+        "file",
+        "nvidia-smi",
+    }
+)
 #: The numbers of SIGHUP, SIGINT, SIGQUIT, SIGUSR1, SIGUSR2, SIGALRM and SIGTERM on Linux.
 _FORWARDED_SIGNALS: Final = (1, 2, 3, 10, 12, 14, 15)
 _COMMAND_NOT_FOUND: Final = (
@@ -45,12 +56,26 @@ def execute_child(
     _startupinfo: object,
     _creationflags: object,
     shell: bool,
-    *rest: Any,
+    child_stdin: int,
+    parent_stdin: int,
+    parent_stdout: int,
+    child_stdout: int,
+    parent_stderr: int,
+    child_stderr: int,
+    _restore_signals: bool,
+    gid: int | None,
+    _extra_groups: object,
+    uid: int | None,
+    umask: int,
+    starts_session: bool,
+    group: int,
 ) -> None:
-    """Stand in for ``Popen._execute_child``, which forks and executes the program."""
+    """Stand in for ``Popen._execute_child``, which forks and executes the program.
+
+    The parameters are that method's. The six descriptors are the ends of the pipes for the standard streams.
+    For them, ``umask`` and ``group``, -1 means that the caller has given none.
+    """
     require_unix("a simulated child process")
-    pipes = rest[:6]
-    _, gid, _, uid, umask, starts_session, group = rest[6:]
     given = [args] if isinstance(args, str | bytes | os.PathLike) else args
     words = [os.fsdecode(word) for word in given]
     if executable is not None and not shell:
@@ -59,7 +84,10 @@ def execute_child(
     if is_importing():
         _reject(words[0], "all processes and runs share this module, so import it before the run")
     try:
-        command, target = _resolve_line(command) if shell else (command, _resolve(command))
+        if shell:
+            command, target = _resolve_line(command)
+        else:
+            target = _resolve(command)
     except ValueError as error:
         _reject(words[0], str(error))
     if uid not in (None, os.getuid()) or gid not in (None, os.getgid()):
@@ -70,31 +98,40 @@ def execute_child(
     inherited = list(map(descriptors.resolve_standard, pass_fds))
     if not close_fds:
         inherited += _inheritable()
-    streams = tuple(map(_stream, (pipes[0], pipes[3], pipes[5])))
+    streams = (_stream(child_stdin), _stream(child_stdout), _stream(child_stderr))
     child = start_child(command, target, target.name, inherited, streams)
     state = current_kernel().state(child)
     if umask >= 0:
         state.umask = umask
     if starts_session or preexec_fn is os.setsid:
         state.group = state.session = child.pid
-    elif group >= 0 or preexec_fn is not None:
-        state.group = max(group, 0) or child.pid
+    elif group > 0:
+        state.group = group
+    elif group == 0 or preexec_fn is not None:  # ``os.setpgrp`` also makes it the leader of a new group
+        state.group = child.pid
     popen.pid = child.pid
     popen._child_created = True
-    popen._close_pipe_fds(*pipes)
+    popen._close_pipe_fds(child_stdin, parent_stdin, parent_stdout, child_stdout, parent_stderr, child_stderr)
 
 
 def system(command: str | bytes) -> int:
     """Stand in for ``os.system``."""
     code = subprocess.call(command, shell=True, close_fds=False)
-    return -code if code < 0 else code << 8
+    # The result is a wait status: the number of the fatal signal, or the exit status in the second byte.
+    if code < 0:
+        return -code
+    return code << 8
 
 
 def execute(path: Any, argv: Sequence[Any], env: Mapping[Any, Any] | None = None) -> NoReturn:
-    """Stand in for ``os.execv`` and ``os.execve``. The caller runs a child, and ends with it."""
+    """Stand in for ``os.execv`` and ``os.execve``.
+
+    A simulated process cannot replace its program. So the caller starts the program as a child, forwards
+    signals to it, and then ends in the same way as the child.
+    """
     kernel = current_kernel()
     state = kernel.state()
-    os.stat(path)  # ``execvp`` tries each directory of PATH
+    os.stat(path)  # raises if it is missing, so that ``execvp`` tries the next directory of PATH
     words = [os.fsdecode(word) for word in (os.path.abspath(path), *argv[1:])]
     call = f"os.execv({words[0]!r})"
     if not state.runs_command or len(state.threads) > 1:
@@ -105,26 +142,32 @@ def execute(path: Any, argv: Sequence[Any], env: Mapping[Any, Any] | None = None
     except ValueError as error:
         refuse(call, str(error))
     child = start_child(command, target, target.name, _inheritable())
-    for number in kernel.descriptors_of(current_process()):
-        kernel.close(number)
+    for descriptor in kernel.descriptors_of(current_process()):
+        kernel.close(descriptor)
+
     state.blocked_signals = set()
-    for number in _FORWARDED_SIGNALS:
-        state.signal_handlers[number] = lambda caught, _: os.kill(child.pid, caught)
+    for signal_number in _FORWARDED_SIGNALS:
+        state.signal_handlers[signal_number] = lambda caught, _: os.kill(child.pid, caught)
     state.signal_handlers.pop(signal.SIGCHLD, None)
-    code = os.waitstatus_to_exitcode(os.waitpid(child.pid, 0)[1])
-    if code < 0:
+
+    _, wait_status = os.waitpid(child.pid, 0)
+    code = os.waitstatus_to_exitcode(wait_status)
+    if code < 0:  # a signal has killed the child
         kernel.sim.end_process(current_process(), child.fatal_signal)
     exit_now(code)
 
 
 def _inheritable() -> list[int]:
+    """Return the caller's descriptors that lack the flag close-on-exec."""
     kernel = current_kernel()
     return [number for number in kernel.descriptors_of(current_process()) if number in kernel.inheritable]
 
 
 def _environment(variables: Mapping[Any, Any] | None) -> dict[str, str]:
-    items = (os.environ if variables is None else variables).items()
-    return {os.fsdecode(name): os.fsdecode(value) for name, value in items}
+    """Return a child's environment as strings. None stands for the caller's."""
+    if variables is None:
+        variables = os.environ
+    return {os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()}
 
 
 def _reject(program: str, reason: str) -> NoReturn:
@@ -140,16 +183,23 @@ def _working_directory(cwd: Any) -> str:
 
 
 def _stream(descriptor: int) -> int:
+    """Return the simulated descriptor for a child's standard stream, or ``INHERITED``."""
     descriptor = descriptors.resolve_standard(descriptor)
     if descriptor == INHERITED or descriptor >= FIRST_DESCRIPTOR:
         return descriptor
-    if descriptor:  # a function has the real standard streams
+    # The descriptor is real, because the parent is a function and not a command.
+    if descriptor != 0:  # standard input needs no check
         descriptors.require_standard_stream("subprocess.Popen", descriptor)
     return INHERITED
 
 
 def _resolve(command: Command) -> Target:
-    """Raise ``FileNotFoundError`` as Linux does, or ``ValueError`` if the program cannot be simulated."""
+    """Return the code that a command runs.
+
+    Raises:
+        FileNotFoundError: The program is missing. The error is the one of Linux.
+        ValueError: The program cannot be simulated.
+    """
     program = command.arguments[0]
     name = os.path.basename(program)
     if name in _NOT_INSTALLED:
@@ -167,11 +217,11 @@ def _resolve(command: Command) -> Target:
 def _resolve_line(command: Command) -> tuple[Command, Target]:
     """Return what the shell would execute for the line in the first argument."""
     line = command.arguments[0]
-    first_word = "".join(line.split()[:1])
-    if first_word in _NOT_INSTALLED:  # the line may go on with a redirection
-        line = first_word
+    words = line.split()
+    if words and words[0] in _NOT_INSTALLED:
+        line = words[0]  # the rest may have a redirection, which ``parse_command`` would reject
     command = parse_command(line, command.environment, command.directory)
     try:
         return command, _resolve(command)
-    except FileNotFoundError:
+    except FileNotFoundError:  # the shell starts nevertheless, prints an error and exits
         return command, Target(TargetKind.CODE, _COMMAND_NOT_FOUND, command.arguments[:1])

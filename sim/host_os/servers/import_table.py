@@ -18,13 +18,16 @@ from typing import Final, NamedTuple
 __all__ = ["Library", "exports", "imports_of", "loaded_libraries", "replace_pointer"]
 
 _RTLD_DI_LINKMAP: Final = 2
+_DT_NULL: Final = 0
 _DT_STRTAB: Final = 5
 _DT_SYMTAB: Final = 6
 #: The tags with the address and the size of each relocation table: DT_JMPREL, and DT_RELA for -fno-plt.
 _RELOCATION_TABLES: Final = ((23, 2), (7, 8))
 #: GLOB_DAT and JUMP_SLOT, on x86-64 and on AArch64.
 _IMPORT_RELOCATIONS: Final = (6, 7, 1025, 1026)
-_SYMBOL_BYTES: Final = 24
+_SYMBOL_BYTES: Final = 24  # the size of Elf64_Sym
+_DYNAMIC_ENTRY: Final = struct.Struct("qQ")  # Elf64_Dyn: tag and value
+_RELOCATION: Final = struct.Struct("QIIq")  # Elf64_Rela: offset, type, symbol index and addend
 
 
 class _LinkMap(ctypes.Structure):
@@ -72,24 +75,38 @@ def exports(library: Library, symbol: str) -> bool:
 @cache
 def imports_of(library: Library) -> dict[str, int]:
     """Return the address of the pointer through which a library calls each function, by name."""
-    tags: dict[int, int] = {}
-    position = library.dynamic
-    while (entry := struct.unpack("qQ", ctypes.string_at(position, 16)))[0]:
-        tags[entry[0]] = entry[1]
-        position += 16
+    tags = _dynamic_section(library)
 
     def address_of(tag: int) -> int:
-        """glibc relocates these entries on most architectures."""
+        """Return the absolute address in an entry. On most architectures, glibc has already relocated it."""
         return tags[tag] if tags[tag] >= library.base else tags[tag] + library.base
 
+    def name_of(symbol_index: int) -> str:
+        symbol = address_of(_DT_SYMTAB) + symbol_index * _SYMBOL_BYTES
+        name_offset = ctypes.c_uint32.from_address(symbol).value  # the field ``st_name``
+        return ctypes.string_at(address_of(_DT_STRTAB) + name_offset).decode()
+
     pointers: dict[str, int] = {}
-    for table, size in _RELOCATION_TABLES:
-        relocations = ctypes.string_at(address_of(table), tags[size]) if table in tags else b""
-        for offset, kind, symbol, _ in struct.iter_unpack("QIIq", relocations):
+    for address_tag, size_tag in _RELOCATION_TABLES:
+        if address_tag not in tags:
+            continue
+        relocations = ctypes.string_at(address_of(address_tag), tags[size_tag])
+        for offset, kind, symbol_index, _ in _RELOCATION.iter_unpack(relocations):
             if kind in _IMPORT_RELOCATIONS:
-                name = ctypes.c_uint32.from_address(address_of(_DT_SYMTAB) + symbol * _SYMBOL_BYTES).value
-                pointers[ctypes.string_at(address_of(_DT_STRTAB) + name).decode()] = library.base + offset
+                pointers[name_of(symbol_index)] = library.base + offset
     return pointers
+
+
+def _dynamic_section(library: Library) -> dict[int, int]:
+    """Return the values in a library's dynamic section, by tag."""
+    values: dict[int, int] = {}
+    address = library.dynamic
+    while True:
+        tag, value = _DYNAMIC_ENTRY.unpack(ctypes.string_at(address, _DYNAMIC_ENTRY.size))
+        if tag == _DT_NULL:
+            return values
+        values[tag] = value
+        address += _DYNAMIC_ENTRY.size
 
 
 def replace_pointer(address: int, value: int) -> int:

@@ -23,7 +23,7 @@ from inspect import unwrap
 from itertools import count
 from pathlib import Path
 from types import FrameType
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 from ...engine.escape_guard import Escape, is_guarded_thread
 from ...world.host import ProcessDied
@@ -44,7 +44,12 @@ _TERMINATE: Final = b"X\0\0\0\4"
 _DEFAULT_VARIABLES: Final = {"PGGSSENCMODE": "disable"}
 _F_GETFL: Final = 3
 _F_SETFL: Final = 4
-_POLL_REQUEST: Final = struct.Struct("ihh")
+_POLL_REQUEST: Final = struct.Struct("ihh")  # ``struct pollfd``: descriptor, wanted and returned events
+#: The fields of ``struct sockaddr_in`` and ``struct sockaddr_un``, after the two bytes of the family.
+_PORT_FIELD: Final = slice(2, 4)
+_HOST_FIELD: Final = slice(4, 8)
+_PATH_FIELD: Final = slice(2, None)
+_ADDRESS_PADDING: Final = bytes(8)  # ``sin_zero``
 
 #: Unlike other descriptors, these differ from run to run. Python may collect a connection of an earlier
 #: run at any time, and libpq then closes its number.
@@ -84,38 +89,53 @@ def _state() -> _Redirection:
 def enable(kernel: Kernel, trampolines: Path) -> None:
     """Redirect libpq in the kernel's run, which has not begun. ``trampolines`` is that compiled file."""
     if not _trampolines:
-        library = ctypes.CDLL(str(trampolines.absolute()))
-        table = c_size_t * c_long.in_dll(library, "trampoline_count").value
-        for index, name in enumerate(_CALLS):
-            table.in_dll(library, "callbacks")[index] = ctypes.cast(_callback(name), c_void_p).value or 0
-            _trampolines[name] = table.in_dll(library, "trampolines")[index]
+        _load_trampolines(trampolines)
     kernel.singleton(_Redirection).is_enabled = True
     _redirect_libraries(kernel)  # a program may use a connection of an earlier run without making one
+
+
+def _load_trampolines(path: Path) -> None:
+    """Load the compiled ``trampolines.c``, and connect one of its functions to each of our callbacks."""
+    library = ctypes.CDLL(str(path.absolute()))
+    table_type = c_size_t * c_long.in_dll(library, "trampoline_count").value
+    callbacks = table_type.in_dll(library, "callbacks")
+    trampolines = table_type.in_dll(library, "trampolines")
+    for index, name in enumerate(_CALLS):
+        callbacks[index] = ctypes.cast(_callback(name), c_void_p).value or 0
+        _trampolines[name] = trampolines[index]
 
 
 # -- the stand-ins for the drivers ----------------------------------------------------------------
 
 
 def redirecting(name: str) -> Callable[..., Any]:
-    """Return a stand-in for a driver's function that precedes each connection. ``name`` is qualified."""
+    """Return a stand-in that redirects newly loaded copies of libpq, and then calls the original function.
+
+    ``name`` is the qualified name of a function that a driver calls before each connection.
+    """
     module, _, function = name.rpartition(".")
 
     def stand_in(*args: Any, **options: Any) -> Any:
         if _state().is_enabled:  # the program may have loaded libpq, or its own copy of the driver
             _redirect_libraries(current_kernel())
-        return unwrap(getattr(sys.modules[module], function))(*args, **options)
+        original = unwrap(getattr(sys.modules[module], function))
+        return original(*args, **options)
 
     return stand_in
 
 
 def in_python(function: str) -> Callable[..., Any]:
     """Return a stand-in that calls a function of ``psycopg.waiting`` instead of its version in C."""
-    return lambda *args, **options: unwrap(getattr(sys.modules["psycopg.waiting"], function))(
-        *args, **options
-    )
+
+    def stand_in(*args: Any, **options: Any) -> Any:
+        python_version = unwrap(getattr(sys.modules["psycopg.waiting"], function))
+        return python_version(*args, **options)
+
+    return stand_in
 
 
 def _redirect_libraries(kernel: Kernel) -> None:
+    """Redirect every loaded copy of libpq and of psycopg2's extension module."""
     state = kernel.singleton(_Redirection)
     for library in loaded_libraries():
         if os.path.basename(library.path).startswith((b"libpq.", b"libpq-")):
@@ -128,6 +148,7 @@ def _redirect_libraries(kernel: Kernel) -> None:
 
 
 def _find(descriptor: int) -> Socket:
+    """Return the socket of one of libpq's descriptors. Raise EBADF if it is not open in this run."""
     if descriptor in _owners:
         _owners[descriptor].check(current_process(), "a PostgreSQL connection")
     if descriptor not in _state().sockets:
@@ -136,11 +157,13 @@ def _find(descriptor: int) -> Socket:
 
 
 def _socket(family: int, kind: int, protocol: int) -> int:
+    """Stand in for ``socket``. The descriptor comes from ``_numbers``, so no other run has the same."""
     kernel = current_kernel()
     descriptor = next(_numbers)
-    first_number = Socket(family, kind, protocol).detach()
-    kernel.install(descriptor, kernel.find(first_number))
-    kernel.close(first_number)
+    # Create an ordinary socket, and move it to that descriptor.
+    temporary_descriptor = Socket(family, kind, protocol).detach()
+    kernel.install(descriptor, kernel.find(temporary_descriptor))
+    kernel.close(temporary_descriptor)
     connection = Socket(family, kind, protocol, descriptor)
     connection.setblocking(not kind & socket.SOCK_NONBLOCK)  # the default timeout is only Python's
     _state().sockets[descriptor] = connection
@@ -159,15 +182,18 @@ def _connect(descriptor: int, address: int, size: int) -> int:
     connection = _find(descriptor)
     raw = ctypes.string_at(address, size)
     if connection.family == socket.AF_INET:
-        connection.connect((socket.inet_ntoa(raw[4:8]), int.from_bytes(raw[2:4])))
+        host = socket.inet_ntoa(raw[_HOST_FIELD])
+        port = int.from_bytes(raw[_PORT_FIELD])
+        connection.connect((host, port))
     else:
-        connection.connect(raw[2:].rstrip(b"\0"))
+        connection.connect(raw[_PATH_FIELD].rstrip(b"\0"))
     return 0
 
 
 def _send(descriptor: int, buffer: int, size: int, flags: int) -> int:
     data = ctypes.string_at(buffer, size)
-    if data == _TERMINATE and not _is_own(descriptor):  # the caller has only released the last reference
+    # The garbage collector can close another process's connection. That must neither send nor fail.
+    if data == _TERMINATE and not _is_own(descriptor):
         return size
     return _find(descriptor).send(data, flags)
 
@@ -184,20 +210,24 @@ def _recv(descriptor: int, buffer: int, size: int, flags: int) -> int:
 
 
 def _poll(request: int, length: int, milliseconds: int) -> int:
-    """libpq polls one descriptor at a time."""
+    """Stand in for ``poll``. libpq polls one descriptor at a time."""
     descriptor, wanted, _ = _POLL_REQUEST.unpack(ctypes.string_at(request, _POLL_REQUEST.size))
     poll = new_poll()
     poll.register(descriptor, wanted)
-    events = dict(poll.poll(milliseconds)).get(descriptor, 0)
+    events_by_descriptor = dict(poll.poll(milliseconds))
+    events = events_by_descriptor.get(descriptor, 0)
     ctypes.memmove(request, _POLL_REQUEST.pack(descriptor, wanted, events), _POLL_REQUEST.size)
     return 1 if events else 0
 
 
 def _fcntl(descriptor: int, command: int, argument: int) -> int:
+    """Stand in for ``fcntl``. Only the flag O_NONBLOCK has an effect."""
     connection = _find(descriptor)
     if command == _F_SETFL:
         connection.setblocking(not argument & os.O_NONBLOCK)
-    return os.O_NONBLOCK if command == _F_GETFL and not connection.getblocking() else 0
+    if command == _F_GETFL and not connection.getblocking():
+        return os.O_NONBLOCK
+    return 0
 
 
 def _setsockopt(descriptor: int, level: int, option: int, value: int, size: int) -> int:
@@ -215,17 +245,17 @@ def _getsockname(descriptor: int, address: int, size: int) -> int:
     raw = struct.pack("H", connection.family)
     if connection.family == socket.AF_INET:
         host, port = connection.getsockname()
-        raw += port.to_bytes(2) + socket.inet_aton(host) + bytes(8)
+        raw += port.to_bytes(2) + socket.inet_aton(host) + _ADDRESS_PADDING
     ctypes.memmove(address, raw, len(raw))
     c_uint.from_address(size).value = len(raw)
     return 0
 
 
 def _getaddrinfo(name: bytes | None, service: bytes | None, hints: int, result: int) -> int:
-    """The C library gets a numeric address, and allocates the result that libpq will free."""
+    """Resolve a simulated name. The C library then builds the result, because libpq will free it there."""
     try:
         address = address_of(os.fsdecode(name or b"localhost"))
-        socket.inet_aton(address)
+        socket.inet_aton(address)  # raises unless it is numeric
     except OSError:
         return socket.EAI_NONAME
     status: int = _real("getaddrinfo")(address.encode(), service, hints, result)
@@ -233,17 +263,21 @@ def _getaddrinfo(name: bytes | None, service: bytes | None, hints: int, result: 
 
 
 def _getenv(name: bytes) -> int:
+    """Stand in for ``getenv``. Return the address of the value, or 0 for NULL."""
     key = os.fsdecode(name)
     value = os.environ.get(key, _DEFAULT_VARIABLES.get(key))
     if value is None:
         return 0
-    return ctypes.addressof(
-        _state().strings.setdefault(value, ctypes.create_string_buffer(os.fsencode(value)))
-    )
+    strings = _state().strings  # keeps the memory valid until the run ends
+    if value not in strings:
+        strings[value] = ctypes.create_string_buffer(os.fsencode(value))
+    return ctypes.addressof(strings[value])
 
 
 def _gettimeofday(result: int, zone: int | None) -> int:
-    (c_long * 2).from_address(result)[:] = list(divmod(wall_ns() // 1000, 1_000_000))
+    seconds, microseconds = divmod(wall_ns() // 1000, 1_000_000)
+    timeval = (c_long * 2).from_address(result)
+    timeval[:] = [seconds, microseconds]
     return 0
 
 
@@ -255,12 +289,16 @@ def _time(result: int | None) -> int:
 
 
 def _lock_mutex(mutex: int) -> int:
-    """psycopg2 holds a mutex during each statement, so threads that share a connection wait here."""
+    """Stand in for ``pthread_mutex_lock``, and wait in virtual time.
+
+    psycopg2 holds a mutex during each statement, so threads that share a connection wait here.
+    """
     is_locked = False
 
     def try_lock() -> bool:
         nonlocal is_locked
-        is_locked = is_locked or _libc().pthread_mutex_trylock(c_void_p(mutex)) == 0
+        if not is_locked:  # ``block`` may call this again after a success
+            is_locked = _libc().pthread_mutex_trylock(c_void_p(mutex)) == 0
         return is_locked
 
     block("psycopg2", try_lock, None, _state().unlocked)
@@ -273,29 +311,38 @@ def _unlock_mutex(mutex: int) -> int:
     return status
 
 
-#: By name, the stand-in, the type of the result, and the types of the arguments.
-_LIBPQ_CALLS: Final[dict[str, tuple[Any, ...]]] = {
-    "socket": (_socket, c_int, c_int, c_int, c_int),
-    "close": (_close, c_int, c_int),
-    "connect": (_connect, c_int, c_int, c_void_p, c_uint),
-    "send": (_send, c_ssize_t, c_int, c_void_p, c_size_t, c_int),
-    "recv": (_recv, c_ssize_t, c_int, c_void_p, c_size_t, c_int),
-    "poll": (_poll, c_int, c_void_p, c_size_t, c_int),
-    "fcntl": (_fcntl, c_int, c_int, c_int, c_long),
-    "fcntl64": (_fcntl, c_int, c_int, c_int, c_long),
-    "setsockopt": (_setsockopt, c_int, c_int, c_int, c_int, c_void_p, c_uint),
-    "getsockopt": (_getsockopt, c_int, c_int, c_int, c_int, c_void_p, c_void_p),
-    "getsockname": (_getsockname, c_int, c_int, c_void_p, c_void_p),
-    "getaddrinfo": (_getaddrinfo, c_int, c_char_p, c_char_p, c_void_p, c_void_p),
-    "getenv": (_getenv, c_size_t, c_char_p),
-    "gettimeofday": (_gettimeofday, c_int, c_void_p, c_void_p),
-    "time": (_time, c_long, c_void_p),
+class _Function(NamedTuple):
+    """A function of the C library that is redirected."""
+
+    stand_in: Callable[..., int]
+    result_type: Any
+    argument_types: tuple[Any, ...]
+
+
+#: The redirected functions of each library, by name.
+_LIBPQ_CALLS: Final = {
+    "socket": _Function(_socket, c_int, (c_int, c_int, c_int)),
+    "close": _Function(_close, c_int, (c_int,)),
+    "connect": _Function(_connect, c_int, (c_int, c_void_p, c_uint)),
+    "send": _Function(_send, c_ssize_t, (c_int, c_void_p, c_size_t, c_int)),
+    "recv": _Function(_recv, c_ssize_t, (c_int, c_void_p, c_size_t, c_int)),
+    "poll": _Function(_poll, c_int, (c_void_p, c_size_t, c_int)),
+    "fcntl": _Function(_fcntl, c_int, (c_int, c_int, c_long)),
+    "fcntl64": _Function(_fcntl, c_int, (c_int, c_int, c_long)),
+    "setsockopt": _Function(_setsockopt, c_int, (c_int, c_int, c_int, c_void_p, c_uint)),
+    "getsockopt": _Function(_getsockopt, c_int, (c_int, c_int, c_int, c_void_p, c_void_p)),
+    "getsockname": _Function(_getsockname, c_int, (c_int, c_void_p, c_void_p)),
+    "getaddrinfo": _Function(_getaddrinfo, c_int, (c_char_p, c_char_p, c_void_p, c_void_p)),
+    "getenv": _Function(_getenv, c_size_t, (c_char_p,)),
+    "gettimeofday": _Function(_gettimeofday, c_int, (c_void_p, c_void_p)),
+    "time": _Function(_time, c_long, (c_void_p,)),
 }
-_PSYCOPG2_CALLS: Final[dict[str, tuple[Any, ...]]] = {
-    "pthread_mutex_lock": (_lock_mutex, c_int, c_void_p),
-    "pthread_mutex_unlock": (_unlock_mutex, c_int, c_void_p),
+_PSYCOPG2_CALLS: Final = {
+    "pthread_mutex_lock": _Function(_lock_mutex, c_int, (c_void_p,)),
+    "pthread_mutex_unlock": _Function(_unlock_mutex, c_int, (c_void_p,)),
 }
 _CALLS: Final = _LIBPQ_CALLS | _PSYCOPG2_CALLS
+#: The stand-ins whose first argument is a descriptor.
 _TAKE_DESCRIPTOR: Final = (_close, _connect, _send, _recv, _fcntl, _setsockopt, _getsockopt, _getsockname)
 
 
@@ -305,18 +352,22 @@ def _libc() -> ctypes.CDLL:
 
 
 def _prototype(name: str) -> Any:
-    return ctypes.CFUNCTYPE(*_CALLS[name][1:], use_errno=True)
+    """Return the ``ctypes`` type of a redirected function."""
+    function = _CALLS[name]
+    return ctypes.CFUNCTYPE(function.result_type, *function.argument_types, use_errno=True)
 
 
 @cache
 def _real(name: str) -> Any:
-    return _prototype(name)((name, _libc()))
+    """Return the C library's own version of a redirected function."""
+    prototype = _prototype(name)
+    return prototype((name, _libc()))
 
 
 @cache
 def _callback(name: str) -> Any:
     """Return the C function that replaces ``name``. It is never freed: a frozen thread may be in it."""
-    stand_in = _CALLS[name][0]
+    stand_in = _CALLS[name].stand_in
 
     def callback(*args: Any) -> Any:
         if Kernel.current is None or not is_guarded_thread() or _has_real_descriptor(stand_in, args):
@@ -330,7 +381,7 @@ def _callback(name: str) -> Any:
         except BaseException as error:
             Kernel.current.sim.engine.fail(error)
             ctypes.set_errno(errno.EIO)
-        return 0 if stand_in is _getenv else -1
+        return 0 if stand_in is _getenv else -1  # ``getenv`` fails with NULL
 
     return _prototype(name)(callback)
 
@@ -343,6 +394,7 @@ def _has_real_descriptor(stand_in: object, args: tuple[Any, ...]) -> bool:
 
 
 def _call(stand_in: Callable[..., int], args: tuple[Any, ...]) -> int:
+    """Call a stand-in on behalf of C code. Signal handlers are deferred until after the call."""
     thread = current_kernel().thread
     if thread is None:
         return stand_in(*args)
@@ -354,8 +406,10 @@ def _call(stand_in: Callable[..., int], args: tuple[Any, ...]) -> int:
     except ProcessDied:
         if was_alive:
             # The driver will raise its own error, which a killed program must not be able to handle.
-            sys._getframe(2).f_trace = _raise_died
-            sys.settrace(lambda *_: None)
+            # So a trace function raises ``ProcessDied`` as soon as the Python caller of libpq continues.
+            caller_of_libpq = sys._getframe(2)  # frame 1 is ``callback``
+            caller_of_libpq.f_trace = _raise_died
+            sys.settrace(lambda *_: None)  # ``f_trace`` has an effect only while tracing is on
         raise
     finally:
         thread.state.defers_handlers = was_deferring

@@ -2,6 +2,7 @@
 
 Invariant: once started, the server runs only inside the methods of ``RealServer``, which return when all of
 its processes wait. The processes report that themselves, so the load of the machine makes no difference.
+Only one of them, or the simulator, runs at a time: it has the "turn", and passes it on through a semaphore.
 During a run, call these methods inside ``escape_guard.harness``.
 """
 
@@ -32,7 +33,9 @@ _CHECK_SECONDS: Final = 0.2  # between two checks whether the process with the t
 _STOP_SECONDS: Final = 5.0
 #: How many of its timers a server may wait for while it starts or shuts down.
 _TIMERS_MAX: Final = 1000
-_NEVER: Final = 2**63 - 1
+_NEVER: Final = 2**63 - 1  # the deadline of a wait without a timeout
+_MAIN_SLOT: Final = 0  # of the server's first process, which accepts the connections
+_SHARED_BETWEEN_PROCESSES: Final = 1  # the argument ``pshared`` of ``sem_init``
 _FIRST_PID: Final = 100
 _LOG_CHARACTERS: Final = 2000  # that an error shows
 _WAITING: Final = 1  # from ``enum state``
@@ -41,6 +44,8 @@ _EXITED: Final = 3
 
 
 class _Process(ctypes.Structure):
+    """The entry of one process in the shared memory. The layout is that in ``lockstep.c``."""
+
     _fields_ = (
         ("turn", ctypes.c_int64 * 8),  # a semaphore
         ("deadline", ctypes.c_int64),  # of its wait, on the monotonic clock
@@ -51,6 +56,8 @@ class _Process(ctypes.Structure):
 
 
 class _Shared(ctypes.Structure):
+    """The memory that the simulator shares with the server. The layout is that in ``lockstep.c``."""
+
     _fields_ = (
         ("idle", ctypes.c_int64 * 8),  # a semaphore, which returns the turn to the simulator
         ("wall", ctypes.c_int64),  # in ns
@@ -69,8 +76,8 @@ class _Shared(ctypes.Structure):
 class Worker(NamedTuple):
     """The process of the server that serves a connection."""
 
-    slot: int
-    pid: int
+    slot: int  # the index in ``_Shared.processes``, which a later process can reuse
+    pid: int  # as the server sees it
 
 
 @cache
@@ -115,15 +122,16 @@ class RealServer:
         self._address = f"{descriptor_path(directory)}/{self.kind.socket_name}"
         with TemporaryFile() as memory, library.open("rb") as code:
             memory.truncate(ctypes.sizeof(_Shared))
-            self._shared = shared = _Shared.from_buffer(mmap.mmap(memory.fileno(), 0))
+            shared = _Shared.from_buffer(mmap.mmap(memory.fileno(), 0))
+            self._shared = shared
             self._resources.callback(delattr, self, "_shared")  # its map holds a descriptor
             shared.wall = wall_ns - seed % 1_000_000_000  # Redis seeds its generators with the time
             shared.monotonic = 1_000_000_000
             shared.entropy = seed
             shared.simulator_pid = os.getpid()
             shared.next_pid = _FIRST_PID
-            _libc().sem_init(shared.idle, 1, 0)
-            _libc().sem_init(shared.processes[0].turn, 1, 0)
+            _libc().sem_init(shared.idle, _SHARED_BETWEEN_PROCESSES, 0)
+            _libc().sem_init(shared.processes[_MAIN_SLOT].turn, _SHARED_BETWEEN_PROCESSES, 0)
             self._spawn(directory, code.fileno(), memory.fileno())
         self._resources.callback(self._kill)
         self._is_starting = True
@@ -131,6 +139,7 @@ class RealServer:
             self._finish_starting()
 
     def _finish_starting(self) -> None:
+        """Run a starting server until it is ready, skipping the time for which it waits."""
         if not self._is_starting:
             return
         self._is_starting = False
@@ -144,6 +153,7 @@ class RealServer:
         raise self._error("does not finish starting")
 
     def _spawn(self, directory: int, library: int, memory: int) -> None:
+        """Start the server's program. The arguments are the descriptors that it inherits."""
         command = self.kind.command(descriptor_path(directory))
         self._hangup, other_end = os.pipe()
         self._resources.callback(os.close, self._hangup)
@@ -175,9 +185,9 @@ class RealServer:
                 connection.send(self.kind.shutdown_request)
             else:
                 self._process.send_signal(self.kind.shutdown_signal)
-            self._give_turn(0)
+            self._give_turn(_MAIN_SLOT)
         for _ in range(_TIMERS_MAX):
-            if self._shared.processes[0].state == _EXITED:
+            if self._shared.processes[_MAIN_SLOT].state == _EXITED:
                 break
             self._skip_to_next_timer()
         else:
@@ -194,15 +204,17 @@ class RealServer:
         try:
             connection.setblocking(False)
             connection.connect(self._address)
-            child = shared.next_pid
-            self._give_turn(0)
+            child_pid = shared.next_pid  # if the server forks for this connection
+            self._give_turn(_MAIN_SLOT)
             self._require_alive()
         except BaseException:
             connection.close()
             raise
-        slots = (slot for slot in range(shared.slots) if shared.processes[slot].pid == child)
-        slot = next(slots, 0)
-        return connection, Worker(slot, shared.processes[slot].pid)
+        for slot in range(shared.slots):
+            if shared.processes[slot].pid == child_pid:
+                return connection, Worker(slot, child_pid)
+        # The server has not forked, so its first process serves the connection.
+        return connection, Worker(_MAIN_SLOT, shared.processes[_MAIN_SLOT].pid)
 
     def wake(self, worker: Worker) -> None:
         """Let the server react to a change of the worker's connection."""
@@ -231,6 +243,7 @@ class RealServer:
         self._give_turn(self._shared.earliest)
 
     def _give_turn(self, slot: int) -> None:
+        """Let the process in a slot run, and return when all processes of the server wait again."""
         self._is_idle = False
         self._shared.running = slot
         _libc().sem_post(self._shared.processes[slot].turn)
@@ -238,8 +251,10 @@ class RealServer:
 
     def _wait_until_idle(self) -> None:
         for _ in range(round(BUSY_SECONDS / _CHECK_SECONDS)):
-            until = divmod(time.time_ns() + round(_CHECK_SECONDS * 1e9), 1_000_000_000)
-            if _libc().sem_timedwait(self._shared.idle, (ctypes.c_long * 2)(*until)) == 0:
+            deadline_ns = time.time_ns() + round(_CHECK_SECONDS * 1e9)
+            seconds, nanoseconds = divmod(deadline_ns, 1_000_000_000)
+            timespec = (ctypes.c_long * 2)(seconds, nanoseconds)
+            if _libc().sem_timedwait(self._shared.idle, timespec) == 0:
                 self._is_idle = True
                 return
             if self._has_crashed():
@@ -252,28 +267,33 @@ class RealServer:
     def _has_crashed(self) -> bool:
         """Return whether the process with the turn has ended without passing it on."""
         if self._process.poll() is not None:
-            return bool(self._shared.processes[0].state != _EXITED)
+            return bool(self._shared.processes[_MAIN_SLOT].state != _EXITED)
         process = self._shared.processes[self._shared.running]
         with suppress(OSError):
             status = Path(f"/proc/{process.real_pid}/stat").read_text(encoding="utf-8")
-            return status.rpartition(") ")[2].startswith("Z") and process.state in (_WAITING, _RUNNABLE)
+            _, _, fields_after_name = status.rpartition(") ")
+            is_zombie = fields_after_name.startswith("Z")
+            return is_zombie and process.state in (_WAITING, _RUNNABLE)
         return False
 
     def _require_alive(self) -> None:
-        if self._shared.processes[0].state == _EXITED:
+        if self._shared.processes[_MAIN_SLOT].state == _EXITED:
             raise self._error("has exited")
 
     def _error(self, problem: str) -> ServerError:
-        output = self._data.log.read_text(encoding="utf-8", errors="replace")[-_LOG_CHARACTERS:].strip()
+        """Return an error about the server that includes the end of its log."""
+        log = self._data.log.read_text(encoding="utf-8", errors="replace")
+        output = log[-_LOG_CHARACTERS:].strip()
         message = f"{self.kind.title} on {self.name} {problem}"
         return ServerError(f"{message}. Its output:\n{output}" if output else message)
 
     def _kill(self) -> None:
+        """End all processes of the server. If it is idle, its first process kills and reaps the others."""
         with suppress(ServerError, ProgramHung):
             self._finish_starting()  # so that it can reap its children
         if self._is_idle and self._process.poll() is None:
             self._shared.is_stopping = True
-            _libc().sem_post(self._shared.processes[0].turn)
+            _libc().sem_post(self._shared.processes[_MAIN_SLOT].turn)
             # ``Popen.wait`` with a timeout would poll, at growing intervals.
             exit_event = select.poll()
             exit_event.register(self._hangup, select.POLLIN)

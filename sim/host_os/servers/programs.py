@@ -77,10 +77,12 @@ class _PostgreSQL(Kind):
     shutdown_signal = signal.SIGINT
 
     def find_program(self) -> Path:
-        if on_path := shutil.which("postgres"):
+        on_path = shutil.which("postgres")
+        if on_path:
             return Path(on_path).resolve()
-        if installed := list(Path("/usr/lib/postgresql").glob("*/bin/postgres")):
-            return max(installed, key=lambda path: [int(part) for part in re.findall(r"\d+", str(path))])
+        installed = list(Path("/usr/lib/postgresql").glob("*/bin/postgres"))  # by Debian's packages
+        if installed:
+            return max(installed, key=_version_in_path)
         raise _missing("the program postgres", "postgresql", "postgresql")
 
     def initialization(self, directory: str) -> list[str]:
@@ -92,7 +94,8 @@ class _PostgreSQL(Kind):
     def configure(self, data: Path) -> None:
         with (data / "postgresql.conf").open("a", encoding="utf-8") as settings:
             settings.write(_POSTGRESQL_SETTINGS)
-            if float((data / "PG_VERSION").read_text(encoding="utf-8")) >= _POSTGRESQL_WITH_IO_WORKERS:
+            version = float((data / "PG_VERSION").read_text(encoding="utf-8"))
+            if version >= _POSTGRESQL_WITH_IO_WORKERS:
                 settings.write("io_method = sync\n")
 
     def command(self, directory: str) -> list[str]:
@@ -100,6 +103,10 @@ class _PostgreSQL(Kind):
 
     def is_ready(self, data: Path) -> bool:
         return "ready" in (data / "postmaster.pid").read_text(encoding="utf-8").split()
+
+
+def _version_in_path(path: Path) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", str(path))]
 
 
 class _Redis(Kind):
@@ -110,7 +117,8 @@ class _Redis(Kind):
     shutdown_request = b"SHUTDOWN SAVE\r\n"
 
     def find_program(self) -> Path:
-        if on_path := shutil.which("redis-server"):
+        on_path = shutil.which("redis-server")
+        if on_path:
             return Path(on_path).absolute()  # a link, whose name selects what the program does
         raise _missing("the program redis-server", "redis-server", "redis-server")
 
@@ -126,7 +134,8 @@ KINDS: Final[Mapping[str, Kind]] = {"postgresql": _PostgreSQL(), "redis": _Redis
 def find_compiler() -> str:
     """Return the C compiler. Raise ``ServerError``, which names the package, if there is none."""
     for name in (os.environ.get("CC", "cc"), "cc", "gcc", "clang"):
-        if on_path := shutil.which(name):
+        on_path = shutil.which(name)
+        if on_path:
             return on_path
     raise _missing("a C compiler, for the library that gives it the simulated clock", "gcc", "c-compiler")
 

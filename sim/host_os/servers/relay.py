@@ -43,7 +43,9 @@ class _Connection:
         self._server = server
         with harness():
             socket, worker = server.connect()
+        #: The real connection to the server.
         self.socket: _socket.socket = socket
+        #: The process of the server that serves it.
         self.worker: Worker = worker
         #: The server has sent nothing since the client's latest bytes.
         self.awaits_response = False
@@ -56,11 +58,13 @@ class _Connection:
     def forward_request(self) -> bool:
         """Pass the client's bytes, or the end of its stream, to the server. Return whether there were any."""
         endpoint = self._endpoint
-        self._request = self._request or endpoint.receive_now(CAPACITY, peek=False)
+        if not self._request:
+            self._request = endpoint.receive_now(CAPACITY, peek=False)
         if self._request:
             with harness():
                 try:
-                    self._request = self._request[self.socket.send(self._request, _socket.MSG_NOSIGNAL) :]
+                    sent = self.socket.send(self._request, _socket.MSG_NOSIGNAL)
+                    self._request = self._request[sent:]
                 except BlockingIOError:
                     return False
                 except ConnectionError:  # ``forward_response`` will see that the server has closed it
@@ -88,11 +92,11 @@ class _Connection:
                 return False
             except ConnectionError:
                 pass
-            if not self._response:
+            if not self._response:  # the server has closed or reset the connection
                 self._close()
                 return True
             self.awaits_response = False
-            if len(self._response) >= _SMALL_RESPONSE_BYTES:
+            if len(self._response) >= _SMALL_RESPONSE_BYTES:  # the server may be waiting to send more
                 with harness():
                     self._server.wake(self.worker)
         sent = self._endpoint.try_send(self._response)
@@ -128,10 +132,11 @@ class Relay:
         listener = NetworkPort(process, current_kernel().sim.network).listen_now(ANY, kind.port, _BACKLOG)
         listener.waiter = waiter
         listener.is_opaque = True
-        while self._connections:
+        while self._connections:  # left over from before a crash of the host
             self._set_clocks()
             self._connections.pop(0).disconnect()
-        active_at = clock.monotonic_ns()
+
+        active_at = clock.monotonic_ns()  # when a connection last changed
         while True:
             if self._connections or listener.readable:
                 self._set_clocks()
@@ -141,7 +146,8 @@ class Relay:
                 self._connections.append(_Connection(endpoint, self._server))
             if self._forward():
                 active_at = clock.monotonic_ns()
-            delay = self._delay_ns(clock.monotonic_ns() - active_at)
+            # Wait for a client, or for the server's next timer.
+            delay = self._delay_ns(idle_ns=clock.monotonic_ns() - active_at)
             timer = None if delay is None else clock.start_timer(delay, waiter)
             try:
                 await waiter.wait()
@@ -162,17 +168,22 @@ class Relay:
 
     def _forward(self) -> bool:
         """Move bytes until no connection accepts more. Return whether anything has changed."""
-        rounds = 0
+        has_changed = False
         while True:
-            changes = [connection.forward_request() for connection in self._connections]
-            changes += [connection.forward_response() for connection in self._connections]
+            made_progress = False
+            for connection in self._connections:
+                if connection.forward_request():
+                    made_progress = True
+            for connection in self._connections:
+                if connection.forward_response():
+                    made_progress = True
             self._connections = [connection for connection in self._connections if not connection.is_closed]
-            if not any(changes):
-                return rounds > 0
-            rounds += 1
+            if not made_progress:
+                return has_changed
+            has_changed = True
 
     def _delay_ns(self, idle_ns: int) -> int | None:
-        """Return when the server must run again without a request, or None if it need not."""
+        """Return the time until the server must run again without a request, or None if it need not."""
         if not self._connections:  # no client could notice a late timer
             return None
         delay = self._server.next_timer_ns()
@@ -180,6 +191,7 @@ class Relay:
             return delay
         if any(connection.awaits_response for connection in self._connections):
             return delay
+        # Each timer costs real time, so an idle server is woken less and less often.
         return max(delay, idle_ns // _IDLE_DIVISOR)
 
 
@@ -212,11 +224,11 @@ def running_servers(
         started: list[RealServer] = []
         relays: dict[str, Relay] = {}
         for name, kind in servers.items():
-            server = RealServer(name, KINDS[kind], DataDirectory(directory / f"{kind}-{name}", KINDS[kind]))
+            data = DataDirectory(directory / f"{kind}-{name}", KINDS[kind])
+            server = RealServer(name, KINDS[kind], data)
             stack.callback(server.stop)
-            server.start(
-                library, stream(kernel.sim.seed, f"server {name}").getrandbits(63), kernel.sim.epoch_ns
-            )
+            seed = stream(kernel.sim.seed, f"server {name}").getrandbits(63)
+            server.start(library, seed, kernel.sim.epoch_ns)
             started.append(server)
             relays[name] = Relay(server)
             stack.callback(relays[name].close)
@@ -224,6 +236,7 @@ def running_servers(
         if "postgresql" in servers.values():
             libpq.enable(kernel, build_library("trampolines", directory))
         yield relays
-        for server in started if saves else ():
-            relays[server.name].close()
-            server.save()
+        if saves:
+            for server in started:
+                relays[server.name].close()
+                server.save()

@@ -71,7 +71,8 @@ class DataDirectory:
         _make_directory(str(self.path))
         descriptor = os.open(self.path, os.O_RDONLY)
         try:
-            if command := self._kind.initialization(descriptor_path(descriptor)):
+            command = self._kind.initialization(descriptor_path(descriptor))
+            if command:
                 _run(command, cwd="/", pass_fds=[descriptor], **process_options())
         finally:
             os.close(descriptor)
@@ -81,6 +82,7 @@ class DataDirectory:
     def save(self) -> None:
         """Make the data of a server that has shut down the initial data."""
         unfinished = self._initial.with_suffix(".new")
+        # The update happens under another name, so that an interrupted one leaves no partial initial data.
         if self._initial.exists():
             self._initial.rename(unfinished)
         elif not unfinished.exists():
@@ -90,6 +92,7 @@ class DataDirectory:
 
 
 def _run(command: list[str], **options: Any) -> None:
+    """Run a real program to its end. Raise ``ServerError`` if it fails or cannot start."""
     try:
         subprocess.run(command, check=True, capture_output=True, timeout=_COMMAND_SECONDS, **options)
     except subprocess.CalledProcessError as error:
@@ -111,25 +114,26 @@ def _make_directory(path: str) -> None:
 
 def _mirror(source: str, target: str) -> None:
     """Make one directory equal to another. Like rsync, skip the files with equal size and timestamp."""
-    stale = {entry.name: entry for entry in os.scandir(target)}
+    unmatched = {entry.name: entry for entry in os.scandir(target)}
     for entry in list(os.scandir(source)):
-        copy = stale.pop(entry.name, None)
+        existing = unmatched.pop(entry.name, None)  # the target's entry with the same name
         path = f"{target}/{entry.name}"
-        if copy is not None and _version(copy) != _version(entry):
-            _remove(copy)
-            copy = None
+        if existing is not None and _version(existing) != _version(entry):
+            _remove(existing)
+            existing = None
         if entry.is_dir(follow_symlinks=False):
-            if copy is None:
+            if existing is None:
                 _make_directory(path)
             _mirror(entry.path, path)
-        elif copy is None and entry.is_file(follow_symlinks=False):
+        elif existing is None and entry.is_file(follow_symlinks=False):
             shutil.copy2(entry.path, path)
             _give_to_server(path)
-    for entry in stale.values():
+    for entry in unmatched.values():
         _remove(entry)
 
 
 def _version(entry: os.DirEntry[str]) -> tuple[int, int] | None:
+    """Return the size and modification time of a file, or None for a directory."""
     if entry.is_dir(follow_symlinks=False):
         return None
     status = entry.stat(follow_symlinks=False)
