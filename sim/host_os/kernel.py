@@ -59,16 +59,30 @@ T = TypeVar("T")
 
 #: Far above all real descriptors, so that C code that is given a simulated one fails with EBADF.
 FIRST_DESCRIPTOR: Final = 1 << 24
-#: The events of ``poll`` and ``epoll``, with the values of Linux.
-POLLIN, POLLOUT, POLLERR, POLLHUP, POLLNVAL, POLLRDHUP = 1, 4, 8, 16, 32, 0x2000
+# The events of ``poll`` and ``epoll``, with the values of Linux.
+POLLIN = 0x1
+POLLOUT = 0x4
+POLLERR = 0x8
+POLLHUP = 0x10
+POLLNVAL = 0x20
+POLLRDHUP = 0x2000
 #: A thread that makes this many system calls at one virtual time is charged time for them.
 _FREE_CALLS: Final = 1000
-#: The ``ProcessDied`` errors that a thread may catch before its handlers are interrupted, and it is frozen.
-_CATCHES_BEFORE_TRACE, _CATCHES_MAX = 10, 200
+#: After a thread has caught this many ``ProcessDied`` errors, a trace function interrupts its handlers.
+_CATCHES_BEFORE_TRACE: Final = 10
+#: After a thread has caught this many, it is frozen.
+_CATCHES_MAX: Final = 200
+#: How error messages name a description, by its ``file_type``.
 _KINDS: Final = {stat.S_IFSOCK: "a socket", stat.S_IFIFO: "a pipe"}
+_TIMER_SLACK_SECONDS: Final = 5e-5
+_POLLING_CHARGE_MIN_SECONDS: Final = 1e-4
+#: A polling thread is charged one more second for each 50 s that it has been polling, which is 2%.
+_BUSY_NS_PER_CHARGED_SECOND: Final = 50e9
 
-_start_real_thread, _join_real_thread = threading.Thread.start, threading.Thread.join
-_real_acquire, _real_release = LockType.acquire, LockType.release
+_start_real_thread = threading.Thread.start
+_join_real_thread = threading.Thread.join
+_real_acquire = LockType.acquire
+_real_release = LockType.release
 
 
 def os_error(code: int, *filename: object) -> OSError:
@@ -82,11 +96,15 @@ class WaitQueue:
     __slots__ = ("waiters",)
 
     def __init__(self) -> None:
-        self.waiters: dict[DeferredWakeup, None] = {}
+        self.waiters: dict[DeferredWakeup, None] = {}  # a set in order of arrival
 
     def fire(self) -> bool:
         """Wake all waiters, which evaluate their conditions again. Return whether one became runnable."""
-        return sum(waiter.fire() for waiter in self.waiters) > 0
+        has_woken = False
+        for waiter in self.waiters:
+            if waiter.fire():
+                has_woken = True
+        return has_woken
 
 
 class Description:
@@ -96,9 +114,10 @@ class Description:
     has_local_peer = False  # another description, perhaps of another process, sees when it is closed
 
     def __init__(self) -> None:
-        self.process = current_process()  # with which it ends: its creator, or later one that inherited it
+        #: The description ends with this process: its creator, or later a process that has inherited it.
+        self.process = current_process()
         self.sharers: set[Process] = set()  # once a child has inherited it, all processes that have had it
-        self.owner = Owner(self.process)
+        self.owner = Owner(self.process)  # detects use by an unrelated process
         self.is_finalizing = False  # Python is flushing its file object, on behalf of any process
         self.changed = WaitQueue()  # fires when ``readable`` or ``writable`` may have changed
         self.blocking = True  # O_NONBLOCK is not set
@@ -106,17 +125,21 @@ class Description:
         self.references = 0  # the number of descriptors, in all processes
 
     def check_owner(self) -> None:
-        """Raise ``Escape`` if the caller has neither created nor inherited it, in this run or a later one."""
+        """Raise ``Escape`` if the calling process has neither created nor inherited this description.
+
+        This also applies to a description that is left over from an earlier run.
+        """
         kernel = Kernel.current
         if kernel is None or self.is_finalizing:
             return
         caller = CURRENT_PROCESS.get(None) if kernel.thread is None else kernel.thread.process
-        if caller is not self.process and caller is not None and escape_guard.is_guarded_thread():
-            if caller not in self.sharers:
-                self.owner.check(caller, _KINDS.get(self.file_type, "a file"))
+        if caller is self.process or caller is None:
+            return
+        if escape_guard.is_guarded_thread() and caller not in self.sharers:
+            self.owner.check(caller, _KINDS.get(self.file_type, "a file"))
 
     def move_to(self, process: Process) -> None:
-        """Let it last as long as ``process``, because the previous one has given up its last descriptor."""
+        """Tie the description's lifetime to ``process``, after the old one has closed its descriptors."""
         self.process = process
 
     def readable(self) -> bool:
@@ -129,7 +152,12 @@ class Description:
 
     def events(self) -> int:
         """Return the mask that ``poll`` would report for all events."""
-        return (POLLIN if self.readable() else 0) | (POLLOUT if self.writable() else 0)
+        events = 0
+        if self.readable():
+            events |= POLLIN
+        if self.writable():
+            events |= POLLOUT
+        return events
 
     def read(self, size: int) -> bytes:
         """Read at most ``size`` bytes. Call this only if ``readable``."""
@@ -155,36 +183,41 @@ class ProcessState:
         self.parent: Process | None = None  # None for that process, and for an orphan
         self.children: list[Process] = []  # those for which it has not waited yet, alive or not
         self.child_names: Counter[str] = Counter()  # how many children it has started under each name
-        self.child_ended = WaitQueue()
-        self.group = self.session = process.pid  # the IDs of its process group and its session
+        self.child_ended = WaitQueue()  # fires when one of ``children`` ends
+        self.group = process.pid  # the ID of its process group
+        self.session = process.pid  # the ID of its session
         self.exit_code = 0  # from 0 to 255, once a child has exited
         self.exit_now: Callable[[int], object] | None = None  # performs ``os._exit`` for a command
         self.arguments: tuple[str, ...] = ()  # the program and the arguments of a command
         self.standard_streams: tuple[int, ...] = ()  # a command's descriptors in place of 0, 1 and 2
         self.thread_exit_handlers: list[Callable[[], object]] = []  # called before its threads are joined
         self.directory: Directory | None = None  # the working directory; None: the initial one
-        self.umask = 0o022
-        self.threads: dict[threading.Thread, None] = {}
+        self.umask = 0o022  # the permission bits that new files do not get
+        self.threads: dict[threading.Thread, None] = {}  # its unfinished threads, oldest first
         self.thread_names: Counter[str] = Counter()  # how many threads it has started under each name
         self.main_has_ended = False  # the main function has ended, and its thread only shuts down
-        self.main_ended = WaitQueue()
-        self.exit_handlers: list[tuple[object, Callable[[], object]]] = []  # each function, and its call
-        self.signal_handlers: dict[int, object] = {}  # those that the program has set
-        self.blocked_signals: set[int] = set()
+        self.main_ended = WaitQueue()  # fires when ``main_has_ended`` is set
+        #: Each function that ``atexit.register`` was given, and the same function with its arguments bound.
+        self.exit_handlers: list[tuple[object, Callable[[], object]]] = []
+        self.signal_handlers: dict[int, object] = {}  # those that the program has set, by signal
+        self.blocked_signals: set[int] = set()  # the mask of ``pthread_sigmask``
         self.pending_signals: set[int] = set()  # they arrived while they were blocked
         self.caught_signals: dict[int, Callable[..., object]] = {}  # their handlers have yet to run
-        self.has_caught_signal = False
+        self.has_caught_signal = False  # ``caught_signals`` has had an entry at some time
         self.defers_handlers = False  # the main thread is in C code, whose callbacks are not the program's
         self.handled_signals = 0  # how many handlers have run
         self.signalled = WaitQueue()  # fires when a signal is caught or becomes pending
-        self.wakeup_descriptor = -1
+        self.wakeup_descriptor = -1  # from ``signal.set_wakeup_fd``; -1 for none
         self.has_disk_error = False  # a fault has failed one of its file calls
         self.runs_command = False  # it has its own modules
         self.is_starting = False  # it prepares to run the main module of a command
         self.is_logging = False  # one of its threads is in the handlers of a log record
 
     def or_signal(self, ready: Callable[[], object]) -> Callable[[], object]:
-        """Return the condition of a wait that a caught signal also ends. It needs the queue ``signalled``."""
+        """Return a wait condition that is true if ``ready()`` is, or if the process has caught a signal.
+
+        The caller must also wait on the queue ``signalled``.
+        """
         return lambda: self.caught_signals or ready()
 
     def run_signal_handlers(self) -> None:
@@ -192,7 +225,8 @@ class ProcessState:
         while self.caught_signals and not self.defers_handlers:
             number = min(self.caught_signals)
             self.handled_signals += 1
-            self.caught_signals.pop(number)(number, sys._getframe(1))
+            handler = self.caught_signals.pop(number)
+            handler(number, sys._getframe(1))
 
 
 class CallRecorder(Protocol):
@@ -212,19 +246,20 @@ class Kernel:
         on_thread_error: Called with a description of the thread and its unhandled exception.
     """
 
+    #: The kernel of the run in progress, or None between runs.
     current: Kernel | None = None
     #: The real process exits after its only run, so collecting garbage would be a waste of time.
     is_disposable = False
 
     def __init__(self, sim: SimWorld, on_thread_error: Callable[[str, BaseException], None]) -> None:
-        self.sim = sim
+        self.sim = sim  # the hosts, the network and the engine
         self.on_thread_error = on_thread_error
-        self.entropy = stream(sim.seed, "entropy")
+        self.entropy = stream(sim.seed, "entropy")  # the source of ``os.urandom``
         self.nursery: trio.Nursery  # for the tasks of threads; set while the run lasts
         self.thread: HostThread | None = None  # has the turn; None: the Trio thread has it
         self.threads: dict[int, HostThread] = {}  # unfinished ones, by the ``id`` of their ``Thread``
-        self.turns = 0
-        self.preemptor = Preemptor(sim.engine)
+        self.turns = 0  # how often a thread has been given the turn; the watchdog takes it as progress
+        self.preemptor = Preemptor(sim.engine)  # decides where threads are preempted
         self.durations = Durations(sim.seed)  # of file calls and process starts
         self.on_thread_killed: Callable[[], object] = lambda: None  # called after the thread has unwound
         self.descriptors: dict[int, Description] = {}  # numbers are unique across hosts, and never reused
@@ -264,14 +299,17 @@ class Kernel:
         self.switch_to: Callable[[Process | None], None] = lambda process: None
         #: The kinds of fault that have taken effect so far, apart from preemptions.
         self.fired_faults: Collection[str] = ()
-        self._singletons: dict[object, Any] = {}
-        self._last_descriptor = FIRST_DESCRIPTOR
-        self._states: dict[Process, ProcessState] = {}
+        self._singletons: dict[object, Any] = {}  # the results of ``singleton``, by class
+        self._last_descriptor = FIRST_DESCRIPTOR  # the highest number that ``add`` has returned
+        self._states: dict[Process, ProcessState] = {}  # created on first use
 
     def state(self, process: Process | None = None) -> ProcessState:
         """Return the state of a process; None means the caller's."""
         process = process or current_process()
-        return self._states.get(process) or self._states.setdefault(process, ProcessState(process))
+        state = self._states.get(process)
+        if state is None:
+            state = self._states.setdefault(process, ProcessState(process))
+        return state
 
     def explains_exit(self, process: Process, error: BaseException) -> bool:
         """Return whether a scheduled disk fault explains an unhandled error, so that the program restarts."""
@@ -295,7 +333,9 @@ class Kernel:
             return False
         if isinstance(error, AssertionError) or not isinstance(error, Exception | SystemExit):
             return False
-        return bool(self.fired_faults) or any(preemption.is_stall for preemption in self.preemptor.fired)
+        if self.fired_faults:
+            return True
+        return any(preemption.is_stall for preemption in self.preemptor.fired)
 
     def singleton(self, kind: Callable[[], T]) -> T:
         """Return this run's only instance of ``kind``, creating it if necessary."""
@@ -311,9 +351,13 @@ class Kernel:
         return self._last_descriptor
 
     def install(self, descriptor: int, description: Description) -> None:
-        """Let a number that is not in use refer to ``description``."""
+        """Make an unused descriptor number refer to ``description``."""
         self.descriptors[descriptor] = description
-        self.holders[descriptor] = [current_process() if description.sharers else description.process]
+        if description.sharers:  # any of several processes may be duplicating its descriptor
+            holder = current_process()
+        else:
+            holder = description.process
+        self.holders[descriptor] = [holder]
         description.references += 1
 
     def pass_on(self, descriptor: int, child: Process) -> None:
@@ -328,7 +372,11 @@ class Kernel:
         return [number for number, holders in self.holders.items() if process in holders]
 
     def lookup(self, descriptor: int) -> Description | None:
-        """Return what a number refers to. Return None if it is closed, even if a relative still has it."""
+        """Return the description that a descriptor refers to, or None if the descriptor is closed.
+
+        A parent and its child use the same number for an inherited descriptor. Once the caller has closed it,
+        the result is None even though the other process still has it open.
+        """
         description = self.descriptors.get(descriptor)
         if description is not None and description.sharers and not description.is_finalizing:
             caller = CURRENT_PROCESS.get(None) if self.thread is None else self.thread.process
@@ -347,39 +395,57 @@ class Kernel:
             OSError: The descriptor is closed (EBADF).
             Escape: It belongs to another process.
         """
-        found = self.lookup(descriptor if isinstance(descriptor, int) else descriptor.fileno())
-        if found is not None:
-            found.check_owner()
-        if found is None or not found.process.alive:
+        number = descriptor if isinstance(descriptor, int) else descriptor.fileno()
+        description = self.lookup(number)
+        if description is None:
             raise os_error(errno.EBADF)
-        return found
+        description.check_owner()
+        if not description.process.alive:
+            raise os_error(errno.EBADF)
+        return description
 
     def close(self, descriptor: int, process: Process | None = None) -> None:
-        """Close a descriptor of a process, if it is open. None means the caller."""
+        """Close a descriptor if it is open, and close its description if no other descriptor refers to it.
+
+        Args:
+            process: The process whose descriptor is closed, if several share it. None means the caller.
+        """
         description = self.descriptors.get(descriptor)
         if description is None:
             return
         holders = self.holders[descriptor]
-        process = (process or current_process()) if description.sharers else description.process
+        if not description.sharers:
+            process = description.process
+        elif process is None:
+            process = current_process()
         if process not in holders:
             return
+
         holders.remove(process)
         if not holders:
-            del self.descriptors[descriptor], self.holders[descriptor]
+            del self.descriptors[descriptor]
+            del self.holders[descriptor]
             self.inheritable.discard(descriptor)
         description.references -= 1
-        if not process.alive:
+        if not process.alive:  # its sockets and files have already ended with it
             return
+
         for notify in self.on_close:
             notify(description, process)
         if not description.references:
             description.close()
             description.changed.fire()
         elif description.sharers and process is description.process:
-            numbers = [number for number, other in self.descriptors.items() if other is description]
-            remaining = [holder for number in numbers for holder in self.holders[number]]
-            if process not in remaining:
-                description.move_to(remaining[0])
+            self._move_to_remaining_holder(description)
+
+    def _move_to_remaining_holder(self, description: Description) -> None:
+        """Tie a shared description to another process, if its own process has no descriptor for it left."""
+        remaining: list[Process] = []
+        for descriptor, other in self.descriptors.items():
+            if other is description:
+                remaining += self.holders[descriptor]
+        if description.process not in remaining:
+            description.move_to(remaining[0])
 
 
 def current_kernel() -> Kernel:
@@ -389,7 +455,11 @@ def current_kernel() -> Kernel:
 
 
 def current_process() -> Process:
-    """Return the caller's process. Raise ``ProcessDied`` in a finalizer that runs on behalf of none."""
+    """Return the simulated process of the calling thread or task.
+
+    Raises:
+        ProcessDied: The caller belongs to no process, such as a finalizer whose process has ended.
+    """
     thread = current_kernel().thread
     process = CURRENT_PROCESS.get(None) if thread is None else thread.process
     if process is None:
@@ -404,7 +474,14 @@ def machine_of(process: Process) -> SimMachine:
 
 
 def system_call() -> Process:
-    """Begin a system call and return the caller's process. Raise ``ProcessDied`` if that is dead."""
+    """Begin a simulated system call, and return the caller's process.
+
+    Faults that are due start first. A thread may then be charged virtual time or be preempted, and a main
+    thread runs the handlers of the signals that it has caught.
+
+    Raises:
+        ProcessDied: The caller's process is dead.
+    """
     kernel = current_kernel()
     if kernel.due_faults:
         start_due_faults()
@@ -436,7 +513,9 @@ def report_io(event: str, call: str, path: str, faults: tuple[str, ...] | None =
         OSError: A fault has failed the call, which must not take effect.
         ProcessDied: A fault has killed the caller, so the call must not take effect.
     """
-    kernel, process = current_kernel(), current_process()
+    kernel = current_kernel()
+    process = current_process()
+    # A Trio task cannot be preempted here, so the host's other processes never run between its file calls.
     if kernel.thread is None and len(process.host.children) > 1:
         kernel.trusted.add("the atomicity of a Trio task's file calls between two awaits")
     if faults is None:
@@ -444,12 +523,14 @@ def report_io(event: str, call: str, path: str, faults: tuple[str, ...] | None =
     kernel.on_file_io(process.host.name, event, call, path, faults)
     process.check()
     kernel.durations.add_call()
-    waiting = machine_of(process).disk.call_faults
-    for kind in waiting:
+
+    armed_faults = machine_of(process).disk.call_faults
+    for kind in armed_faults:
         if kind in faults:
-            waiting.remove(kind)
+            armed_faults.remove(kind)  # each fault affects one call
             if kind in ERROR_OF_FAULT:
                 raise disk_error(ERROR_OF_FAULT[kind])
+            # A fault without an errno is a short write.
             kernel.state(process).has_disk_error = True
             return True
     return False
@@ -473,32 +554,37 @@ def end_call(result: T) -> T:
 
 
 def start_due_faults() -> None:
-    """Start the faults that the previous call of the caller's host has triggered."""
-    kernel, process = current_kernel(), current_process()
+    """Start the faults that the previous system call on the caller's host has triggered.
+
+    If one of them pauses the host, a calling thread waits here until the pause ends.
+    """
+    kernel = current_kernel()
+    process = current_process()
     if not process.alive:
         return
     for start in kernel.due_faults.pop(process.host.name, ()):
         start()
-    # A Trio task cannot wait here. The scheduler stops it at its next ``await``.
-    if (
-        process.alive
-        and process.host.paused
-        and kernel.thread is not None
-        and not escape_guard.is_importing()
-    ):
+    if kernel.thread is None:  # a Trio task cannot wait here; the scheduler stops it at its next ``await``
+        return
+    if process.alive and process.host.paused and not escape_guard.is_importing():
         kernel.thread.give_way(trio.lowlevel.checkpoint)
 
 
 async def until(ready: Callable[[], object], seconds: float | None, queues: Iterable[WaitQueue]) -> bool:
-    """Wait until ``ready()`` is true, which only ``queues`` can cause. Return False after a timeout.
+    """Wait until ``ready()`` is true, and return True. Return False after a timeout.
 
     Args:
         seconds: The timeout on the host's monotonic clock, or None for no limit.
+        queues: ``ready`` is evaluated again whenever one of these fires.
     """
     process = current_process()
-    clock, waiter = machine_of(process).clock, Waiter(process)
-    deadline = None if seconds is None else clock.monotonic_ns() + seconds_to_ns(seconds)
-    timer = None if seconds is None else clock.start_timer(seconds_to_ns(seconds), waiter)
+    clock = machine_of(process).clock
+    waiter = Waiter(process)
+    deadline = None
+    timer = None
+    if seconds is not None:
+        deadline = clock.monotonic_ns() + seconds_to_ns(seconds)
+        timer = clock.start_timer(seconds_to_ns(seconds), waiter)
     for queue in queues:
         queue.waiters[waiter] = None
     try:
@@ -516,7 +602,13 @@ async def until(ready: Callable[[], object], seconds: float | None, queues: Iter
 
 
 def block(call: str, ready: Callable[[], object], seconds: float | None, *queues: WaitQueue) -> bool:
-    """Like ``until``, for a thread. ``call`` names the blocking function.
+    """Block the calling thread until ``ready()`` is true, and return True. Return False after a timeout.
+
+    Args:
+        call: The name of the blocking function, for the error message.
+        ready: The condition. For a plain sleep, pass ``bool``, which returns False.
+        seconds: The timeout on the host's monotonic clock, or None for no limit.
+        queues: ``ready`` is evaluated again whenever one of these fires.
 
     Raises:
         Escape: The caller is a Trio task and would have to wait.
@@ -545,19 +637,29 @@ def _block_interruptibly(
     thread: HostThread, ready: Callable[[], object], seconds: float | None, queues: Iterable[WaitQueue]
 ) -> bool:
     """Wait in the main thread. Signal handlers run meanwhile, and do not extend the timeout (PEP 475)."""
-    state, clock = thread.state, machine_of(thread.process).clock
-    began, left = clock.monotonic_ns(), seconds
+    state = thread.state
+    clock = machine_of(thread.process).clock
+    start_ns = clock.monotonic_ns()
+    seconds_left = seconds
     while True:
-        woke = thread.call(until, state.or_signal(ready), left, (*queues, state.signalled))
-        if not woke or not state.caught_signals:
-            return woke
+        was_woken = thread.call(until, state.or_signal(ready), seconds_left, (*queues, state.signalled))
+        if not was_woken:
+            return False
+        if not state.caught_signals:
+            return True
         state.run_signal_handlers()
         if seconds is not None:
-            left = max(seconds - (clock.monotonic_ns() - began) / 1e9, 0)
+            elapsed_seconds = (clock.monotonic_ns() - start_ns) / 1e9
+            seconds_left = max(seconds - elapsed_seconds, 0)
 
 
 class HostThread:
-    """Starts ``thread`` as a simulated thread of the calling process.
+    """A simulated thread: a real thread, and the Trio task that lets it run and performs its waits.
+
+    The two alternate, and the one that runs has the *turn*. To wait, the thread stores a request
+    (an async function) and blocks. The task awaits the request, stores its result, and resumes the thread.
+
+    Creating an instance starts ``thread`` in the calling process.
 
     Args:
         on_exit: Called on Trio with the outcome of ``thread.run``, unless the process has died.
@@ -570,43 +672,56 @@ class HostThread:
         on_exit: Callable[[outcome.Outcome[Any]], object],
         main: threading.Thread | None = None,
     ) -> None:
-        self.kernel = kernel = current_kernel()
-        self.process = system_call()
-        self.state = kernel.state()
-        self.thread = thread
-        self.main = main or thread
+        kernel = current_kernel()
+        self.kernel = kernel
+        self.process = system_call()  # the thread belongs to the process that starts it
+        self.state = kernel.state()  # of that process
+        self.thread = thread  # the real thread
+        self.main = main or thread  # the program's main thread, which handles signals
         #: For people: the name of the process, and unless this is its main thread, a unique one within it.
         self.name = self._choose_name()
-        self.exited = WaitQueue()
+        self.exited = WaitQueue()  # fires when the thread has ended
         #: The asyncio tasks that were created in this thread, by increasing number.
         self.tasks: WeakValueDictionary[int, Any] = WeakValueDictionary()
-        self._context = Context()
+        self._context = Context()  # identifies the process, for the thread and for its task
         self._context.run(CURRENT_PROCESS.set, self.process)
         self._context.run(CURRENT_WORLD.set, self.process.world)
-        self._resumed, self._yielded = _Gate(), _Gate()
+
+        self._resumed = _Gate()  # the task releases it to give the thread the turn
+        self._yielded = _Gate()  # the thread releases it to give the turn back
         self._request: Callable[[], Awaitable[Any]] | None = None  # what the thread waits for
-        self._result: outcome.Outcome[Any] | None = None  # of the request, and at last of the thread
-        self._scope = trio.CancelScope()
-        self._killed = self._frozen = self._returned = False
-        self._catches = 0
+        self._result: outcome.Outcome[Any] | None = None  # of the request, and finally of ``thread.run``
+        self._scope = trio.CancelScope()  # around the task's waits; cancelled when the process dies
+
+        self._killed = False  # each further system call raises ``ProcessDied``
+        self._frozen = False  # the real thread is blocked forever; see ``freeze``
+        self._returned = False  # ``thread.run`` has ended
+        self._catches = 0  # how many ``ProcessDied`` errors have been raised in the thread
+
+        #: The calls since virtual time last advanced, by the ``free_calls`` argument of ``charge``.
         self._calls: dict[int, int] = {}
-        self._counted_at = self._busy_since = -1
-        self.is_preemptible = False  # the run has preemptions, and the thread has a rival
-        self.preempted_at: str | None = None  # the site, while it is preempted
+        self._counted_at = -1  # the virtual time in ns to which ``_calls`` refers
+        self._busy_since = -1  # since this virtual time in ns, it has waited only for its charges
+
+        self.is_preemptible = False  # the run has preemptions, and other code of its host could run meanwhile
+        self.preempted_at: str | None = None  # the name of the preemption site, while it is preempted
         self.pending_error: type[BaseException] | None = None  # from ``PyThreadState_SetAsyncExc``
-        self._giving_way: trio.CancelScope | None = None
+        self._giving_way: trio.CancelScope | None = None  # around the wait, while it is in ``give_way``
         self._is_hurried = False  # it runs in ``hurry``
         self._is_ahead = False  # it has run in ``hurry``, so the request that its task performs is obsolete
+
         self._start()
         self.key: tuple[str, int] = kernel.preemptor.add(self)  # its host, and its number there
         kernel.threads[id(thread)] = self
         kernel.state().threads[thread] = None
         self.process.waiting[self] = None
         self._context.run(kernel.nursery.start_soon, self._drive, on_exit)
+        # The thread that starts this one may just have become preemptible, because it is no longer alone.
         if kernel.thread is not None and kernel.thread.is_preemptible:
             kernel.preemptor.watch_code(kernel.thread)
 
     def _choose_name(self) -> str:
+        """Return a name such as "web" for a main thread, and "web/worker" or "web/worker#2" for others."""
         if self.main is self.thread:
             return self.process.name
         self.state.thread_names[self.thread.name] += 1
@@ -620,21 +735,28 @@ class HostThread:
         if thread.ident is not None:
             raise RuntimeError("threads can only be started once")
         thread._simulated_by = Owner(self.process)
-        is_daemon, thread._daemonic = thread.daemon, True
+        is_daemon = thread.daemon
+        thread._daemonic = True
         thread.run = partial(self._main, thread.run, current_run_loop())
         with escape_guard.harness():
             _start_real_thread(thread)
-        thread._daemonic = is_daemon
+        thread._daemonic = is_daemon  # the program still sees its own setting
 
     # -- on Trio ----------------------------------------------------------------------------------
 
     async def _drive(self, on_exit: Callable[[outcome.Outcome[Any]], object]) -> None:
-        """Run the thread to its end, and perform its waits."""
-        is_finished = False
+        """Alternate between running the thread and awaiting its request, until it ends or its process dies.
+
+        This is the body of the thread's Trio task.
+        """
+        has_ended = False
         try:
             with suppress(ProcessDied), self._scope:
                 await self._wait_while_stalled()
-                while self.process.alive and not (is_finished := self._continue()):
+                while self.process.alive:
+                    has_ended = self._run_until_next_request()
+                    if has_ended:
+                        break
                     assert self._request is not None
                     try:
                         self._deliver(outcome.Value(await self._request()))
@@ -644,47 +766,64 @@ class HostThread:
                     if self.kernel.preemptor.stalled_until:
                         await self._wait_while_stalled()
         finally:
-            if not (is_finished or self._returned or self._frozen):
-                self._killed = True
-                with warnings.catch_warnings():  # about the sockets and coroutines that it leaves open
-                    warnings.simplefilter("ignore")
-                    self._lend_turn()
-            result, self._result = self._result, None
-            del self.kernel.threads[id(self.thread)], self.kernel.state().threads[self.thread]
-            del self.process.waiting[self]
-            self.kernel.preemptor.remove(self)
-            if not self.process.alive:
-                self.kernel.on_thread_killed()
+            if not (has_ended or self._returned or self._frozen):
+                self._unwind()
+            result = self._result
+            self._result = None
+            self._unregister()
         self.exited.fire()
         if result is not None and self.process.alive and not (self._killed or self._frozen):
             on_exit(result)
 
+    def _unwind(self) -> None:
+        """Resume the waiting thread with ``ProcessDied``, and let it run its ``finally`` blocks."""
+        self._killed = True
+        with warnings.catch_warnings():  # about the sockets and coroutines that it leaves open
+            warnings.simplefilter("ignore")
+            self._lend_turn()
+
+    def _unregister(self) -> None:
+        """Remove the thread, which has ended, from the tables of the kernel and of its process."""
+        del self.kernel.threads[id(self.thread)]
+        del self.kernel.state().threads[self.thread]
+        del self.process.waiting[self]
+        self.kernel.preemptor.remove(self)
+        if not self.process.alive:
+            self.kernel.on_thread_killed()
+
     async def _wait_while_stalled(self) -> None:
-        """Wait for the end of a stall of the whole process, at which another of its threads may be."""
+        """If another thread's preemption has stalled the whole process, wait until that stall ends."""
         engine = self.kernel.sim.engine
-        while (left := self.kernel.preemptor.stalled_until.get(self.process, 0) - engine.now) > 0:
-            await engine.sleep(left / 1e9)
+        stalled_until = self.kernel.preemptor.stalled_until
+        while (remaining_ns := stalled_until.get(self.process, 0) - engine.now) > 0:
+            await engine.sleep(remaining_ns / 1e9)
 
     def _deliver(self, result: outcome.Outcome[Any]) -> None:
+        """Store the result of a request for the thread, unless ``hurry`` has already ended that wait."""
         if not self._is_ahead:
             self._result = result
 
-    def _continue(self) -> bool:
-        """Obtain the thread's next request. Return whether the thread has ended instead."""
-        if self._is_ahead:
+    def _run_until_next_request(self) -> bool:
+        """Let the thread run until it has stored its next request. Return True if it has ended instead."""
+        if self._is_ahead:  # ``hurry`` has already run it that far
             self._is_ahead = False
             return self._returned or self._frozen
         return self._lend_turn()
 
     def can_be_hurried(self) -> bool:
-        """Return whether the thread waits in ``give_way``."""
+        """Return whether ``hurry`` may be called, which is so while the thread waits in ``give_way``."""
         return self._giving_way is not None and not self._frozen
 
     def hurry(self) -> None:
-        """End the thread's ``give_way``, and run it from the calling task until it waits again."""
+        """End the thread's ``give_way`` early, and run the thread from the calling task until it waits again.
+
+        This lets a preempted thread release a lock that the caller needs and cannot wait for.
+        """
         assert self._giving_way is not None
         self._giving_way.cancel()
-        self._result, self._is_ahead, self._is_hurried = outcome.Value(None), True, True
+        self._result = outcome.Value(None)
+        self._is_ahead = True
+        self._is_hurried = True
         self.kernel.switch_to(self.process)
         self._lend_turn()
         self.kernel.switch_to(CURRENT_PROCESS.get(None))
@@ -695,7 +834,7 @@ class HostThread:
         self._killed = True
 
     def _lend_turn(self) -> bool:
-        """Let the thread run until it waits or ends. Return whether it has ended."""
+        """Resume the real thread, and block Trio's thread until it waits or ends. Return whether it ended."""
         kernel = self.kernel
         kernel.thread = self
         kernel.turns += 1
@@ -705,7 +844,7 @@ class HostThread:
             self._yielded.acquire()
             if self._returned and not self._frozen:
                 _join_real_thread(self.thread)  # finalizers of its thread-local values still need the turn
-        except BaseException as error:  # another thread has raised it in this one
+        except BaseException as error:  # an asynchronous exception, such as the watchdog's
             self.freeze()
             kernel.sim.engine.fail(error)
         finally:
@@ -718,41 +857,60 @@ class HostThread:
         self._scope.cancel()
 
     def freeze(self) -> None:
-        """Take the turn from the thread, which never runs another bytecode. Any thread may call this."""
+        """Block the real thread forever, and give the turn back to Trio. Any thread may call this.
+
+        This is the last resort for a thread that does not end, because Python cannot kill a thread.
+        """
         self._frozen = True
         if self.thread.ident != get_ident():
             freeze_thread(self.thread.ident or 0)
         with suppress(RuntimeError):  # the thread has just given up the turn itself
             self._yielded.release()
         if self.thread.ident == get_ident():
-            _Gate().acquire()
+            _Gate().acquire()  # never returns
 
     # -- in the thread ----------------------------------------------------------------------------
 
     def _main(self, run: Callable[[], object], run_loop: object) -> None:
+        """Replace ``thread.run``: wait for the first turn, call the original ``run``, and store its outcome.
+
+        Args:
+            run_loop: Trio's run loop, which the thread joins so that it can wake tasks.
+        """
         self._resumed.acquire()
-        del vars(self.thread)["run"]
+        del vars(self.thread)["run"]  # ``_start`` has set this attribute, which refers to ``run``
         join_run_loop(run_loop)
         context = copy_context()  # Python 3.14 can give a thread a context
         for variable, value in self._context.items():
             context.run(variable.set, value)
+
+        result = None
         with self.kernel.inherit():
             if self.is_preemptible:
                 self.kernel.preemptor.watch_code(self)
-            result = None if self._killed else outcome.capture(context.run, run)
+            if not self._killed:
+                result = outcome.capture(context.run, run)
             self.is_preemptible = False
             self.kernel.preemptor.stop_watching()
         context.run(self._close_tasks)
-        self._result, self._request, self._returned = result if self.process.alive else None, None, True
-        del run, result, context
+
+        self._result = result if self.process.alive else None
+        self._request = None
+        self._returned = True
+        del run, result, context  # their finalizers must run while this thread has the turn
         self._yielded.release()
 
     def _close_tasks(self) -> None:
-        """Run the ``finally`` blocks of a dead program's asyncio tasks, or they would run after the run."""
+        """If the process is dead, close the coroutines of the thread's asyncio tasks.
+
+        Otherwise the garbage collector would run their ``finally`` blocks after the simulation has ended.
+        """
         if self.process.alive:
             return
         for task in list(self.tasks.values()):
-            task._log_destroy_pending = task._log_traceback = False
+            # Keep asyncio from logging that the task is unfinished, or that it has failed.
+            task._log_destroy_pending = False
+            task._log_traceback = False
             for _ in range(_CATCHES_BEFORE_TRACE):  # each await in a ``finally`` block takes one attempt
                 self._catches = 0
                 with suppress(BaseException):
@@ -760,13 +918,18 @@ class HostThread:
                     break
 
     def call(self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
-        """Give up the turn until the thread's task has completed ``await function(*args)``."""
-        self._check()
+        """Block this thread while its Trio task awaits ``function(*args)``, and return or raise the result.
+
+        Raises:
+            ProcessDied: The thread has been killed, before or during the wait.
+        """
+        self._raise_if_dead()
         self._request = partial(function, *args)
         self._yielded.release()
         self._resumed.acquire()
-        result, self._result = self._result, None
-        self._check()
+        result = self._result
+        self._result = None
+        self._raise_if_dead()
         if self.is_preemptible:
             self.kernel.preemptor.watch_code(self)
         assert result is not None
@@ -774,16 +937,18 @@ class HostThread:
         return value
 
     def give_way(self, function: Callable[..., Awaitable[object]], *args: Any) -> None:
-        """Like ``call``, for a wait that ``hurry`` may end early."""
-        self._giving_way = scope = trio.CancelScope()
+        """Block this thread while its Trio task awaits ``function(*args)``. ``hurry`` may end that early."""
+        scope = trio.CancelScope()
+        self._giving_way = scope
         try:
             self.call(_within, scope, function, args)
         finally:
             self._giving_way = None
 
     def can_be_preempted(self) -> bool:
-        """Return whether the thread still runs its program, and no other one needs its lock urgently."""
-        if self.kernel.is_injecting_fault:  # if another fault killed the thread, this one would never end
+        """Return whether the thread runs its program normally: it is neither dying nor inside ``hurry``."""
+        # If the thread were preempted and killed while it injects a fault, that fault would never end.
+        if self.kernel.is_injecting_fault:
             return False
         return self.process.alive and not (self._killed or self._returned or self._is_hurried)
 
@@ -792,16 +957,22 @@ class HostThread:
 
         The charge grows with the time for which the thread has been busy. A burst of work thus costs little,
         and a loop that watches the clock reaches any deadline soon, at most 2% late.
+
+        Args:
+            free_calls: The thread sleeps after this many calls. Each value has its own counter.
         """
-        self._check()
+        self._raise_if_dead()
         engine = self.kernel.sim.engine
-        if engine.now != self._counted_at:
-            self._counted_at = self._busy_since = engine.now
+        if engine.now != self._counted_at:  # the thread has really waited since its last call
+            self._counted_at = engine.now
+            self._busy_since = engine.now
             self._calls.clear()
-        self._calls[free_calls] = calls = self._calls.get(free_calls, 0) + 1
+        calls = self._calls.get(free_calls, 0) + 1
+        self._calls[free_calls] = calls
         if calls >= free_calls and not escape_guard.is_importing():
             self._calls.clear()
-            self.give_way(until, bool, polling_charge(engine.now - self._busy_since), ())
+            seconds = polling_charge(engine.now - self._busy_since)
+            self.give_way(until, bool, seconds, ())  # a plain sleep, because ``bool()`` is False
             self._counted_at = engine.now
             self.raise_pending_error()
 
@@ -812,21 +983,28 @@ class HostThread:
             self.pending_error = None
             raise error
 
-    def _check(self) -> None:
+    def _raise_if_dead(self) -> None:
+        """Raise ``ProcessDied`` if the thread must not make system calls any more."""
         if self._killed or not self.process.alive or self._returned:
             self._raise_died()
 
     def _raise_died(self) -> NoReturn:
+        """Raise ``ProcessDied``, with more force if the program keeps catching it.
+
+        A loop around a bare ``except`` would never end. So a trace function first raises the error inside the
+        program's handlers too. If that does not end the thread either, it is frozen.
+        """
         self._catches += 1
         if self._catches > _CATCHES_MAX:
             self.freeze()
-        if self._catches > _CATCHES_BEFORE_TRACE:  # a loop around a bare ``except``
+        if self._catches > _CATCHES_BEFORE_TRACE:
             for frame, _ in walk_stack(sys._getframe(1)):
                 if frame.f_code is HostThread._main.__code__:
                     break
-                if not frame.f_globals.get("__name__", "").startswith(("tercet.", "outcome.")):
+                module = frame.f_globals.get("__name__", "")
+                if not module.startswith(("tercet.", "outcome.")):
                     frame.f_trace = _interrupt_handler
-            sys.settrace(lambda *_: None)
+            sys.settrace(lambda *_: None)  # Python calls ``f_trace`` only if the thread has a trace function
         raise ProcessDied(self.process.host.name)
 
 
@@ -837,45 +1015,59 @@ def freeze_thread(ident: int) -> None:
     # Receiving an exception here clears it.
     with suppress(ProcessDied):
         raise_in_thread(get_ident(), ProcessDied)
-        while True:
+        while True:  # until the exception arrives
             pass
 
 
 def with_slack(seconds: float) -> float:
     """Lengthen a very short timeout to Linux's default timer slack of 50 µs; see prctl(2)."""
-    return 5e-5 if 0 < seconds < 5e-5 else seconds
+    if 0 < seconds < _TIMER_SLACK_SECONDS:
+        return _TIMER_SLACK_SECONDS
+    return seconds
 
 
 def polling_charge(busy_ns: int) -> float:
     """Return the seconds to charge a thread or task that has been polling for ``busy_ns``."""
-    return 1e-4 + busy_ns / 50e9
+    return _POLLING_CHARGE_MIN_SECONDS + busy_ns / _BUSY_NS_PER_CHARGED_SECOND
 
 
 async def _within(scope: trio.CancelScope, function: Callable[..., Awaitable[object]], args: Any) -> None:
+    """Await ``function(*args)`` inside ``scope``, so that cancelling the scope ends the wait."""
     with scope:
         await function(*args)
 
 
 def _interrupt_handler(frame: FrameType, event: str, _: object) -> Any:
-    """A trace function that raises on the next line, which is in the handler and so outside its ``try``."""
+    """Raise ``ProcessDied`` at the next line that a frame executes. This is a trace function.
+
+    The frame is about to catch ``ProcessDied``, so that line is in its ``except`` block, where the same
+    ``try`` statement cannot catch the error again.
+    """
     if event == "line":
         raise ProcessDied
     return _interrupt_handler
 
 
 class _Freeze(BaseException):
-    """Stops a thread for good. Python creates the instance in the thread that is to raise it."""
+    """Blocks forever in its constructor. ``freeze_thread`` raises the class in another thread.
+
+    Python creates the instance in the thread that is to raise the exception, so that thread never continues.
+    """
 
     def __init__(self) -> None:
         _Gate().acquire()
 
 
 class _Gate:
-    """A lock that is held at first, and stays real while ``thread_locks`` replaces the methods of others."""
+    """A real lock that starts locked, so ``acquire`` blocks until another thread calls ``release``.
+
+    It binds the real methods, because ``thread_locks`` replaces those of the lock type during a run.
+    """
 
     __slots__ = ("acquire", "release")
 
     def __init__(self) -> None:
         lock = allocate_lock()
-        self.acquire, self.release = partial(_real_acquire, lock), partial(_real_release, lock)
+        self.acquire = partial(_real_acquire, lock)
+        self.release = partial(_real_release, lock)
         self.acquire()

@@ -32,13 +32,17 @@ class Node:
     """An inode. Its timestamps are wall times in ns. ``parent`` and ``name`` give its most recent name."""
 
     def __init__(self, number: int, device: int, attributes: Attributes, now: int) -> None:
-        self.number, self.device = number, device
-        self.kind = stat.S_IFMT(attributes.mode)
-        self.attributes = self.durable_attributes = attributes
-        self.accessed = self.modified = self.changed = now
-        self.links = 0
-        self.parent: Directory | None = None
-        self.name = ""
+        self.number = number  # st_ino
+        self.device = device  # st_dev
+        self.kind = stat.S_IFMT(attributes.mode)  # the file type, such as S_IFREG
+        self.attributes = attributes  # what programs see
+        self.durable_attributes = attributes  # what a power cut leaves
+        self.accessed = now  # st_atime
+        self.modified = now  # st_mtime
+        self.changed = now  # st_ctime
+        self.links = 0  # st_nlink
+        self.parent: Directory | None = None  # None for the root, and before the node has a name
+        self.name = ""  # in ``parent``
         self.contents = Inode(number)  # of a symbolic link: its target
         self.real: str | None = None  # the path of the real file, until the host has its own copy
         self.is_loaded = True  # False: ``contents`` has only the size of the real file
@@ -48,7 +52,8 @@ class Node:
     @property
     def path(self) -> str:
         """The absolute path under its most recent name."""
-        names, node = [], self
+        names = []
+        node = self
         while node.parent is not None:
             names.append(node.name)
             node = node.parent
@@ -61,7 +66,8 @@ class Node:
 
     def fill(self, data: bytes) -> None:
         """Give a new node durable contents."""
-        self.contents.size, self.is_loaded = 0, True
+        self.contents.size = 0
+        self.is_loaded = True
         self.contents.write(0, data)
         self.contents.commit(self.contents.written)
 
@@ -77,18 +83,20 @@ class Node:
         Args:
             copies: Receives each node with its copy, so that hard links stay links.
         """
-        if self not in copies:
-            copy = copies[self] = type(self)(self.number, self.device, self.attributes, self.changed)
-            copy.accessed = self.accessed
-            copy.modified = self.modified
-            copy.links = self.links
-            copy.real = self.real
-            if self.real is None or self.kind != stat.S_IFREG:
-                copy.fill(self.contents.read(0, self.contents.size))
-            else:
-                copy.contents.size = self.contents.size
-                copy.is_loaded = False
-        return copies[self]
+        if self in copies:
+            return copies[self]
+        copy = type(self)(self.number, self.device, self.attributes, self.changed)
+        copies[self] = copy
+        copy.accessed = self.accessed
+        copy.modified = self.modified
+        copy.links = self.links
+        copy.real = self.real
+        if self.real is not None and self.kind == stat.S_IFREG:  # the copy reads the real file when it must
+            copy.contents.size = self.contents.size
+            copy.is_loaded = False
+        else:
+            copy.fill(self.contents.read(0, self.contents.size))
+        return copy
 
     def is_within(self, other: Node) -> bool:
         """Return whether this node is ``other`` or lies below it."""
@@ -103,15 +111,16 @@ class Directory(Node):
 
     def __init__(self, number: int, device: int, attributes: Attributes, now: int) -> None:
         super().__init__(number, device, attributes, now)
-        self.entries: dict[str, Node] = {}
-        self.durable: dict[str, Node] = {}
+        self.entries: dict[str, Node] = {}  # by name, oldest first; real entries appear on first lookup
+        self.durable: dict[str, Node] = {}  # the entries that have reached the disk
         self._covered: set[str] = set()  # the real names that have been copied or hidden
 
     def get(self, name: str) -> Node | None:
-        """Return the node of an entry, or None."""
+        """Return the node of an entry, or None. The first lookup of a real entry creates its node."""
         node = self.entries.get(name)
         if node is None and self.real is not None and name not in self._covered:
-            if (node := _real_node(posixpath.join(self.real, name))) is not None:
+            node = _real_node(posixpath.join(self.real, name))
+            if node is not None:
                 self.mount(name, node)
         return node
 
@@ -120,16 +129,21 @@ class Directory(Node):
         if self.real is None:
             return list(self.entries)
         with harness():
-            return sorted({*os.listdir(self.real)} - self._covered | {*self.entries})
+            real_names = set(os.listdir(self.real)) - self._covered
+            return sorted(real_names | set(self.entries))
 
     def mount(self, name: str, node: Node) -> None:
         """Add an entry that existed before the run. It hides a real one with the same name."""
         self._covered.add(name)
-        self.entries[name] = self.durable[name] = node
-        node.parent, node.name = self, name
-        node.links = node.links or (2 if isinstance(node, Directory) else 1)
+        self.entries[name] = node
+        self.durable[name] = node
+        node.parent = self
+        node.name = name
+        if not node.links:
+            node.links = 2 if isinstance(node, Directory) else 1  # a directory also has the entry "."
 
     def durable_copy(self, copies: dict[Node, Node]) -> Directory:
+        """Return a durable copy of this directory, with copies of all its entries."""
         copy = super().durable_copy(copies)
         assert isinstance(copy, Directory)
         for name, node in self.entries.items():
@@ -149,17 +163,22 @@ class Directory(Node):
 
 
 def _real_node(path: str) -> Node | None:
+    """Return a new node with the metadata of a real file, or None if that cannot be read."""
     with harness(), suppress(OSError):
-        real = os.lstat(path)
-        kind = Directory if stat.S_ISDIR(real.st_mode) else Node
-        node = kind(real.st_ino, real.st_dev, Attributes(real.st_mode, real.st_uid, real.st_gid), 0)
-        node.accessed, node.modified, node.changed = real.st_atime_ns, real.st_mtime_ns, real.st_ctime_ns
+        status = os.lstat(path)
+        node_class = Directory if stat.S_ISDIR(status.st_mode) else Node
+        attributes = Attributes(status.st_mode, status.st_uid, status.st_gid)
+        node = node_class(status.st_ino, status.st_dev, attributes, now=0)
+        node.accessed = status.st_atime_ns
+        node.modified = status.st_mtime_ns
+        node.changed = status.st_ctime_ns
         node.real = path
         if node.kind == stat.S_IFLNK:
             node.fill(os.fsencode(os.readlink(path)))
         elif node.kind == stat.S_IFDIR:
-            node.links = real.st_nlink
+            node.links = status.st_nlink
         else:
-            node.contents.size, node.is_loaded = real.st_size, False
+            node.contents.size = status.st_size
+            node.is_loaded = False
         return node
     return None

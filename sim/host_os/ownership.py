@@ -19,15 +19,18 @@ __all__ = ["Owner"]
 
 
 class Owner:
-    """The process that is creating a resource, and its current line. It keeps no run in memory."""
+    """Records which process has created a resource, and on which line, to detect use by other processes.
+
+    Its references are weak, so a resource that outlives its run does not keep the run in memory.
+    """
 
     __slots__ = ("_engine", "_host", "_process", "_where")
 
     def __init__(self, process: Process) -> None:
-        self._process = weakref.ref(process)
+        self._process = weakref.ref(process)  # the creator
         self._engine = weakref.ref(process.host.engine)  # identifies the run
-        self._host = process.host.name
-        self._where = describe_callers(sys._getframe(1))
+        self._host = process.host.name  # of the creator
+        self._where = describe_callers(sys._getframe(1))  # the program's line, as "module:line"
 
     def check(self, caller: Process, resource: str) -> None:
         """Raise ``Escape`` if ``caller`` is alive and is not the owner.

@@ -37,7 +37,7 @@ from .isolation import mocking
 from .isolation.barrier import Barrier, supervisor_connection
 from .isolation.loop_thread import LoopThread
 from .isolation.real_calls import unlisted_calls
-from .isolation.rebinding import References
+from .isolation.rebinding import Reference, References
 from .isolation.watchdog import watch
 from .kernel import FIRST_DESCRIPTOR, Kernel, current_kernel, current_process, end_call
 from .network import sockets, tls
@@ -76,7 +76,13 @@ _CAPABILITIES: Final = (
 )
 #: The keywords under which a call can pass its first argument.
 _SUBJECTS: Final = ("fd", "file", "path")
-_real_call_handlers, _real_asctime = logging.Logger.callHandlers, time.asctime
+_C_INT_LIMIT: Final = 1 << 31  # a larger integer is no descriptor
+#: The first host's MAC address, which has the bit for locally administered addresses.
+_FIRST_MAC_ADDRESS: Final = 0x0200_0000_0000
+#: Stands for the value of an attribute or key that does not exist.
+_ABSENT: Final = object()
+_real_call_handlers = logging.Logger.callHandlers
+_real_asctime = time.asctime
 _real_load_module = vars(importlib._bootstrap)["_load_unlocked"]
 
 
@@ -100,52 +106,69 @@ class _When(NamedTuple):
 
 
 def _has_simulated_descriptor(args: tuple[Any, ...]) -> bool:
-    number = args[0].fileno() if args and hasattr(args[0], "fileno") else args[0] if args else None
-    return isinstance(number, int) and FIRST_DESCRIPTOR <= number < 1 << 31
+    """Return whether a call's first argument is a simulated descriptor, or an object that has one."""
+    if not args:
+        return False
+    number = args[0].fileno() if hasattr(args[0], "fileno") else args[0]
+    return isinstance(number, int) and FIRST_DESCRIPTOR <= number < _C_INT_LIMIT
 
 
 def _has_simulated_path(args: tuple[Any, ...]) -> bool:
+    """Return whether a call whose first argument is a path or a descriptor acts on the simulated disk."""
     if args and isinstance(args[0], int):
         return _has_simulated_descriptor(args)
     return _is_called_by_a_program()
 
 
 def _has_simulated_directory(args: tuple[Any, ...]) -> bool:
-    """In a command, even the import system must resolve a relative path from the command's directory."""
+    """Return whether ``os.getcwd`` reports the simulated working directory.
+
+    In a command, even the import system must resolve a relative path from the command's directory.
+    """
     return current_commands().is_in_command or _is_called_by_a_program()
 
 
 def _is_call_of_a_program(args: tuple[Any, ...]) -> bool:
+    """Return whether a call has a simulated descriptor, or comes from a simulated program."""
     return _has_simulated_descriptor(args) or _is_called_by_a_program()
 
 
 def _opens_code_for_a_program(args: tuple[Any, ...]) -> bool:
-    return not file_objects.is_importer(sys._getframe(2)) and _is_called_by_a_program()
+    """Return whether a simulated program calls ``io.open_code``, and not the import system."""
+    caller = sys._getframe(2)  # above this function and ``replacement``
+    return not file_objects.is_importer(caller) and _is_called_by_a_program()
 
 
 def _is_called_by_a_program() -> bool:
-    frame: Any = sys._getframe(3)
-    while frame is not None:  # up to the first caller outside the standard library
+    """Return whether a simulated program has called the replaced function, perhaps through a library.
+
+    The result is False for the test runner and the import system, which need the real disk.
+    """
+    frame: Any = sys._getframe(3)  # above this function, the predicate that calls it, and ``replacement``
+    while frame is not None:
         module = str(frame.f_globals.get("__name__"))
         if module.startswith(_REAL_DISK_USERS):
             return False
         if module.startswith(_IMPORT_SYSTEM) and file_objects.is_importer(frame):
             return False
-        if module.partition(".")[0] not in sys.stdlib_module_names and not module.startswith(__package__):
-            break
+        is_standard_library = module.partition(".")[0] in sys.stdlib_module_names
+        if not is_standard_library and not module.startswith(__package__):
+            return True
         frame = frame.f_back
     return True
 
 
 def _is_in_command(args: tuple[Any, ...]) -> bool:
+    """Return whether the caller is a program that was started as a command, and has its own modules."""
     return current_commands().is_in_command
 
 
 def _is_exit_handler_of_a_program(args: tuple[Any, ...]) -> bool:
-    """The handler of ``weakref`` also serves the objects of the real process."""
+    """Return False for the exit handler of ``weakref``, which also serves the real process's objects."""
     return getattr(args[0], "__module__", "") != "weakref"
 
 
+#: If one of these predicates is false, the caller is entitled to the real disk.
 _MAY_USE_REAL_FILES: Final = (
     _has_simulated_path,
     _has_simulated_directory,
@@ -158,35 +181,59 @@ _by_path = partial(_When, _has_simulated_path)
 
 
 def _rejecting(name: str, reason: str) -> Callable[..., Any]:
+    """Return a stand-in for the function ``name`` that raises ``Escape`` with ``reason``."""
     return lambda *_, **__: refuse(name, reason)
 
 
 def _refused(names: str, reason: str) -> dict[str, Callable[..., Any]]:
+    """Return the entries of ``STAND_INS`` that reject the functions ``names``, separated by spaces."""
     return {name: _rejecting(name, reason) for name in names.split()}
 
 
 def _returns(value: object) -> Callable[..., object]:
+    """Return a stand-in that ignores its arguments and returns ``value``."""
     return lambda *_, **__: value
 
 
 def _initialize_mime_types(files: Any = None) -> None:
-    """Read the system's tables without a simulated call, because only the first run needs to."""
+    """Stand in for ``mimetypes.init``: read the system's tables from the real disk, and ``files`` as usual.
+
+    Only the first run in a process loads the system's tables. With simulated calls, it would therefore differ
+    from later runs.
+    """
     mimetypes = sys.modules["mimetypes"]
     if files is None or not mimetypes.inited:
         with harness():
             mimetypes.init()
     if files is not None:
-        mimetypes.init.__wrapped__(files)
+        real_init = mimetypes.init.__wrapped__
+        real_init(files)
 
 
 def _seconds(read_ns: Callable[..., int]) -> Callable[..., float]:
+    """Convert a function that reads a clock in nanoseconds into one that reads it in seconds."""
     return lambda *args: read_ns(*args) / 1e9
 
 
+def _asctime(*fields: Any) -> str:
+    """Stand in for ``time.asctime``, whose default is the current time of the caller's host."""
+    if not fields:
+        return _real_asctime(time.localtime())
+    return _real_asctime(*fields)
+
+
+def _process_times() -> os.times_result:
+    """Stand in for ``os.times``. Both the user time and the elapsed time are the host's monotonic time."""
+    now = time.monotonic()
+    return os.times_result((now, 0.0, 0.0, 0.0, now))
+
+
 def _log_unless_dead(logger: logging.Logger, record: logging.LogRecord) -> None:
+    """Stand in for ``Logger.callHandlers``. Drop the records of a killed process, and report all others."""
     with ExitStack() as stack:
-        with suppress(ProcessDied):
-            if not (process := current_process()).alive:
+        with suppress(ProcessDied):  # the caller belongs to no process, so only the handlers get the record
+            process = current_process()
+            if not process.alive:
                 return
             current_kernel().on_log(process.host.name, record)
             state = current_kernel().state()
@@ -196,6 +243,7 @@ def _log_unless_dead(logger: logging.Logger, record: logging.LogRecord) -> None:
 
 
 def _load_module(spec: Any) -> object:
+    """Stand in for the function that executes an imported module, and install the module's stand-ins."""
     if current_commands().is_in_command:
         module = _real_load_module(spec)
         if spec.name in _ADAPTERS:
@@ -222,10 +270,12 @@ def _patch_private_copy(package: str) -> None:
 
 @cache
 def _stand_ins_by_package() -> dict[str, list[tuple[str, Any]]]:
+    """Return the qualified names and stand-ins in ``STAND_INS``, grouped by top-level package."""
     packages: dict[str, list[tuple[str, Any]]] = {}
     for names, stand_in in STAND_INS.items():
         for name in names.split():
-            packages.setdefault(name.partition(".")[0], []).append((name, stand_in))
+            package = name.partition(".")[0]
+            packages.setdefault(package, []).append((name, stand_in))
     return packages
 
 
@@ -249,15 +299,15 @@ STAND_INS: Final[Mapping[str, Any]] = {
     "time.clock_gettime_ns": environment.clock_ns,
     "time.clock_gettime": _seconds(environment.clock_ns),
     "time.ctime": lambda seconds=None: _real_asctime(time.localtime(seconds)),
-    "time.asctime": lambda *fields: _real_asctime(*fields or [time.localtime()]),
-    "os.times": lambda: os.times_result((now := time.monotonic(), 0.0, 0.0, 0.0, now)),
+    "time.asctime": _asctime,
+    "os.times": _process_times,
     "time.sleep": threads.sleep,
     # Entropy and identity
     "os.urandom os.getrandom random._urandom ssl.RAND_bytes": environment.urandom,
     "random.Random.seed": environment.seed_generator,
     "random.seed": partial(environment.seed_generator, random._inst),
     "uuid.uuid1": environment.time_based_uuid,
-    "uuid.getnode": lambda: 0x0200_0000_0000 + current_process().host.index,
+    "uuid.getnode": lambda: _FIRST_MAC_ADDRESS + current_process().host.index,
     "os.getpid": environment.process_id,
     "os.getppid": family.parent_id,
     "os.uname": environment.uname,
@@ -508,177 +558,263 @@ _NUMBERED: Final = (
 
 
 class _Function(staticmethod):  # type: ignore[type-arg]
-    """Like a built-in function, it does not become a method in a class, and it is pickled by name."""
+    """Wraps a Python function so that it behaves like the built-in function that it replaces.
+
+    It does not become a method when it is stored in a class, and it is pickled by name.
+    """
 
     def __reduce__(self) -> str:
         return self.__func__.__qualname__
 
 
 def _replacement(original: Any, stand_in: Any, is_method: bool) -> Any:
-    """Return a function that calls ``stand_in`` in the simulation, and ``original`` elsewhere."""
-    applies, stand_in = stand_in if isinstance(stand_in, _When) else (None, stand_in)
+    """Return a function that calls ``stand_in`` in the simulation, and ``original`` elsewhere.
+
+    Args:
+        stand_in: A function, or a ``_When`` if only some calls in the simulation are simulated.
+        is_method: The result must bind ``self`` when it is stored in a class, as ``original`` does.
+    """
+    applies = None
+    if isinstance(stand_in, _When):
+        applies = stand_in.applies
+        stand_in = stand_in.stand_in
 
     def replacement(*args: Any, **options: Any) -> Any:
+        # The predicates find the caller by its depth, so ``applies`` must be called from this frame.
         if Kernel.current is None or not is_guarded_thread():
             return original(*args, **options)
         if applies is None:
             return stand_in(*args, **options)
-        if args and type(args[0]) is int:
+
+        if args and type(args[0]) is int:  # a command has its own descriptors in place of 0, 1 and 2
             args = (descriptors.resolve_standard(args[0]), *args[1:])
-        if applies(args or tuple(options[name] for name in _SUBJECTS if name in options)):
-            if (log := Kernel.current.call_log) is not None:
-                return end_call(log.file_call(original.__name__, args, partial(stand_in, *args, **options)))
+        subjects = args
+        if not args:  # the path or descriptor may be a keyword argument
+            subjects = tuple(options[name] for name in _SUBJECTS if name in options)
+        if not applies(subjects):
+            with harness() if applies in _MAY_USE_REAL_FILES else nullcontext():
+                return original(*args, **options)
+
+        call_log = Kernel.current.call_log
+        if call_log is None:
             return end_call(stand_in(*args, **options))
-        with harness() if applies in _MAY_USE_REAL_FILES else nullcontext():
-            return original(*args, **options)
+        perform = partial(stand_in, *args, **options)
+        return end_call(call_log.file_call(original.__name__, args, perform))
 
     update_wrapper(replacement, original, updated=())
     return replacement if is_method else _Function(replacement)
 
 
 def _replacement_of(original: Any, stand_in: Any) -> Any:
+    """Return the class or function to install in place of ``original``, for a value of ``STAND_INS``."""
     if isinstance(stand_in, _Class):
         return stand_in.value
-    return _replacement(original, stand_in, isinstance(original, FunctionType | MethodDescriptorType))
+    is_method = isinstance(original, FunctionType | MethodDescriptorType)
+    return _replacement(original, stand_in, is_method)
+
+
+class _Attribute(NamedTuple):
+    """A value for the attribute ``name`` of the module or class ``owner``."""
+
+    owner: Any
+    name: str
+    value: Any
+
+
+def _current_attribute(owner: Any, name: str, default: Any = _ABSENT) -> _Attribute:
+    """Return what ``owner`` itself stores under ``name``. If it only inherits that, return ``default``."""
+    return _Attribute(owner, name, vars(owner).get(name, default))
 
 
 class _Patches:
-    """The resolved table. A process has one, so that a replacement from an earlier run is recognized."""
+    """``STAND_INS`` with its names resolved to attributes, ready to be installed for a run.
+
+    A real process has one instance, so that it recognizes a replacement that is left from an earlier run.
+    """
 
     def __init__(self) -> None:
-        self.rows: list[tuple[Any, str, Any]] = []  # the owner, the attribute and its replacement
-        self._saved: list[tuple[Any, str, Any]] = []  # the same with the originals, for the latest run
+        #: The attributes to replace. Each value is the replacement, or a ``_Fresh`` that creates it.
+        self.rows: list[_Attribute] = []
+        #: The owner, the name and the previous value of each attribute that the latest run has replaced.
+        self._saved: list[tuple[Any, str, Any]] = []
         self._replacements: dict[int, Any] = {}  # by the ``id`` of the original
         self._originals: dict[int, Any] = {}  # by the ``id`` of the replacement
-        self._known: dict[int, Any] = {}  # both
-        self._references = References(self._known)
-        self._genuine: list[tuple[str, Any, str, Any]] = []  # the package, owner, attribute and original
-        #: The owner, the attribute and the value of each function that the test has replaced before the run.
-        self._doubles: list[tuple[Any, str, Any]] = []
+        self._patched_objects: dict[int, Any] = {}  # all originals and replacements, by their own ``id``
+        self._references = References(self._patched_objects)  # finds them in other modules
+        #: The original of each replaced function and class, with the name of its top-level package.
+        self._genuine: list[tuple[str, _Attribute]] = []
+        #: The functions that the test has replaced before the run. They take precedence over the stand-ins.
+        self._doubles: list[_Attribute] = []
         #: The length of ``sys.modules`` after the latest ``resolve``.
         self.module_count = 0
-        self._unresolved = {name: stand_in for names, stand_in in STAND_INS.items() for name in names.split()}
-        self._unresolved |= _refused(" ".join(unlisted_calls(self._unresolved)), _REAL_SYSTEM)
-        self._numbered = [
-            kind for kind in map(pkgutil.resolve_name, _NUMBERED.split()) if hashes.can_number(kind)
-        ]
+
+        #: The stand-ins that are not in ``rows`` yet, by qualified name.
+        self._unresolved: dict[str, Any] = {}
+        for names, stand_in in STAND_INS.items():
+            for name in names.split():
+                self._unresolved[name] = stand_in
+        unlisted_names = " ".join(unlisted_calls(self._unresolved))
+        self._unresolved |= _refused(unlisted_names, _REAL_SYSTEM)
+
+        classes = [pkgutil.resolve_name(name) for name in _NUMBERED.split()]
+        #: The library classes whose instances get deterministic hashes.
+        self._numbered = [kind for kind in classes if hashes.can_number(kind)]
 
     def resolve(self) -> None:
-        """Add the rows whose packages are available, and search new modules. Nothing may be replaced yet."""
+        """Prepare for a run: find test doubles, newly imported packages, and references to the originals.
+
+        No replacement may be installed at this time.
+        """
         self._doubles = []
-        for package, owner, attribute, original in self._genuine:
-            value = vars(owner).get(attribute, original)
-            if value is not original and mocking.is_test_double(value, package):
-                self._doubles.append((owner, attribute, value))
+        for package, original in self._genuine:
+            current = _current_attribute(original.owner, original.name, original.value)
+            if current.value is not original.value and mocking.is_test_double(current.value, package):
+                self._doubles.append(current)
         self._add_rows(lambda package: package in sys.stdlib_module_names or package in sys.modules)
-        self._found = self._references.search()
+        self._search_result = self._references.search()
         self.module_count = len(sys.modules)
 
     def add_package(self, imported: str) -> None:
-        """Add and apply the rows of a package that the run in progress has just imported."""
-        known = len(self.rows)
+        """Install the stand-ins of a package that the run in progress has just imported."""
+        first_new_row = len(self.rows)
         self._add_rows(lambda package: package == imported)
-        for owner, name, replacement in self.rows[known:]:
-            self._saved.append((owner, name, vars(owner).get(name, _INHERITED)))
+        for owner, name, replacement in self.rows[first_new_row:]:
+            self._saved.append(_current_attribute(owner, name))
             setattr(owner, name, _value(replacement))
 
     def _add_rows(self, is_available: Callable[[str], bool]) -> None:
-        for name in list(self._unresolved):
-            package = name.partition(".")[0]
-            if not is_available(package):
-                continue
-            path, _, attribute = name.rpartition(".")
-            stand_in = self._unresolved.pop(name)
-            try:
-                owner = pkgutil.resolve_name(path)
-                original = getattr(owner, attribute)
-            except (ImportError, AttributeError):
-                continue
-            if not isinstance(stand_in, _Fresh):
-                if mocking.is_test_double(original, package):  # a later run will see the real function
-                    self._doubles.append((owner, attribute, vars(owner).get(attribute, original)))
-                    self._unresolved[name] = stand_in
-                    continue
-                self._genuine.append((package, owner, attribute, vars(owner).get(attribute, original)))
-                stand_in = self._replacements.get(id(original)) or self._pair(owner, original, stand_in)
-            self.rows.append((owner, attribute, stand_in))
-            if owner is os and getattr(_SYSTEM_MODULE, attribute, None) is original:
-                self.rows.append((_SYSTEM_MODULE, attribute, stand_in))
+        """Resolve the remaining stand-ins of the top-level packages for which ``is_available`` is true."""
+        for qualified_name in list(self._unresolved):
+            package = qualified_name.partition(".")[0]
+            if is_available(package):
+                self._add_row(package, qualified_name)
 
-    def _pair(self, owner: Any, original: Any, stand_in: Any) -> Any:
+    def _add_row(self, package: str, qualified_name: str) -> None:
+        """Move one stand-in from ``_unresolved`` to ``rows``, or drop it if its target does not exist."""
+        path, _, name = qualified_name.rpartition(".")
+        stand_in = self._unresolved.pop(qualified_name)
+        try:
+            owner = pkgutil.resolve_name(path)
+            original = getattr(owner, name)
+        except (ImportError, AttributeError):
+            return
+
+        if isinstance(stand_in, _Fresh):
+            replacement = stand_in
+        elif mocking.is_test_double(original, package):
+            self._doubles.append(_current_attribute(owner, name, original))
+            self._unresolved[qualified_name] = stand_in  # a later run will see the real function
+            return
+        else:
+            self._genuine.append((package, _current_attribute(owner, name, original)))
+            replacement = self._shared_replacement(owner, original, stand_in)
+
+        self.rows.append(_Attribute(owner, name, replacement))
+        if owner is os and getattr(_SYSTEM_MODULE, name, None) is original:
+            self.rows.append(_Attribute(_SYSTEM_MODULE, name, replacement))
+
+    def _shared_replacement(self, owner: Any, original: Any, stand_in: Any) -> Any:
+        """Return the replacement for ``original``. All modules that export one function get the same one."""
+        replacement = self._replacements.get(id(original))
+        if replacement is not None:
+            return replacement
         replacement = _replacement_of(original, stand_in)
-        if not isinstance(owner, type):
-            self._replacements[id(original)], self._originals[id(replacement)] = replacement, original
-            self._known |= {id(original): original, id(replacement): replacement}
+        if not isinstance(owner, type):  # a method is replaced only in its class
+            self._replacements[id(original)] = replacement
+            self._originals[id(replacement)] = original
+            self._patched_objects[id(original)] = original
+            self._patched_objects[id(replacement)] = replacement
         return replacement
 
     def remove_leftovers(self) -> None:
         """Put the original back wherever a replacement is installed. No run may be in progress."""
-        replacements = {id(replacement) for _, _, replacement in self.rows}
-        for _, owner, attribute, original in self._genuine:
-            if id(vars(owner).get(attribute)) in replacements:
-                setattr(owner, attribute, original)
-        _rebind(self._found[0], self._originals)
+        replacement_ids = {id(row.value) for row in self.rows}
+        for _, original in self._genuine:
+            installed_value = vars(original.owner).get(original.name)
+            if id(installed_value) in replacement_ids:
+                setattr(original.owner, original.name, original.value)
+        _rebind(self._search_result.references, self._originals)
 
     @contextmanager
     def applied(self) -> Iterator[None]:
         """Replace everything in the body. Afterwards, also restore the modules that the body has imported."""
-        references, classes = self._found
-        rows: list[tuple[Any, str, Any]] = []
-        for kind in dict.fromkeys([*self._numbered, *classes]):
-            rows += [
-                (kind, "__hash__", hashes.numbered_hash),
-                (kind, "__init__", hashes.numbering(vars(kind)["__init__"])),
-            ]
-        rows += [(owner, name, _value(replacement)) for owner, name, replacement in self.rows]
-        rows += self._doubles
-        for name in _CAPABILITIES:
-            functions = getattr(os, name)
-            rows.append((os, name, functions | {self._replacements.get(id(one), one) for one in functions}))
-        self._saved = saved = [(owner, name, vars(owner).get(name, _INHERITED)) for owner, name, _ in rows]
-        for owner, name, value in rows:
+        changes = self._changes_for_run()
+        saved = [(owner, name, vars(owner).get(name, _ABSENT)) for owner, name, _ in changes]
+        self._saved = saved  # ``add_package`` appends to this list during the run
+        for owner, name, value in changes:
             setattr(owner, name, value)
-        _rebind(references, self._replacements)
+        _rebind(self._search_result.references, self._replacements)
         try:
             yield
         finally:
             for owner, name, value in saved:
-                delattr(owner, name) if value is _INHERITED else setattr(owner, name, value)
-            _rebind(self._references.search()[0], self._originals)
+                if value is _ABSENT:
+                    delattr(owner, name)
+                else:
+                    setattr(owner, name, value)
+            _rebind(self._references.search().references, self._originals)
+
+    def _changes_for_run(self) -> list[_Attribute]:
+        """Return the attributes to set at the start of a run. A later entry overrides an earlier one."""
+        changes: list[_Attribute] = []
+        for kind in dict.fromkeys([*self._numbered, *self._search_result.classes]):
+            changes.append(_Attribute(kind, "__hash__", hashes.numbered_hash))
+            changes.append(_Attribute(kind, "__init__", hashes.numbering(vars(kind)["__init__"])))
+        for row in self.rows:
+            if isinstance(row.value, _Fresh):
+                changes.append(_Attribute(row.owner, row.name, row.value.create()))
+            else:
+                changes.append(row)
+        changes += self._doubles
+        for name in _CAPABILITIES:  # so that ``os.stat in os.supports_fd`` stays true
+            functions = getattr(os, name)
+            replacements = {self._replacements.get(id(function), function) for function in functions}
+            changes.append(_Attribute(os, name, functions | replacements))
+        return changes
 
 
-_INHERITED: Final = object()
+#: Returns the only instance of ``_Patches``.
 _patches = cache(_Patches)
 
 
 def _value(replacement: Any) -> Any:
+    """Return the value to install for a row: a new one for a ``_Fresh``, and otherwise ``replacement``."""
     return replacement.create() if isinstance(replacement, _Fresh) else replacement
 
 
-def _rebind(references: list[Any], new: Mapping[int, Any]) -> None:
-    """Replace each referenced object whose ``id`` is in ``new``."""
+def _rebind(references: list[Reference], substitutes: Mapping[int, Any]) -> None:
+    """Redirect references to their substitutes, such as a module's ``sleep`` to the replacement for it.
+
+    Args:
+        substitutes: The new objects, by the ``id`` of the objects that they replace.
+    """
     for owner, name in references:
-        value = vars(owner).get(name) if isinstance(owner, type) else getattr(owner, name, None)
-        if id(value) in new:
-            setattr(owner, name, new[id(value)])
-        elif type(value) is staticmethod and id(value.__func__) in new:
-            setattr(owner, name, staticmethod(new[id(value.__func__)]))
+        if isinstance(owner, type):
+            value = vars(owner).get(name)  # ``getattr`` would unwrap a static method
+        else:
+            value = getattr(owner, name, None)
+        if id(value) in substitutes:
+            setattr(owner, name, substitutes[id(value)])
+        elif type(value) is staticmethod and id(value.__func__) in substitutes:
+            setattr(owner, name, staticmethod(substitutes[id(value.__func__)]))
         elif name == "__defaults__" and value:
-            owner.__defaults__ = tuple(new.get(id(one), one) for one in value)
+            owner.__defaults__ = tuple(substitutes.get(id(default), default) for default in value)
         elif name == "__kwdefaults__" and value:
-            owner.__kwdefaults__ = {key: new.get(id(one), one) for key, one in value.items()}
+            owner.__kwdefaults__ = {
+                keyword: substitutes.get(id(default), default) for keyword, default in value.items()
+            }
 
 
 @contextmanager
 def _without_uvloop() -> Iterator[None]:
     """Make ``import uvloop`` fail in the body. Programs that can use it then fall back to asyncio's loop."""
     modules: dict[str, Any] = sys.modules
-    imported = modules.get("uvloop", _INHERITED)
+    imported = modules.get("uvloop", _ABSENT)
     modules["uvloop"] = None
     try:
         yield
     finally:
-        if imported is _INHERITED:
+        if imported is _ABSENT:
             modules.pop("uvloop", None)
         else:
             modules["uvloop"] = imported
@@ -698,7 +834,7 @@ def remove_leftovers() -> None:
 @contextmanager
 def installed(kernel: Kernel) -> Iterator[None]:
     """Simulate the operating system for the run in the body, and watch it. Restore everything afterwards."""
-    # The fork server has resolved them. In its child, the search would copy many pages.
+    # A child of the fork server inherits resolved patches. Searching again would copy many memory pages.
     if not Kernel.is_disposable or _patches().module_count != len(sys.modules):
         _patches().resolve()
     loop = LoopThread(kernel)
@@ -707,31 +843,42 @@ def installed(kernel: Kernel) -> Iterator[None]:
     kernel.sim.operating_system = _running(kernel, loop.barrier)
     gc.collect(1)  # so that the young generations hold only the objects of this run
     with ExitStack() as stack:
-        stack.callback(lambda: [cleanup() for cleanup in reversed(kernel.cleanups)])
+        stack.callback(_run_cleanups, kernel)
         stack.enter_context(environment.restored_settings())
-        stack.callback(file_objects.adopt_subclasses())
+        restore_subclasses = file_objects.adopt_subclasses()
+        stack.callback(restore_subclasses)
         stack.enter_context(sqlite.simulated_subclasses())
         stack.enter_context(watch(kernel, loop))
         stack.enter_context(environment.host_dates())
         yield
 
 
+def _run_cleanups(kernel: Kernel) -> None:
+    """Call the functions that the run has registered for its end, newest first."""
+    for cleanup in reversed(kernel.cleanups):
+        cleanup()
+
+
 @asynccontextmanager
 async def _running(kernel: Kernel, barrier: Barrier) -> AsyncIterator[None]:
-    """Simulate the operating system in the body, at whose end all processes must be dead."""
+    """Install the stand-ins for the body, which runs on Trio. All processes must be dead at its end."""
     trio.socket.set_custom_hostname_resolver(trio_api.Resolver())
-    report, errors = sys.unraisablehook, list[BaseException]()
+    previous_hook = sys.unraisablehook
+    errors: list[BaseException] = []  # the body's exception, if any
 
     def report_unless_dead(unraisable: Any) -> None:
+        """Pass on the error of a finalizer, unless it only results from the end of its process."""
         if not finalizers.is_silenced(unraisable.exc_value):
-            report(unraisable)
+            previous_hook(unraisable)
 
-    kernel.sim.engine.collect, older_generations = partial(gc.collect, 0), gc.get_stats()[1:]
+    kernel.sim.engine.collect = partial(gc.collect, 0)
+    older_generation_stats = gc.get_stats()[1:]
     with kernel.sim.engine.exit_stack() as stack:
         stack.enter_context(barrier.closed())
         stack.callback(setattr, Kernel, "current", None)
-        stack.callback(setattr, sys, "unraisablehook", report)
-        Kernel.current, sys.unraisablehook = kernel, report_unless_dead
+        stack.callback(setattr, sys, "unraisablehook", previous_hook)
+        Kernel.current = kernel
+        sys.unraisablehook = report_unless_dead
         stack.enter_context(_patches().applied())
         stack.enter_context(thread_locks.simulated_locks(kernel))
         stack.callback(current_commands().close)
@@ -744,10 +891,13 @@ async def _running(kernel: Kernel, barrier: Barrier) -> AsyncIterator[None]:
                     yield
                 except BaseException as error:  # raised again outside the nursery, which would wrap it
                     errors.append(error)
+
+        # Free the run's objects now, while their finalizers still reach the stand-ins.
         kernel.descriptors.clear()
         kernel.holders.clear()
         if not Kernel.is_disposable:
             # A program that calls ``gc.collect`` moves its objects to the oldest generation.
-            gc.collect(1 if gc.get_stats()[1:] == older_generations else 2)
+            has_program_collected = gc.get_stats()[1:] != older_generation_stats
+            gc.collect(2 if has_program_collected else 1)
     if errors:
         raise errors.pop()

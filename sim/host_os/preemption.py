@@ -29,7 +29,7 @@ from hashlib import blake2b
 from os.path import basename
 from traceback import walk_stack
 from types import CodeType, FrameType
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeAlias
 
 import trio
 
@@ -45,16 +45,22 @@ __all__ = [
     "Preemption", "Preemptor", "locate", "tested_frame",
 ]  # fmt: skip
 
-#: Where code comes from. The harness runs the test, and what it does must not affect the run.
-TESTED, LIBRARY, SIMULATOR, HARNESS = range(4)
+# The *origin* of a module says whose code it is. These are plain integers, because an enum would be slower.
+TESTED: Final = 0  # the code under test, including third-party packages
+LIBRARY: Final = 1  # the standard library, Trio, and Tercet outside the simulator
+SIMULATOR: Final = 2
+HARNESS: Final = 3  # runs the test; what it does must not affect the run
 _HARNESS: Final = (
     "trio._core.", "importlib._bootstrap.", "_frozen_importlib.", "_pytest.", "hypothesis.",
     "coverage.", "execnet.", "tercet.sim.host_os.commands.seeded_hash.",
 )  # fmt: skip
 _LIBRARIES: Final = frozenset({*sys.stdlib_module_names, "tercet", "trio", "outcome", "sniffio"})
+#: The seed chooses one rate for a run, and preempts the n-th visit of a site with probability rate / n.
 _RATES: Final = (1.0, 0.3, 0.1, 0.03)
 #: The longest delay, which is CPython's switch interval. The shortest is a thousandth of it.
 _DELAY_MICROSECONDS: Final = 5000
+_DELAY_RANGE: Final = 1000  # the ratio of the longest delay to the shortest
+_NS_PER_MICROSECOND: Final = 1000
 #: The part of a run's preemptions at calls that become stalls. The seed chooses one.
 _STALL_SHARES: Final = (0.6, 0.2, 0.06, 0.02)
 _STALLS_MAX: Final = 3  # that the seed chooses in a run
@@ -69,8 +75,9 @@ _FILE_CALLS: Final = (
     "tercet.sim.host_os.io.descriptors",
 )
 _ROUNDS: Final = 3  # the seed chooses fewer extra rounds than this
-#: The seed preempts at most this often in a run, and looks at this many events inside Python code.
-_PREEMPTIONS_MAX, _EVENTS_MAX = 1000, 50_000
+_PREEMPTIONS_MAX: Final = 1000  # that the seed chooses in a run
+_EVENTS_MAX: Final = 50_000  # the profile and trace events that a run looks at
+#: The prefixes of the actions at sites inside Python code. All other actions are names of calls.
 _IN_CODE: Final = ("enter-", "after-")
 _ITERATION: Final = "after-iteration"
 #: Modules that call the code under test on its own behalf: its main function, and its constructors.
@@ -83,6 +90,9 @@ _WRAPPERS: Final = (
     "tercet.sim.host_os.process.hashes",
 )
 _imports_in_progress: Final = vars(importlib._bootstrap)["_module_locks"]
+
+#: The file, the line, and the action there, such as "acquire" or "enter-work".
+_SiteKey: TypeAlias = tuple[str, int, str]
 
 
 class Preempt(Flag):
@@ -131,16 +141,20 @@ class Preemptible(Protocol):
 
 
 class _Origins(dict[Any, int]):
+    """Maps a module's name to ``TESTED``, ``LIBRARY``, ``SIMULATOR`` or ``HARNESS``."""
+
     def __missing__(self, module: Any) -> int:
+        """Classify a module on its first lookup, and cache the result."""
         name = f"{module}."
         if name.startswith(_HARNESS):
             origin = HARNESS
         elif name.startswith("tercet.sim."):
             origin = SIMULATOR
-        elif name.startswith("namedtuple_"):  # the generated ``__new__`` of any named tuple
+        # The generated ``__new__`` of a named tuple has a module name of its own.
+        elif name.partition(".")[0] in _LIBRARIES or name.startswith("namedtuple_"):
             origin = LIBRARY
         else:
-            origin = LIBRARY if name.partition(".")[0] in _LIBRARIES else TESTED
+            origin = TESTED
         self[module] = origin
         return origin
 
@@ -151,10 +165,12 @@ ORIGINS: Final = _Origins()
 
 def tested_frame(frame: FrameType) -> FrameType:
     """Return the innermost frame of the code under test, from ``frame`` outward, or else ``frame``."""
-    found: FrameType | None = frame
-    while found is not None and ORIGINS[found.f_globals.get("__name__")] != TESTED:
-        found = found.f_back
-    return found or frame
+    candidate: FrameType | None = frame
+    while candidate is not None:
+        if ORIGINS[candidate.f_globals.get("__name__")] == TESTED:
+            return candidate
+        candidate = candidate.f_back
+    return frame
 
 
 def locate(frame: FrameType) -> str:
@@ -163,13 +179,15 @@ def locate(frame: FrameType) -> str:
 
 
 class _Site:
+    """A place in the code at which a thread can be preempted, and how often threads have reached it."""
+
     __slots__ = ("due", "name", "visits", "visits_by_thread")
 
     def __init__(self, name: str) -> None:
-        self.name = name
-        self.visits = 0
+        self.name = name  # such as "jobs.py:31:acquire"
+        self.visits = 0  # by all threads
         self.due = 0  # the next visit that the seed preempts; 0 for none
-        self.visits_by_thread: dict[tuple[str, int], int] = {}
+        self.visits_by_thread: dict[tuple[str, int], int] = {}  # by the thread's host and number
 
 
 class Preemptor:
@@ -193,32 +211,41 @@ class Preemptor:
         self._stalls_end = -1  # when the last stall ends, in virtual ns
         self._may_stall = True  # False once the test has waited for healing
         self._engine = engine
-        self._mode = Preempt.NEVER
+        self._mode = Preempt.NEVER  # where the seed preempts
+        #: The preemptions that a schedule prescribes, by host, thread number, site name and visit number.
         self._scheduled: dict[tuple[str, int, str, int], Preemption] = {}
-        self._events_left = 0.0
-        self._watches_loops = False
-        self._rate = 0.0
-        self._sites: dict[tuple[str, int, str], _Site] = {}
+        self._events_left = 0.0  # how many more profile and trace events the run looks at
+        self._watches_loops = False  # the iterations of loops are sites too
+        self._rate = 0.0  # one of ``_RATES``
+        self._sites: dict[_SiteKey, _Site] = {}  # those visited so far
         self._sites_by_name: dict[str, _Site] = {}  # files in different directories can have one name
-        self._started: dict[str, int] = {}
-        self._running: dict[str, dict[Preemptible, None]] = {}
+        self._started: dict[str, int] = {}  # how many threads each host has started
+        self._running: dict[str, dict[Preemptible, None]] = {}  # by host, unfinished threads, oldest first
         self._ignored: set[Preemptible] = set()  # the threads that are inside ``ignoring_code``
 
     def plan(self, mode: Preempt, scheduled: Iterable[Preemption]) -> None:
-        """Set the preemptions of the run, before it begins."""
+        """Set the preemptions of the run, before it begins.
+
+        Args:
+            mode: Where the seed may choose preemptions.
+            scheduled: Preemptions that happen in any case, such as those of a failed run that is replayed.
+        """
         self._mode = mode
-        self._scheduled = {(one.targets[0], one.thread, one.site, one.count): one for one in scheduled}
+        self._scheduled = {
+            (fault.targets[0], fault.thread, fault.site, fault.count): fault for fault in scheduled
+        }
         self._rate = _RATES[int(self._uniform("rate") * len(_RATES))]
         if Preempt.STALLS in mode:  # only a part of the preemptions become stalls
             self._rate = max(_RATES)
-        if any(site.rpartition(":")[2].startswith(_IN_CODE) for _, _, site, _ in self._scheduled):
+
+        scheduled_actions = [fault.site.rpartition(":")[2] for fault in self._scheduled.values()]
+        if any(action.startswith(_IN_CODE) for action in scheduled_actions):
             self._events_left = float("inf")
         elif Preempt.CODE in mode:
             self._events_left = _EVENTS_MAX
-        # This displaces the trace function of a debugger, so a replay does it only if it has to.
-        self._watches_loops = Preempt.CODE in mode or any(
-            site.endswith(_ITERATION) for _, _, site, _ in self._scheduled
-        )
+        # Watching loops displaces the trace function of a debugger, so a replay does it only if it has to.
+        has_scheduled_loop = any(action.endswith(_ITERATION) for action in scheduled_actions)
+        self._watches_loops = Preempt.CODE in mode or has_scheduled_loop
 
     def end_stalls(self) -> int:
         """Start no more stalls. Return when the last one ends in virtual ns, or -1 if there was none."""
@@ -232,8 +259,10 @@ class Preemptor:
         running[thread] = None
         if len(running) > 1 or thread.main is not thread.thread:
             self.has_threads = True
-            for one in (next(iter(running)), thread):  # any others already have a rival
-                one.is_preemptible = bool(self._mode or self._scheduled)
+            has_preemptions = bool(self._mode or self._scheduled)
+            thread.is_preemptible = has_preemptions
+            oldest = next(iter(running))  # the only one that can have been alone until now
+            oldest.is_preemptible = has_preemptions
         self._started[host] = self._started.get(host, 0) + 1
         return host, self._started[host]
 
@@ -242,55 +271,77 @@ class Preemptor:
         del self._running[thread.process.host.name][thread]
 
     def at_call(self, thread: Preemptible, frame: FrameType, call: str, *, by_own_line: bool = False) -> None:
-        """Visit the site of ``call``, which ``frame`` makes. ``thread`` is the caller, and is preemptible.
+        """Possibly preempt the calling thread at a call of a lock, queue, file or socket.
+
+        The call counts as a visit of the innermost line of the code under test that has led to it.
 
         Args:
+            thread: The calling thread, which must be preemptible.
+            frame: The frame that makes the call.
+            call: The name of the call, such as "acquire".
             by_own_line: Each line of the user's own code that leads to the call has a site of its own. All
                 statements of an application pass through one line of its ORM, which would soon be a hot site.
         """
         if ORIGINS[frame.f_globals.get("__name__")] == TESTED:
             self._visit(thread, frame, call, by_own_line)
             return
-        inner: FrameType | None = None  # the innermost frame of a library
-        stand_in = frame  # the outermost frame of the simulator below it
-        outer: FrameType | None = frame
-        while outer is not None and (origin := ORIGINS[outer.f_globals.get("__name__")]) != TESTED:
+
+        # From the inside outward, the stack has the simulator, perhaps a library, and the code under test.
+        simulator_frame = frame  # the outermost one below the library
+        library_frame: FrameType | None = None  # the innermost one
+        caller: FrameType | None = frame  # ends at the code under test, or at None if the stack has none
+        while caller is not None:
+            origin = ORIGINS[caller.f_globals.get("__name__")]
+            if origin == TESTED:
+                break
             if origin == HARNESS:
                 return
-            if inner is None and origin == LIBRARY:
-                inner = outer
-            elif inner is None:
-                stand_in = outer
-            outer = outer.f_back
+            if library_frame is None:
+                if origin == LIBRARY:
+                    library_frame = caller
+                else:
+                    simulator_frame = caller
+            caller = caller.f_back
+
         # One line can reach several calls through a library, and some of them only while a cache is cold.
-        self._visit(thread, outer or inner or frame, (inner or stand_in).f_code.co_name, by_own_line)
+        # So the site is named after the function that makes the call.
+        if library_frame is not None:
+            self._visit(thread, caller or library_frame, library_frame.f_code.co_name, by_own_line)
+        else:
+            self._visit(thread, caller or frame, simulator_frame.f_code.co_name, by_own_line)
 
     def watch_code(self, thread: Preemptible) -> None:
-        """Visit the sites inside Python code from now on, if the run has any. ``thread`` is the caller."""
+        """Install a profile function in the calling thread, which can preempt it inside the code under test.
+
+        Do nothing if the run has no such preemptions, or if the thread already has a profile function.
+        """
         if self._events_left <= 0 or sys.getprofile() is not None or thread in self._ignored:
             return
 
         def on_event(frame: FrameType, event: str, argument: Any) -> None:
+            """Visit the site of a profile event, if it has one; see ``sys.setprofile``."""
             self._events_left -= 1
             if self._events_left < 0:
                 self.stop_watching()
-            elif event == "c_return":
+            elif event == "c_return":  # the built-in function ``argument`` returns to ``frame``
                 if ORIGINS[frame.f_globals.get("__name__")] == TESTED:
                     self._visit(thread, frame, "after-" + argument.__name__)
-            elif event == "call":
-                origin, caller = ORIGINS[frame.f_globals.get("__name__")], frame.f_back
+            elif event == "call":  # ``frame`` starts
+                origin = ORIGINS[frame.f_globals.get("__name__")]
+                caller = frame.f_back
                 if origin == TESTED:
                     self._watch_loops(thread, frame)
                     self._visit(thread, frame, "enter-" + frame.f_code.co_name)
                 elif origin == LIBRARY and caller and ORIGINS[caller.f_globals.get("__name__")] == TESTED:
                     self._visit(thread, caller, "enter-" + frame.f_code.co_name)
             elif event == "return" and ORIGINS[frame.f_globals.get("__name__")] == SIMULATOR:
-                caller = frame.f_back  # of a stand-in for a built-in function, such as ``time.time``
+                # The replacement of a built-in function such as ``time.time`` returns.
+                caller = frame.f_back
                 if caller is not None and ORIGINS[caller.f_globals.get("__name__")] == TESTED:
                     self._visit(thread, caller, "after-call")
 
         if self._watches_loops:
-            for frame, _ in walk_stack(sys._getframe()):
+            for frame, _ in walk_stack(sys._getframe()):  # the running functions get no "call" event
                 if ORIGINS[frame.f_globals.get("__name__")] == TESTED:
                     self._watch_loops(thread, frame)
             sys.settrace(_enable_frame_tracing)
@@ -298,7 +349,10 @@ class Preemptor:
 
     @contextmanager
     def ignoring_code(self, thread: Preemptible | None) -> Iterator[None]:
-        """Preempt the calling thread only at calls in the body. Imports would use up the events of a run."""
+        """Suspend ``watch_code`` for the calling thread in the body, so that only calls can preempt it.
+
+        This is meant for imports, which would use up the run's budget of profile events.
+        """
         if thread is None or self._events_left <= 0 or thread in self._ignored:
             yield
             return
@@ -318,16 +372,21 @@ class Preemptor:
             sys.settrace(None)
 
     def _watch_loops(self, thread: Preemptible, frame: FrameType) -> None:
-        """Visit a site at each backward jump. A loop over a shared dictionary may contain no call."""
+        """Trace ``frame``, so that its thread can be preempted after each iteration of a loop.
+
+        Profile events are not enough, because a loop over a shared dictionary may contain no call.
+        """
         if not self._watches_loops:
             return
-        previous = frame.f_lasti
+        previous_offset = frame.f_lasti
 
         def on_line(frame: FrameType, event: str, _: object) -> None:
-            nonlocal previous
+            """Visit a site if the frame has jumped back to the start of a loop; see ``sys.settrace``."""
+            nonlocal previous_offset
             if event != "line":
                 return
-            has_jumped_back, previous = frame.f_lasti <= previous, frame.f_lasti
+            has_jumped_back = frame.f_lasti <= previous_offset
+            previous_offset = frame.f_lasti
             self._events_left -= 1
             if self._events_left < 0:
                 self.stop_watching()
@@ -336,70 +395,105 @@ class Preemptor:
 
         frame.f_trace = on_line
 
-    def _visit(self, thread: Preemptible, frame: FrameType, what: str, by_own_line: bool = False) -> None:
+    def _visit(self, thread: Preemptible, frame: FrameType, action: str, by_own_line: bool = False) -> None:
+        """Count that ``thread`` has reached a site, and preempt it if the schedule or the seed requires.
+
+        Args:
+            frame: Its current line is the line of the site.
+            action: What happens on that line, such as "acquire" or "enter-work".
+            by_own_line: See ``at_call``.
+        """
         if _imports_in_progress and is_importing():  # only the first run in a process would see this visit
             return
-        # Reading ``f_code`` would be slow, because it raises an audit event.
-        key = frame.f_globals.get("__file__") or "script", frame.f_lineno, what
-        own = self.own_frame(frame) if by_own_line else None
-        if own is not None and own is not frame:
-            key = (
-                own.f_globals.get("__file__") or "script",
-                own.f_lineno,
-                f"{basename(key[0])}:{key[1]}:{what}",
-            )
-        site = self._sites.get(key) or self._add_site(key)
+
+        # Reading ``f_code`` for the file name would be slow, because it raises an audit event.
+        file = frame.f_globals.get("__file__") or "script"
+        key = (file, frame.f_lineno, action)
+        if by_own_line:
+            own_frame = self.own_frame(frame)
+            if own_frame is not None and own_frame is not frame:
+                own_file = own_frame.f_globals.get("__file__") or "script"
+                key = (own_file, own_frame.f_lineno, f"{basename(file)}:{frame.f_lineno}:{action}")
+        site = self._sites.get(key)
+        if site is None:
+            site = self._add_site(key)
+
         site.visits += 1
-        count = site.visits_by_thread[thread.key] = site.visits_by_thread.get(thread.key, 0) + 1
-        if site.visits != site.due and not self._scheduled:
+        thread_visits = site.visits_by_thread.get(thread.key, 0) + 1
+        site.visits_by_thread[thread.key] = thread_visits
+        is_due = site.visits == site.due
+        if not is_due and not self._scheduled:
             return
-        fault = self._scheduled.get((*thread.key, site.name, count))
-        if site.visits == site.due:
+
+        fault = self._scheduled.get((*thread.key, site.name, thread_visits))
+        if is_due:
             site.due = self._next_due(site)
             if fault is None and len(self.fired) < _PREEMPTIONS_MAX:
-                fault = self._choose(thread, site, count, what)
-        if fault is not None and fault.is_stall and not self._can_stall(thread):
+                fault = self._choose(thread, site, thread_visits, action)
+        if fault is None:
             return
-        if fault is not None and thread.can_be_preempted() and _may_switch(frame, what):
+        if fault.is_stall and not self._can_stall(thread):
+            return
+        if thread.can_be_preempted() and _may_switch(frame, action):
             self._preempt(thread, frame, fault)
 
     def _can_stall(self, thread: Preemptible) -> bool:
-        """Return False after healing, and on the test's own host, which no fault targets."""
+        """Return whether a stall is allowed: not once the test waits for healing, nor on its own host."""
         return self._may_stall and thread.process.host.service_manager is not None
 
-    def _choose(self, thread: Preemptible, site: _Site, count: int, what: str) -> Preemption:
-        host, number = thread.key
+    def _choose(self, thread: Preemptible, site: _Site, thread_visits: int, action: str) -> Preemption:
+        """Let the seed choose the kind and the length of the preemption at the current visit of ``site``."""
+        host, thread_number = thread.key
         visit = f"{site.name}/{site.visits}"
-        chance = self._uniform(f"length/{visit}")
+        fraction = self._uniform(f"length/{visit}")  # the position within the range of lengths
         kind = "preempt"
-        rounds = microseconds = 0
-        is_call = not what.startswith(_IN_CODE)
+        rounds = 0
+        microseconds = 0
+        is_call = not action.startswith(_IN_CODE)
         if is_call and self._can_stall(thread) and self._chooses_stall(visit):
             self._stalls_left -= 1
             kind = STALL_THREAD if self._uniform(f"whole/{visit}") < 0.5 else STALL_PROCESS
-            shortest, longest = _STALL_MS
-            microseconds = 1000 * int(shortest * (longest / shortest) ** chance)
+            shortest_ms, longest_ms = _STALL_MS
+            milliseconds = int(shortest_ms * (longest_ms / shortest_ms) ** fraction)  # log-uniform
+            microseconds = 1000 * milliseconds
         elif Preempt.DELAYS in self._mode:
-            microseconds = int(_DELAY_MICROSECONDS * 1000**-chance)
+            microseconds = int(_DELAY_MICROSECONDS * _DELAY_RANGE**-fraction)  # log-uniform
         elif is_call and self._uniform(f"disk/{visit}") < 0.5 and _is_in_file_call():
-            # Even a healthy disk takes time. Rivals that poll for a lock, as SQLite does, wake up meanwhile.
-            microseconds = int(_DELAY_MICROSECONDS * chance)
+            # Even a healthy disk takes time. Threads that poll for a lock, as SQLite does, wake up meanwhile.
+            microseconds = int(_DELAY_MICROSECONDS * fraction)
         else:
-            rounds = int(chance * _ROUNDS)
-        return Preemption(0, kind, rounds, (host,), microseconds, count=count, thread=number, site=site.name)
+            rounds = int(fraction * _ROUNDS)
+        return Preemption(
+            at=0,
+            kind=kind,
+            duration=rounds,
+            targets=(host,),
+            amount=microseconds,
+            count=thread_visits,
+            thread=thread_number,
+            site=site.name,
+        )
 
     def _chooses_stall(self, visit: str) -> bool:
+        """Return whether the seed turns the preemption at this visit into a stall."""
         if Preempt.STALLS not in self._mode or not self._stalls_left:
             return False
         share = _STALL_SHARES[int(self._uniform("stall share") * len(_STALL_SHARES))]
         return self._uniform(f"stall/{visit}") < share
 
-    def _add_site(self, key: tuple[str, int, str]) -> _Site:
-        name = re.sub(r"[^\w.:-]", "", f"{basename(key[0])}:{key[1]}:{key[2]}")
-        if (site := self._sites_by_name.get(name)) is None:
-            site = self._sites_by_name[name] = _Site(name)
-            is_chosen = Preempt.CODE in self._mode if key[2].startswith(_IN_CODE) else bool(self._mode)
-            if is_chosen and name not in self.unsafe_sites:
+    def _add_site(self, key: _SiteKey) -> _Site:
+        """Register a site at its first visit, and choose the first visit at which the seed preempts there."""
+        file, line, action = key
+        name = re.sub(r"[^\w.:-]", "", f"{basename(file)}:{line}:{action}")
+        site = self._sites_by_name.get(name)
+        if site is None:
+            site = _Site(name)
+            self._sites_by_name[name] = site
+            if action.startswith(_IN_CODE):
+                is_enabled = Preempt.CODE in self._mode
+            else:
+                is_enabled = bool(self._mode)
+            if is_enabled and name not in self.unsafe_sites:
                 site.due = self._next_due(site)
         self._sites[key] = site
         return site
@@ -407,30 +501,45 @@ class Preemptor:
     def _uniform(self, purpose: str) -> float:
         """Return a number between 0 and 1, exclusive, that depends only on the seed and ``purpose``."""
         digest = blake2b(f"{self._engine.seed}/{purpose}".encode(), digest_size=6).digest()
-        return (int.from_bytes(digest) + 1) / (2**48 + 1)
+        return (int.from_bytes(digest) + 1) / (2**48 + 1)  # the digest has 48 bits
 
     def _next_due(self, site: _Site) -> int:
-        chance = max(self._uniform(f"{site.name}/{site.visits}"), 1e-6)
-        return max(site.visits, int((site.visits or 0.5) * chance ** (-1 / self._rate))) + 1
+        """Return the number of the next visit of ``site`` that the seed preempts.
+
+        If visit n is preempted with probability rate / n, then none between the visits v and m is preempted
+        with a probability of about (v / m) ** rate. Solving that for m turns one uniform random number into
+        the next preempted visit (inverse transform sampling), so the visits in between need none.
+        """
+        probability = max(self._uniform(f"{site.name}/{site.visits}"), 1e-6)  # the bound keeps m finite
+        start = site.visits or 0.5  # from 0, the result would always be the first visit
+        last_undisturbed = int(start * probability ** (-1 / self._rate))
+        return max(site.visits, last_undisturbed) + 1
 
     def _preempt(self, thread: Preemptible, frame: FrameType, fault: Preemption) -> None:
+        """Record a preemption, and block the calling thread while it lasts."""
         self.fired.append(fault)
         self.on_preempt(fault, thread.name, locate(frame))
+        delay_ns = fault.amount * _NS_PER_MICROSECOND
         if fault.is_stall:
-            end = self._engine.now + fault.amount * 1000
+            end = self._engine.now + delay_ns
             self._stalls_end = max(self._stalls_end, end)
             if fault.kind == STALL_PROCESS:
                 self.stalled_until[thread.process] = end
         thread.preempted_at = fault.site
-        thread.give_way(self._wait, fault.amount * 1000, fault.duration)
+        thread.give_way(self._wait, delay_ns, fault.duration)
         thread.preempted_at = None
 
     async def _wait(self, nanoseconds: int, rounds: int) -> None:
-        """Wait for events of the engine. Each follows all runnable tasks, and all events that are due."""
-        for delay in (nanoseconds, *[0] * min(rounds, _PREEMPTIONS_MAX)):
-            done = trio.Event()
-            self._engine.after(delay, trio.Event.set, done)
-            await done.wait()
+        """Sleep, then let all other runnable tasks run ``rounds`` more times."""
+        await self._sleep(nanoseconds)
+        for _ in range(min(rounds, _PREEMPTIONS_MAX)):
+            await self._sleep(0)
+
+    async def _sleep(self, nanoseconds: int) -> None:
+        """Sleep in virtual time. Even with 0, all runnable tasks and all events that are due run first."""
+        done = trio.Event()
+        self._engine.after(nanoseconds, trio.Event.set, done)
+        await done.wait()
 
 
 def _enable_frame_tracing(frame: FrameType, event: str, _: object) -> None:
@@ -440,8 +549,11 @@ def _enable_frame_tracing(frame: FrameType, event: str, _: object) -> None:
 @lru_cache(4096)
 def _loop_starts(code: CodeType) -> frozenset[int]:
     """Return the targets of the backward jumps at which CPython can release the GIL."""
-    jumps = (one for one in dis.get_instructions(code) if "JUMP_BACKWARD" in one.opname)
-    return frozenset(one.argval for one in jumps if one.opname != "JUMP_BACKWARD_NO_INTERRUPT")
+    targets = set()
+    for instruction in dis.get_instructions(code):
+        if "JUMP_BACKWARD" in instruction.opname and instruction.opname != "JUMP_BACKWARD_NO_INTERRUPT":
+            targets.add(instruction.argval)
+    return frozenset(targets)
 
 
 def _is_in_file_call() -> bool:
@@ -450,13 +562,22 @@ def _is_in_file_call() -> bool:
     return any(module.startswith(_FILE_CALLS) for module in modules)
 
 
-def _may_switch(frame: FrameType, what: str) -> bool:
-    """Return False in the middle of a simulated call, which can run a finalizer or a ``__hash__``."""
-    if not is_guarded_thread() or any(
-        one.f_code.co_name == "__del__" for one, _ in walk_stack(sys._getframe())
-    ):
+def _may_switch(frame: FrameType, action: str) -> bool:
+    """Return whether the calling thread can safely be preempted at ``action`` in ``frame``.
+
+    It cannot in a finalizer. Nor can it inside code that the simulator has called back in the middle of a
+    system call, such as a ``__hash__`` method, because the simulator's state may be inconsistent there.
+    """
+    if not is_guarded_thread():
         return False
-    modules = (one.f_globals.get("__name__") for one, _ in walk_stack(frame) if one.f_code.co_name != "_main")
-    return not what.startswith(_IN_CODE) or all(
-        ORIGINS[module] in (TESTED, LIBRARY) or module in _WRAPPERS for module in modules
-    )
+    if any(caller.f_code.co_name == "__del__" for caller, _ in walk_stack(sys._getframe())):
+        return False
+    if not action.startswith(_IN_CODE):
+        return True
+    for caller, _ in walk_stack(frame):
+        if caller.f_code.co_name == "_main":  # ``HostThread._main`` is at the bottom of every thread's stack
+            continue
+        module = caller.f_globals.get("__name__")
+        if ORIGINS[module] not in (TESTED, LIBRARY) and module not in _WRAPPERS:
+            return False
+    return True

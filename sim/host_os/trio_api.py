@@ -34,12 +34,17 @@ __all__ = [
 
 T = TypeVar("T")
 
+#: The descriptor and the condition of each wait in progress. Trio allows only one task to wait for each.
 _WAITING: trio.lowlevel.RunVar[set[tuple[int, str]]] = trio.lowlevel.RunVar("awaited descriptors")
 
 
 async def _wait(file: Any, condition: str) -> None:
-    number, description, table = number_of(file), find(file), current_kernel().descriptors
-    _WAITING.set(waiting := _WAITING.get(set()))
+    """Wait until a descriptor is "readable" or "writable", and raise the errors that Trio would."""
+    number = number_of(file)
+    description = find(file)
+    open_descriptors = current_kernel().descriptors
+    waiting = _WAITING.get(set())
+    _WAITING.set(waiting)
     if (number, condition) in waiting:
         raise trio.BusyResourceError("another task is already reading / writing this fd")
     ready = getattr(description, condition)
@@ -47,10 +52,10 @@ async def _wait(file: Any, condition: str) -> None:
     try:
         if ready():
             await trio.lowlevel.checkpoint()
-        await until(lambda: number not in table or ready(), None, [description.changed])
+        await until(lambda: number not in open_descriptors or ready(), None, [description.changed])
     finally:
         waiting.remove((number, condition))
-    if number not in table:
+    if number not in open_descriptors:
         raise trio.ClosedResourceError("another task closed this fd")
 
 
@@ -65,12 +70,20 @@ async def wait_writable(file: Any) -> None:
 
 
 def _forwarded(name: str) -> Any:
+    """Return a property that reads the attribute ``name`` of a ``TrioSocket``'s underlying socket."""
     return property(lambda self: getattr(self._sock, name))
 
 
 def _retried(name: str, wait: Callable[[Any], Awaitable[None]]) -> Any:
+    """Return an async method that calls the non-blocking socket method ``name`` until it does not block.
+
+    Args:
+        wait: Waits until another attempt can succeed; ``wait_readable`` or ``wait_writable``.
+    """
+
     async def method(self: TrioSocket, *args: Any, **options: Any) -> Any:
         call = partial(getattr(self._sock, name), *args, **options)
+        # As in Trio, a call that succeeds is a checkpoint, and is not cancelled after it has taken effect.
         await trio.lowlevel.checkpoint_if_cancelled()
         try:
             result = call()
@@ -96,19 +109,33 @@ class TrioSocket(trio.socket.SocketType):
         if not isinstance(sock, Socket):
             refuse("trio.socket.from_stdlib_socket", "the socket is real; open it inside the simulation")
         sock.setblocking(False)
-        self._sock = sock
-        self._did_shutdown = False
+        self._sock = sock  # the underlying non-blocking socket
+        self._did_shutdown = False  # its sending side has been shut down
 
-    family, type, proto = map(_forwarded, ("family", "type", "proto"))
-    fileno, detach, close, listen = map(_forwarded, ("fileno", "detach", "close", "listen"))
-    getsockname, getpeername = map(_forwarded, ("getsockname", "getpeername"))
-    getsockopt, setsockopt = map(_forwarded, ("getsockopt", "setsockopt"))
-    get_inheritable, set_inheritable = map(_forwarded, ("get_inheritable", "set_inheritable"))
-    recv, recv_into = _retried("recv", wait_readable), _retried("recv_into", wait_readable)
-    recvfrom, recvfrom_into = _retried("recvfrom", wait_readable), _retried("recvfrom_into", wait_readable)
-    recvmsg, _accept = _retried("recvmsg", wait_readable), _retried("accept", wait_readable)
-    send, sendto = _retried("send", wait_writable), _retried("sendto", wait_writable)
-    sendmsg, bind = _retried("sendmsg", wait_writable), _retried("bind", wait_writable)
+    family = _forwarded("family")
+    type = _forwarded("type")
+    proto = _forwarded("proto")
+    fileno = _forwarded("fileno")
+    detach = _forwarded("detach")
+    close = _forwarded("close")
+    listen = _forwarded("listen")
+    getsockname = _forwarded("getsockname")
+    getpeername = _forwarded("getpeername")
+    getsockopt = _forwarded("getsockopt")
+    setsockopt = _forwarded("setsockopt")
+    get_inheritable = _forwarded("get_inheritable")
+    set_inheritable = _forwarded("set_inheritable")
+
+    recv = _retried("recv", wait_readable)
+    recv_into = _retried("recv_into", wait_readable)
+    recvfrom = _retried("recvfrom", wait_readable)
+    recvfrom_into = _retried("recvfrom_into", wait_readable)
+    recvmsg = _retried("recvmsg", wait_readable)
+    _accept = _retried("accept", wait_readable)
+    send = _retried("send", wait_writable)
+    sendto = _retried("sendto", wait_writable)
+    sendmsg = _retried("sendmsg", wait_writable)
+    bind = _retried("bind", wait_writable)
 
     def __repr__(self) -> str:
         return repr(self._sock)
@@ -125,7 +152,8 @@ class TrioSocket(trio.socket.SocketType):
 
     def shutdown(self, flag: int) -> None:
         self._sock.shutdown(flag)
-        self._did_shutdown |= flag != socket.SHUT_RD
+        if flag != socket.SHUT_RD:
+            self._did_shutdown = True
 
     def dup(self) -> TrioSocket:
         return TrioSocket(self._sock.dup())
@@ -141,9 +169,12 @@ class TrioSocket(trio.socket.SocketType):
         return TrioSocket(accepted), address
 
     async def connect(self, address: Any) -> None:
+        """Wait for the name lookup, then connect. A cancellation closes the socket."""
         try:
-            await trio.sleep(lookup_seconds(address[0]) if isinstance(address, tuple) else 0)
-            if (code := self._sock.connect_ex(address)) == errno.EINPROGRESS:
+            is_inet = isinstance(address, tuple)  # otherwise it is the path of a Unix socket
+            await trio.sleep(lookup_seconds(address[0]) if is_inet else 0)
+            code = self._sock.connect_ex(address)
+            if code == errno.EINPROGRESS:
                 await self.wait_writable()
                 code = self._sock.transport().take_error()
         except trio.Cancelled:
@@ -161,7 +192,8 @@ class Resolver(trio.abc.HostnameResolver):
         return sockets.getaddrinfo(host, *args, **options)
 
     async def getnameinfo(self, sockaddr: Any, flags: int) -> tuple[str, str]:
-        await trio.sleep(0 if flags & socket.NI_NUMERICHOST else reverse_lookup_seconds(sockaddr[0]))
+        seconds = 0 if flags & socket.NI_NUMERICHOST else reverse_lookup_seconds(sockaddr[0])
+        await trio.sleep(seconds)
         return sockets.getnameinfo(sockaddr, flags)
 
 
@@ -171,7 +203,10 @@ def in_trio_run() -> bool:
 
 
 def run(function: Callable[..., Awaitable[T]], *args: Any, **_: object) -> T:
-    """Stand in for ``trio.run`` and ``trio.from_thread.run``, with the simulation's loop. Ignores options."""
+    """Stand in for ``trio.run`` and ``trio.from_thread.run``. Keyword arguments are ignored.
+
+    The function runs in the simulation's own Trio loop, while the calling thread blocks.
+    """
     thread = current_kernel().thread
     if thread is None:
         raise RuntimeError("this is a blocking function; call it from a thread")

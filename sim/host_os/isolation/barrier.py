@@ -42,6 +42,8 @@ UNGUARDED: Final = "that C code changes no real file and reaches no real address
 
 
 class _Machine(NamedTuple):
+    """The constants of Linux that differ between CPU architectures."""
+
     audit_architecture: int  # from linux/audit.h
     seccomp: int  # the number of that system call
 
@@ -60,14 +62,34 @@ _RETURN: Final = 0x06
 _NUMBER_OFFSET: Final = 0
 _ARCHITECTURE_OFFSET: Final = 4
 _ARGUMENTS_OFFSET: Final = 16
-_Instruction = tuple[int, int, int, int]  # the code, the instructions to skip if true and if false, a value
-_ALLOW: Final = (_RETURN, 0, 0, 0x7FFF0000)
-_NOTIFY: Final = (_RETURN, 0, 0, 0x7FC00000)
-_FAIL_WITH_ENOSYS: Final = (_RETURN, 0, 0, 0x00050000 | 38)
+_ARGUMENT_BYTES: Final = 8
+
+
+class _Instruction(NamedTuple):
+    """An instruction of classic BPF, as in ``struct sock_filter``."""
+
+    code: int
+    value: int  # the offset to load from, the value to compare with, or the result to return
+    skip_if_true: int = 0  # for a jump, the number of instructions
+    skip_if_false: int = 0
+
+
+class _Range(NamedTuple):
+    """Consecutive system call numbers that have the same rule. It ends where the next range starts."""
+
+    first_number: int
+    rule: list[_Instruction]
+
+
+_INSTRUCTION_FORMAT: Final = struct.Struct("HBBI")
+_ALLOW: Final = _Instruction(_RETURN, 0x7FFF0000)  # SECCOMP_RET_ALLOW
+_NOTIFY: Final = _Instruction(_RETURN, 0x7FC00000)  # SECCOMP_RET_USER_NOTIF: the supervisor decides
+_FAIL_WITH_ENOSYS: Final = _Instruction(_RETURN, 0x00050000 | 38)  # SECCOMP_RET_ERRNO
 
 _CLONE3: Final = 435
 _CLONE_THREAD: Final = 0x10000
 _MAP_SHARED: Final = 1
+_FIRST_NONSTANDARD_DESCRIPTOR: Final = 3  # after stdin, stdout and stderr
 _PR_SET_NO_NEW_PRIVS: Final = 38
 _SET_MODE_FILTER: Final = 1
 #: SECCOMP_FILTER_FLAG_NEW_LISTENER, and SPEC_ALLOW, without which older kernels slow the thread down.
@@ -78,70 +100,106 @@ _SOCKET_CALLS: Final = ("connect", "bind", "sendto")  # the others have a socket
 _FILE_WRITES: Final = ("write", "writev", "pwrite", "pwritev", "pwritev2", "ftruncate", "mmap")
 
 
-def _test_argument(position: int, jump: int, value: int, if_true: Any, if_false: Any) -> list[_Instruction]:
-    return [(_LOAD, 0, 0, _ARGUMENTS_OFFSET + 8 * position), (jump, 0, 1, value), if_true, if_false]
+def _test_argument(
+    position: int, comparison: int, value: int, *, if_true: _Instruction, if_false: _Instruction
+) -> list[_Instruction]:
+    """Return BPF code that compares a system call's argument with ``value``, and returns one of two results.
+
+    Args:
+        position: Of the argument, from 0.
+        comparison: One of the ``_JUMP_IF`` codes.
+    """
+    return [
+        _Instruction(_LOAD, _ARGUMENTS_OFFSET + _ARGUMENT_BYTES * position),
+        _Instruction(comparison, value, skip_if_false=1),
+        if_true,
+        if_false,
+    ]
 
 
 def _rule(call: Call, channel: int) -> list[_Instruction]:
-    """Return the instructions for one call. They spare the supervisor the frequent, harmless cases."""
-    if call.name in ("open", "openat"):
-        return _test_argument(call.position + 1, _JUMP_IF_ANY_BIT, WRITE_FLAGS, _NOTIFY, _ALLOW)
-    if call.name in ("write", "writev"):
-        return _test_argument(0, _JUMP_IF_AT_LEAST, 3, _NOTIFY, _ALLOW)
-    if call.name == "fcntl":
-        return _test_argument(0, _JUMP_IF_AT_LEAST, FIRST_DESCRIPTOR, _NOTIFY, _ALLOW)
-    if call.name == "mmap":
-        return _test_argument(3, _JUMP_IF_ANY_BIT, _MAP_SHARED, _NOTIFY, _ALLOW)
-    if call.name == "clone":
-        return _test_argument(0, _JUMP_IF_ANY_BIT, _CLONE_THREAD, _ALLOW, _NOTIFY)
-    if call.name == "sendmsg":  # the supervisor cannot respond before it has received the listener
-        return _test_argument(0, _JUMP_IF_EQUAL, channel, _ALLOW, _NOTIFY)
+    """Return BPF code that allows a call's frequent, harmless uses, and passes the others to the supervisor.
+
+    Args:
+        channel: The descriptor of the socket that is connected to the supervisor.
+    """
+    if call.name in ("open", "openat"):  # allow reading
+        flags_position = call.position + 1
+        return _test_argument(flags_position, _JUMP_IF_ANY_BIT, WRITE_FLAGS, if_true=_NOTIFY, if_false=_ALLOW)
+    if call.name in ("write", "writev"):  # allow the standard streams
+        return _test_argument(
+            0, _JUMP_IF_AT_LEAST, _FIRST_NONSTANDARD_DESCRIPTOR, if_true=_NOTIFY, if_false=_ALLOW
+        )
+    if call.name == "fcntl":  # allow real descriptors
+        return _test_argument(0, _JUMP_IF_AT_LEAST, FIRST_DESCRIPTOR, if_true=_NOTIFY, if_false=_ALLOW)
+    if call.name == "mmap":  # allow private mappings
+        return _test_argument(3, _JUMP_IF_ANY_BIT, _MAP_SHARED, if_true=_NOTIFY, if_false=_ALLOW)
+    if call.name == "clone":  # allow new threads
+        return _test_argument(0, _JUMP_IF_ANY_BIT, _CLONE_THREAD, if_true=_ALLOW, if_false=_NOTIFY)
+    if call.name == "sendmsg":  # allow sending the listener, without which the supervisor cannot respond
+        return _test_argument(0, _JUMP_IF_EQUAL, channel, if_true=_ALLOW, if_false=_NOTIFY)
     return [_NOTIFY]
 
 
-def _select_rule(ranges: list[tuple[int, list[_Instruction]]]) -> list[_Instruction]:
-    """Return a binary search for the range of a call's number. Each range has its start and its rule.
+def _select_rule(ranges: list[_Range]) -> list[_Instruction]:
+    """Return BPF code that finds the range of the loaded call number by binary search, and runs its rule.
 
     The kernel evaluates a new filter for every number, so a linear search would slow down each run.
     """
     if len(ranges) == 1:
-        return ranges[0][1]
+        return ranges[0].rule
     middle = len(ranges) // 2
-    lower = _select_rule(ranges[:middle])
-    return [(_JUMP_IF_AT_LEAST, len(lower), 0, ranges[middle][0]), *lower, *_select_rule(ranges[middle:])]
+    lower_half = _select_rule(ranges[:middle])
+    upper_half = _select_rule(ranges[middle:])
+    jump = _Instruction(_JUMP_IF_AT_LEAST, ranges[middle].first_number, skip_if_true=len(lower_half))
+    return [jump, *lower_half, *upper_half]
 
 
 def _compile_filter(machine: _Machine, channel: int) -> bytes:
+    """Return the seccomp filter as an array of ``struct sock_filter``. ``channel`` is as for ``_rule``."""
     rules = {number: _rule(call, channel) for number, call in call_numbers().items()}
     rules[_CLONE3] = [_FAIL_WITH_ENOSYS]  # a filter cannot read its flags; glibc then calls ``clone``
-    ranges: list[tuple[int, list[_Instruction]]] = []
-    for number in range(max(rules) + 2):
+
+    ranges: list[_Range] = []
+    first_higher_number = max(rules) + 1  # starts the last range, which allows all higher numbers
+    for number in range(first_higher_number + 1):
         rule = rules.get(number, [_ALLOW])
-        if not ranges or ranges[-1][1] != rule:
-            ranges.append((number, rule))
+        if not ranges or ranges[-1].rule != rule:
+            ranges.append(_Range(number, rule))
+
     program = [
-        (_LOAD, 0, 0, _ARCHITECTURE_OFFSET),
-        (_JUMP_IF_EQUAL, 1, 0, machine.audit_architecture),
+        # Allow the calls of another architecture, whose numbers differ.
+        _Instruction(_LOAD, _ARCHITECTURE_OFFSET),
+        _Instruction(_JUMP_IF_EQUAL, machine.audit_architecture, skip_if_true=1),
         _ALLOW,
-        (_LOAD, 0, 0, _NUMBER_OFFSET),
+        _Instruction(_LOAD, _NUMBER_OFFSET),
         *_select_rule(ranges),
     ]
-    return b"".join(struct.pack("HBBI", *instruction) for instruction in program)
+    return b"".join(
+        _INSTRUCTION_FORMAT.pack(step.code, step.skip_if_true, step.skip_if_false, step.value)
+        for step in program
+    )
 
 
 def _start_supervisor(channel: int, shared: int) -> None:
+    """Start the supervisor process, with access to this process's descriptors and memory.
+
+    Args:
+        channel: The descriptor of the supervisor's end of a socket pair.
+        shared: The descriptor of the file that holds the ``Shared`` structure.
+    """
     with ExitStack() as stack:
         process = os.open("/proc/self", os.O_RDONLY)
         stack.callback(os.close, process)
         memory = os.open("/proc/self/mem", os.O_RDONLY)
         stack.callback(os.close, memory)
         descriptors = (channel, process, memory, shared)
-        numbers = [*descriptors, ctypes.addressof(escape_guard.exempt_thread)]
+        arguments = [*descriptors, ctypes.addressof(escape_guard.exempt_thread)]
         if Kernel.is_disposable and threading.active_count() == 1:
-            _fork_supervisor(descriptors, numbers)
+            _fork_supervisor(descriptors, arguments)
             return
         Popen(
-            [sys.executable, "-I", "-S", supervisor.__file__, *map(str, numbers)],
+            [sys.executable, "-I", "-S", supervisor.__file__, *map(str, arguments)],
             stdin=DEVNULL,
             stdout=DEVNULL,
             stderr=DEVNULL,
@@ -156,7 +214,8 @@ def _fork_supervisor(descriptors: tuple[int, ...], arguments: list[int]) -> None
     if os.fork() != 0:
         return
     try:
-        first_to_close = 3
+        # In the child, close everything except the standard streams and ``descriptors``.
+        first_to_close = _FIRST_NONSTANDARD_DESCRIPTOR
         for kept in sorted(descriptors):
             os.closerange(first_to_close, kept)
             first_to_close = kept + 1
@@ -167,10 +226,15 @@ def _fork_supervisor(descriptors: tuple[int, ...], arguments: list[int]) -> None
 
 
 class _Connection:
-    """Starts a supervisor, which ends with this process. Raises ``OSError`` if that fails."""
+    """The connection to a supervisor process, which ends with this process.
+
+    Creating it starts the supervisor, and raises ``OSError`` if that fails.
+    """
 
     def __init__(self, machine: _Machine) -> None:
+        #: The constants of this CPU architecture.
         self._machine = machine
+        #: For ``prctl`` and ``syscall``, which Python lacks.
         self._libc = ctypes.CDLL(None)
         #: How many runs have installed a filter.
         self.runs = 0
@@ -178,20 +242,27 @@ class _Connection:
         with closing(channel):
             with closing(other_end), TemporaryFile() as file:
                 file.truncate(ctypes.sizeof(Shared))
+                #: The memory that both processes read and write.
                 self.shared = Shared.from_buffer(mmap.mmap(file.fileno(), ctypes.sizeof(Shared)))
                 _start_supervisor(other_end.fileno(), file.fileno())
             channel.settimeout(_START_SECONDS)
-            if not channel.recv(16):
+            greeting = channel.recv(16)
+            if not greeting:
                 raise ConnectionError("the supervisor has exited")
             channel.settimeout(None)
-            # A socket object would warn at exit that it is still open.
+            #: This end of the channel. A socket object would warn at exit that it is still open.
             self._descriptor = channel.detach()
+        #: Distinguishes the channel from a file that gets its number after a test has closed it.
         self._identity = os.fstat(self._descriptor)
+        #: Reports an event once the supervisor has exited, because it sends nothing after its greeting.
         self._hangup = select.poll()
         self._hangup.register(self._descriptor, select.POLLIN)
         code = _compile_filter(machine, self._descriptor)
+        #: The filter's instructions, to which ``_program`` points.
         self._code = ctypes.create_string_buffer(code)
-        self._program = struct.pack("HP", len(code) // 8, ctypes.addressof(self._code))
+        instruction_count = len(code) // _INSTRUCTION_FORMAT.size
+        #: The filter as a ``struct sock_fprog``.
+        self._program = struct.pack("HP", instruction_count, ctypes.addressof(self._code))
 
     def is_alive(self) -> bool:
         """Return whether the supervisor still runs, and the test has not closed its descriptor."""
@@ -202,7 +273,12 @@ class _Connection:
         return is_open and not self._hangup.poll(0)
 
     def confine_this_thread(self) -> bool:
-        """Install the filter. Return False if the kernel rejects it, as it does in some containers."""
+        """Install the filter in the calling thread, and send its listener to the supervisor.
+
+        Returns:
+            False if the kernel rejects the filter, as it does in some containers.
+        """
+        # Without this setting, only a privileged process may install a filter.
         self._libc.prctl(*map(ctypes.c_long, (_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)))
         arguments = map(ctypes.c_long, (self._machine.seccomp, _SET_MODE_FILTER, _FILTER_FLAGS))
         listener = self._libc.syscall(*arguments, self._program)
@@ -214,17 +290,24 @@ class _Connection:
             rights = (_socket.SOL_SOCKET, _socket.SCM_RIGHTS, struct.pack("i", listener))
             channel.sendmsg([str(self.runs).encode()], [rights])
         finally:
-            channel.detach()
+            channel.detach()  # the descriptor stays open for later runs
             os.close(listener)
         return True
 
 
 @cache
 def _connect(pid: int) -> _Connection | None:
-    """Return the supervisor of the process, or None if the system has none. A fork needs its own."""
-    if sys.platform != "linux" or sys.maxsize < 2**32 or os.uname().machine not in _MACHINES:
+    """Start a supervisor for this process, and return the connection. Return None if the system has none.
+
+    Args:
+        pid: The ID of this process. It is the key of the cache, so that a forked child gets its own.
+    """
+    is_64_bit = sys.maxsize >= 2**32
+    if sys.platform != "linux" or not is_64_bit or os.uname().machine not in _MACHINES:
         return None
-    if tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) < _LINUX_MIN:
+    release_numbers = re.findall(r"\d+", os.uname().release)
+    linux_version = tuple(int(number) for number in release_numbers[:2])
+    if linux_version < _LINUX_MIN:
         return None
     with suppress(OSError, TimeoutExpired):
         if os.readlink("/proc/self") == str(pid):  # otherwise /proc has other thread IDs
@@ -243,7 +326,10 @@ def supervisor_connection() -> _Connection | None:
 
 
 class Barrier:
-    """The barrier of one run. Create it before anything is simulated."""
+    """Blocks the system calls of one run that would change something real, and reports them as escapes.
+
+    Create it before anything is simulated.
+    """
 
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
@@ -266,13 +352,16 @@ class Barrier:
             return
         shared = self._connection.shared
         shared.allowed = b""
-        shared.reported = shared.seen = 0
+        shared.reported = 0
+        shared.seen = 0
+        # Other threads wake Trio's loop through a real socket.
         loop: Any = current_run_loop()
-        self.allow(f"socket:[{_real_fstat(loop.entry_queue.wakeup.write_sock.fileno()).st_ino}]")
+        wakeup_descriptor = loop.entry_queue.wakeup.write_sock.fileno()
+        self.allow(f"socket:[{_real_fstat(wakeup_descriptor).st_ino}]")
         for handler in logging.root.handlers:
             if isinstance(handler, logging.FileHandler) and type(handler).__module__.startswith("_pytest."):
                 self.allow(os.path.realpath(handler.baseFilename))  # from --log-file
-        shared.run = self._connection.runs
+        shared.run = self._connection.runs  # the supervisor blocks calls while this is not 0
         self._is_closed = True
         try:
             yield
@@ -316,7 +405,12 @@ class Barrier:
 
 
 def _caller(native_id: int, is_waiting: bool) -> str:
-    """Describe the line of a thread. If its C code holds the GIL, the thread has continued by now."""
+    """Return the place in the code from which a thread has made a blocked system call, for a message.
+
+    Args:
+        is_waiting: The thread is still in the call. If its C code held the GIL, it has continued by now,
+            and its current line is only near the call.
+    """
     for ident, frame in sys._current_frames().items():
         thread = threading._active.get(ident)  # type: ignore[attr-defined]
         if thread is not None and thread.native_id == native_id:
@@ -329,6 +423,7 @@ def _caller(native_id: int, is_waiting: bool) -> str:
 
 
 def _reason(call: str, subject: str) -> str:
+    """Return the part of the error message that explains why a call was blocked, and what to do instead."""
     if subject == SIMULATED:
         return "C code cannot use a simulated file or socket; pass it an io.BytesIO, or bytes"
     if call in _NEW_PROCESS:

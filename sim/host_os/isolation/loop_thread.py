@@ -34,6 +34,8 @@ T = TypeVar("T")
 _POLL_SECONDS: Final = 0.02
 #: After an exception in the waiting thread, the real seconds between two attempts to end the run.
 _GRACE_SECONDS: Final = 1.0
+#: The real seconds for which an interrupted run may unwind.
+_UNWIND_SECONDS: Final = 5.0
 
 
 class _Interrupted(BaseException):
@@ -59,9 +61,10 @@ def context_for_thread() -> Callable[[], AbstractContextManager[object]]:
 
 
 def _use_batch_scheduling() -> None:
-    """Keep this thread, and those that it starts, from preempting the thread that wakes them; see sched(7).
+    """Keep this thread, and those that it starts, from preempting the thread that wakes them.
 
-    A thread that passes the turn still holds the GIL, so its successor could only go back to sleep.
+    A thread that wakes the next one still holds the GIL, so that one could only go back to sleep. The policy
+    SCHED_BATCH avoids these useless context switches; see sched(7).
     """
     if sys.platform == "linux":
         with suppress(OSError):  # a sandbox may forbid it
@@ -74,11 +77,13 @@ class LoopThread:
 
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
+        #: Confines the thread, and those that it starts.
         self.barrier = Barrier(kernel)
         #: The waiting thread advances this iterator, which yields the real seconds until its next step.
         self.checks: Iterator[float] = iter(())
         #: Released when the thread has its result.
         self._finished = allocate_lock()
+        #: The outcome of the function; None while it runs.
         self._result: outcome.Outcome[Any] | None = None
         #: The thread is stuck in a real wait, and the caller should return without it.
         self._is_abandoned = False
@@ -103,7 +108,7 @@ class LoopThread:
         finally:
             if self._result is not None:
                 thread.join()
-            elif thread.ident is not None:
+            elif thread.ident is not None:  # it has started, and is stuck
                 freeze_thread(thread.ident)
                 self._kernel.sim.engine.clean_up_for_stuck_loop()
             self.barrier.finish()
@@ -119,6 +124,8 @@ class LoopThread:
         self._is_abandoned = True
 
     def _main(self, function: Callable[[], object], is_daemon: bool) -> None:
+        """Run in the new thread: install the barrier, call ``function``, and store its outcome."""
+
         def confined() -> object:
             _use_batch_scheduling()
             self.barrier.confine_this_thread()
@@ -131,12 +138,15 @@ class LoopThread:
         self._finished.release()
 
     def _wait(self, seconds: float) -> bool:
-        """Return whether the thread has finished within that many real seconds."""
+        """Wait at most ``seconds`` of real time for the thread, and return whether it has finished.
+
+        Meanwhile, run the watchdog's checks, and record the calls that the barrier blocks.
+        """
         deadline = monotonic() + seconds
         next_check = 0.0
         while self._result is None and not self._is_abandoned and monotonic() < deadline:
             if monotonic() >= next_check:
-                next_check = monotonic() + next(self.checks, inf)
+                next_check = monotonic() + next(self.checks, inf)  # advancing the iterator performs a check
             self._finished.acquire(timeout=_POLL_SECONDS)
             self.barrier.record_escapes()
         return self._result is not None
@@ -152,4 +162,4 @@ class LoopThread:
             raise_in_thread(thread.ident or 0, _Interrupted)
         else:
             running.freeze()
-        self._wait(5 * _GRACE_SECONDS)
+        self._wait(_UNWIND_SECONDS)

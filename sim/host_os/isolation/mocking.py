@@ -29,8 +29,8 @@ _STANDARD_LIBRARY: Final = (sysconfig.get_path("stdlib"), "<frozen ")
 class _Change(NamedTuple):
     """One call of a ``MonkeyPatch``, or one started patch of ``mock``."""
 
-    tool: object
-    undo: Callable[[], object]
+    tool: object  # the ``MonkeyPatch`` or the patch
+    undo: Callable[[], object]  # reverts this change
     ends_with_process: bool = False  # so the end of the run has nothing to undo
 
 
@@ -43,27 +43,37 @@ def _changes() -> _Changes:
 
 
 def is_test_double(value: object, owner: str) -> bool:
-    """Return whether an attribute of the package ``owner`` is a mock, or a function from the user's code."""
+    """Return whether a test has put ``value`` in place of a function of the top-level package ``owner``.
+
+    That is assumed for a mock, a ``partial``, and a function that is defined in the user's own code.
+    """
     if isinstance(value, partial):
         return True
-    value = getattr(value, "__func__", value)
+    value = getattr(value, "__func__", value)  # unwrap a method
     if not isinstance(value, FunctionType):
-        return isinstance(value, mock.NonCallableMock)
+        return isinstance(value, mock.NonCallableMock)  # the base class of all mocks
     file = value.__code__.co_filename
     package = str(value.__globals__.get("__name__")).partition(".")[0]
     if package in ("tercet", owner) or "site-packages" in file or "dist-packages" in file:
         return False
-    return not (package in sys.stdlib_module_names and file.startswith(_STANDARD_LIBRARY))
+    is_standard_library = package in sys.stdlib_module_names and file.startswith(_STANDARD_LIBRARY)
+    return not is_standard_library
 
 
 def recorded(method: str) -> Callable[..., None]:
-    """Return the stand-in for a method of ``MonkeyPatch``. It lets a new instance make the change."""
+    """Return the stand-in for a method of ``MonkeyPatch``, which records the change for the end of the run.
+
+    A new ``MonkeyPatch`` makes each change. So the test's own one never holds a stand-in as an old value,
+    and the run can undo its changes without those from before the run.
+    """
 
     def stand_in(monkeypatch: Any, /, *args: Any, **options: Any) -> None:
-        kind = sys.modules["_pytest.monkeypatch"].MonkeyPatch
-        single = kind()
-        _changes().append(_Change(monkeypatch, partial(kind.undo.__wrapped__, single)))
-        getattr(kind, method).__wrapped__(single, *args, **options)
+        monkeypatch_class = sys.modules["_pytest.monkeypatch"].MonkeyPatch
+        real_method = getattr(monkeypatch_class, method).__wrapped__
+        real_undo = monkeypatch_class.undo.__wrapped__
+        single_use = monkeypatch_class()
+        _changes().append(_Change(monkeypatch, partial(real_undo, single_use)))
+        real_method(single_use, *args, **options)
 
     return stand_in
 
@@ -85,8 +95,12 @@ def undo(monkeypatch: object) -> None:
 
 
 def start_patch(patch: Any) -> Any:
-    """Stand in for ``start`` of ``mock.patch`` and ``mock.patch.dict``. A second ``stop`` does nothing."""
-    result = type(patch).start.__wrapped__(patch)
+    """Stand in for ``start`` of ``mock.patch`` and ``mock.patch.dict``. The end of the run stops the patch.
+
+    The test may stop it too, because a second ``stop`` does nothing.
+    """
+    real_start = type(patch).start.__wrapped__
+    result = real_start(patch)
     _changes().append(_Change(patch, patch.stop))
     return result
 

@@ -8,7 +8,6 @@ unless it has a stand-in or is listed here. That includes the functions that lat
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from contextlib import suppress
 from importlib import import_module
 from types import BuiltinFunctionType
 from typing import Final
@@ -41,9 +40,15 @@ _ALLOWED: Final = {
 
 def unlisted_calls(simulated: Collection[str]) -> Iterator[str]:
     """Yield the qualified names of the system calls that are neither ``simulated`` nor allowed."""
-    for module, allowed in _ALLOWED.items():
-        with suppress(ImportError):  # the platform lacks it
-            for name, value in vars(import_module(module)).items():
-                is_call = isinstance(value, BuiltinFunctionType) and not name.startswith("_")
-                if is_call and name not in allowed.split() and f"{module}.{name}" not in simulated:
-                    yield f"{module}.{name}"
+    for module_name, allowed in _ALLOWED.items():
+        try:
+            module = import_module(module_name)
+        except ImportError:  # the platform lacks it
+            continue
+        allowed_names = allowed.split()
+        for name, value in vars(module).items():
+            if not isinstance(value, BuiltinFunctionType) or name.startswith("_"):
+                continue
+            qualified_name = f"{module_name}.{name}"
+            if name not in allowed_names and qualified_name not in simulated:
+                yield qualified_name

@@ -17,14 +17,16 @@ from typing import Any, Final, NamedTuple
 
 from ..process.hashes import can_number
 
-__all__ = ["Reference", "References"]
+__all__ = ["Reference", "References", "SearchResult"]
 
 #: Modules that need the real functions, because they run the simulation or the test.
 _SKIPPED: Final = (
     "tercet.sim.", "importlib._bootstrap", "_frozen_importlib", "zipimport", "time_machine", "coverage",
     "_pytest", "execnet", "hypothesis.", "trio._core",
 )  # fmt: skip
-_HEAP_TYPE, _IMMUTABLE_TYPE = 1 << 9, 1 << 8
+# Bits of ``type.__flags__``
+_IMMUTABLE_TYPE: Final = 1 << 8
+_HEAP_TYPE: Final = 1 << 9
 
 
 class Reference(NamedTuple):
@@ -34,7 +36,16 @@ class Reference(NamedTuple):
     name: str
 
 
+class SearchResult(NamedTuple):
+    """The result of searching all loaded modules."""
+
+    references: list[Reference]
+    classes: list[type]  # those whose instances should get deterministic hashes; see ``hashes``
+
+
 class _Findings(NamedTuple):
+    """The result of searching one module."""
+
     module: ModuleType
     size: int  # of its namespace, which grows while the module is being executed
     references: list[Reference]
@@ -42,83 +53,120 @@ class _Findings(NamedTuple):
 
 
 def _is_protocol(kind: type, package: str) -> bool:
-    """Servers keep these in sets. Numbering all classes of all libraries would slow down every run."""
+    """Return whether a library's class is an asyncio protocol, other than those of asyncio itself.
+
+    Servers keep their protocols in sets, so these need deterministic hashes. Giving such hashes to all
+    classes of all libraries would slow down every run.
+    """
     return package != "asyncio" and issubclass(kind, asyncio.BaseProtocol)
 
 
+def _is_mutable_class(value: Any) -> bool:
+    """Return whether ``value`` is a class whose attributes can be replaced, unlike a built-in type."""
+    if not issubclass(type(value), type):  # ``isinstance`` could make a lazy object load
+        return False
+    return bool(value.__flags__ & _HEAP_TYPE) and not value.__flags__ & _IMMUTABLE_TYPE
+
+
 class References:
-    """Searches each module once, for objects whose ``id`` is a key of ``wanted``."""
+    """Finds the references to a set of objects in all loaded modules. It searches each module only once.
+
+    Args:
+        wanted: The objects, by their ``id``.
+    """
 
     def __init__(self, wanted: Mapping[int, object]) -> None:
         self._wanted = wanted
-        self._found: dict[str, _Findings] = {}
+        self._findings: dict[str, _Findings] = {}  # by the name of the module
         # The input and the result of the last search. Most runs import nothing, and need no new search.
-        self._modules: list[object] = []
-        self._namespaces: list[dict[str, Any]] = []
-        self._sizes: list[int] = []
-        self._result: tuple[list[Reference], list[type]] = [], []
+        self._modules: list[object] = []  # the values of ``sys.modules``
+        self._namespaces: list[dict[str, Any]] = []  # of those modules
+        self._sizes: list[int] = []  # of those namespaces
+        self._result = SearchResult([], [])
 
-    def search(self) -> tuple[list[Reference], list[type]]:
+    def search(self) -> SearchResult:
         """Return the references in all loaded modules, and the classes that ``hashes`` should number."""
         modules: list[object] = list(sys.modules.values())
-        is_same = len(modules) == len(self._modules) and all(map(operator.is_, modules, self._modules))
-        if not is_same or list(map(len, self._namespaces)) != self._sizes:
+        if not self._is_unchanged(modules):
             self._modules = modules
             self._namespaces = [vars(module) for module in modules if type(module) is ModuleType]
-            self._sizes, self._result = list(map(len, self._namespaces)), self._search_all()
+            sizes = list(map(len, self._namespaces))
+            self._result = self._search_all()
+            self._sizes = sizes
         return self._result
 
-    def _search_all(self) -> tuple[list[Reference], list[type]]:
-        references: list[Reference] = []
-        classes: list[type] = []
+    def _is_unchanged(self, modules: list[object]) -> bool:
+        """Return whether the last search saw the same modules, each with the same number of globals."""
+        if len(modules) != len(self._modules):
+            return False
+        if not all(map(operator.is_, modules, self._modules)):
+            return False
+        return list(map(len, self._namespaces)) == self._sizes
+
+    def _search_all(self) -> SearchResult:
+        """Search the modules that are new or have grown, and combine the findings of all modules."""
+        result = SearchResult([], [])
         for name, module in sys.modules.copy().items():
             if type(module) is not ModuleType:  # attribute access could make a lazy module load
                 continue
-            found = self._found.get(name)
-            if found is None or found.module is not module or found.size != len(module.__dict__):
-                found = self._found[name] = self._search_module(name, module)
-            references += found.references
-            classes += found.classes
-        return references, classes
+            findings = self._findings.get(name)
+            if findings is None or findings.module is not module or findings.size != len(module.__dict__):
+                findings = self._search_module(name, module)
+                self._findings[name] = findings
+            result.references.extend(findings.references)
+            result.classes.extend(findings.classes)
+        return result
 
     def _search_module(self, name: str, module: ModuleType) -> _Findings:
+        """Search the globals of a module that is written in Python, and the classes that it defines."""
         namespace = dict(vars(module))
-        found, file = _Findings(module, len(namespace), [], []), namespace.get("__file__") or ""
-        if name.startswith(_SKIPPED) or not (file.endswith(".py") or name == "__main__"):
-            return found
+        findings = _Findings(module, len(namespace), references=[], classes=[])
+        file = namespace.get("__file__") or ""
+        is_python = file.endswith(".py") or name == "__main__"
+        if name.startswith(_SKIPPED) or not is_python:
+            return findings
+
         package = name.partition(".")[0]
         is_library = package in sys.stdlib_module_names or package == "tercet" or "site-packages" in file
-        found.references.extend(self._search_namespace(module, name))
+        findings.references.extend(self._search_namespace(module, name))
         for value in namespace.values():
-            if (
-                issubclass(type(value), type)
-                and value.__flags__ & (_HEAP_TYPE | _IMMUTABLE_TYPE) == _HEAP_TYPE
-            ):
-                if vars(value).get("__module__") == name:
-                    found.references.extend(self._search_namespace(value, name))
-                    if (not is_library or _is_protocol(value, package)) and can_number(value):
-                        found.classes.append(value)
-        return found
+            if not _is_mutable_class(value) or vars(value).get("__module__") != name:
+                continue
+            findings.references.extend(self._search_namespace(value, name))
+            may_be_in_sets = not is_library or _is_protocol(value, package)
+            if may_be_in_sets and can_number(value):
+                findings.classes.append(value)
+        return findings
 
     def _search_namespace(self, owner: Any, module: str) -> Iterator[Reference]:
+        """Yield the references in a module or class, and in the functions and nested classes that it defines.
+
+        Args:
+            module: The name of the module that is or defines ``owner``.
+        """
         wanted = self._wanted
         for name, value in list(vars(owner).items()):
             if type(value) is staticmethod and id(value) not in wanted:
                 value = value.__func__
             if id(value) in wanted:
                 yield Reference(owner, name)
-            elif (
-                isinstance(owner, type)
-                and type(value) is type
-                and value.__qualname__ == f"{owner.__qualname__}.{name}"
-            ):
-                yield from self._search_namespace(value, module)  # a nested class
+            elif isinstance(owner, type) and type(value) is type:
+                is_nested_class = value.__qualname__ == f"{owner.__qualname__}.{name}"
+                if is_nested_class:
+                    yield from self._search_namespace(value, module)
             elif type(value) is FunctionType and value.__module__ == module:
-                if any(id(default) in wanted for default in value.__defaults__ or ()):
-                    yield Reference(value, "__defaults__")
-                if any(id(default) in wanted for default in (value.__kwdefaults__ or {}).values()):
-                    yield Reference(value, "__kwdefaults__")
-                for cell in value.__closure__ or ():  # such as the ``default_factory`` of a dataclass
-                    with suppress(ValueError):  # the cell is empty
-                        if id(cell.cell_contents) in wanted:
-                            yield Reference(cell, "cell_contents")
+                yield from self._search_function(value)
+
+    def _search_function(self, function: FunctionType) -> Iterator[Reference]:
+        """Yield the references in the default arguments and the closure of a function."""
+        wanted = self._wanted
+        defaults = function.__defaults__ or ()
+        if any(id(default) in wanted for default in defaults):
+            yield Reference(function, "__defaults__")
+        keyword_defaults = function.__kwdefaults__ or {}
+        if any(id(default) in wanted for default in keyword_defaults.values()):
+            yield Reference(function, "__kwdefaults__")
+        for cell in function.__closure__ or ():  # such as the ``default_factory`` of a dataclass
+            with suppress(ValueError):  # the cell is empty
+                if id(cell.cell_contents) in wanted:
+                    yield Reference(cell, "cell_contents")

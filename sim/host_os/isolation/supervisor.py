@@ -135,6 +135,9 @@ _AF_UNIX: Final = 1
 _AF_NETLINK: Final = 16
 _O_TMPFILE: Final = 0o20000000
 _PATH_BYTES_MAX: Final = 4096
+_SOCKADDR_IN_BYTES: Final = 8  # up to the end of its IPv4 address
+_SOCKADDR_IN6_BYTES: Final = 24  # up to the end of its IPv6 address
+_RUN_NUMBER_BYTES_MAX: Final = 32  # as decimal text
 #: RTM_GETLINK and RTM_GETADDR, with which glibc lists the network interfaces.
 _NETLINK_QUERIES: Final = (18, 22)
 #: Writing to these changes no data. glibc implements each ``multiprocessing.Lock`` as a file in /dev/shm.
@@ -146,9 +149,12 @@ _HARMLESS_PATHS: Final = (
 _NAME_SERVICES: Final = ("/var/run/nscd/", "/run/nscd/", "/run/systemd/userdb/", "/var/lib/sss/pipes/")
 #: How long a blocked thread waits for the test's process to read its stack. That fails if it holds the GIL.
 _STACK_WAIT_SECONDS: Final = 0.1
+_STACK_POLL_SECONDS: Final = 0.002
 
 
 class _Report(ctypes.Structure):
+    """A blocked system call, in the memory that the supervisor shares with the test's process."""
+
     _fields_ = (
         ("thread", ctypes.c_int),  # the native ID of the caller
         ("is_waiting", ctypes.c_bool),  # the caller is still in the call
@@ -172,16 +178,25 @@ class Shared(ctypes.Structure):
 def call_numbers() -> dict[int, Call]:
     """Return ``CALLS`` by their numbers on this machine, which must be x86-64 or AArch64."""
     machine = os.uname().machine
-    return {getattr(call, machine): call for call in CALLS if getattr(call, machine) is not None}
+    calls = {}
+    for call in CALLS:
+        number = getattr(call, machine)  # the fields are named after the architectures
+        if number is not None:
+            calls[number] = call
+    return calls
 
 
 class _Supervisor:
-    """Serves one process.
+    """Allows or blocks the filtered system calls of one test process.
+
+    Each run installs a seccomp filter, and sends its *listener*: the descriptor on which Linux delivers that
+    filter's calls.
 
     Args:
-        channel: Delivers the listener of each run's filter.
+        channel: A socket that delivers the listener of each run's filter.
         process: A descriptor of the process's directory in /proc.
         memory: A descriptor of its memory. The process has opened it, so no permission to trace is needed.
+        shared: A descriptor of the file that holds the ``Shared`` structure.
         exemption: The address of ``escape_guard.exempt_thread``.
     """
 
@@ -191,7 +206,7 @@ class _Supervisor:
         self._memory = memory
         self._exemption = exemption
         self._shared = Shared.from_buffer(mmap.mmap(shared, ctypes.sizeof(Shared)))
-        self._calls = call_numbers()
+        self._calls = call_numbers()  # by the number of the system call
         #: By listener, the calls that were blocked, with their subjects.
         self._blocked: dict[int, set[tuple[str, str]]] = {}
         #: By listener, the number of the run that has installed the filter.
@@ -200,7 +215,7 @@ class _Supervisor:
         self._own_files: set[str] = set()
 
     def serve(self) -> None:
-        """Return when the process has ended, and no thread with a filter is left."""
+        """Respond to system calls until the process has ended, and no thread with a filter is left."""
         self._exempt_thread()  # fails if this system does not let us read the memory
         self._channel.send(b"ready")
         poller = select.poll()
@@ -212,23 +227,27 @@ class _Supervisor:
                 elif events & select.POLLIN:
                     with suppress(FileNotFoundError, InterruptedError):  # a signal has interrupted the call
                         self._respond(descriptor)
-                else:
+                else:  # the last thread with this filter has ended
                     poller.unregister(descriptor)
                     os.close(descriptor)
-                    del self._blocked[descriptor], self._runs[descriptor]
+                    del self._blocked[descriptor]
+                    del self._runs[descriptor]
 
     def _add_listener(self, poller: select.poll) -> None:
-        run, listeners, _, _ = socket.recv_fds(self._channel, 32, 1)
-        if not listeners:
+        """Receive the number and the listener of a new run. Close the channel if the process has ended."""
+        run, descriptors, _, _ = socket.recv_fds(self._channel, _RUN_NUMBER_BYTES_MAX, maxfds=1)
+        if not descriptors:
             poller.unregister(self._channel)
             self._channel.close()
             return
-        poller.register(listeners[0], select.POLLIN)
-        self._blocked[listeners[0]] = set()
-        self._runs[listeners[0]] = int(run)
+        listener = descriptors[0]
+        poller.register(listener, select.POLLIN)
+        self._blocked[listener] = set()
+        self._runs[listener] = int(run)
         self._own_files.clear()
 
     def _respond(self, listener: int) -> None:
+        """Receive one system call from a listener, and make Linux perform it or fail it."""
         import fcntl  # not on Windows
 
         notification = bytearray(_NOTIFICATION.size)
@@ -239,28 +258,39 @@ class _Supervisor:
             error = self._decide(listener, thread, call, args)
         except (OSError, OverflowError, struct.error):  # an argument points to unmapped memory
             error = errno.EFAULT
-        response = _RESPONSE.pack(cookie, 0, -error, 0 if error else _CONTINUE)
-        if error == errno.EPERM and call.name == "write" and self._shared.run == self._runs[listener]:
+        # A response has the cookie, the call's result, its negated errno, and flags.
+        if not error:
+            response = _RESPONSE.pack(cookie, 0, 0, _CONTINUE)
+        elif error == errno.EPERM and call.name == "write" and self._shared.run == self._runs[listener]:
             # After an error, a buffered file such as that of a log handler would keep the data, and write it
             # after the run. So the call appears to succeed. Its report still fails the test.
-            response = _RESPONSE.pack(cookie, args[2], 0, 0)
+            size = args[2]
+            response = _RESPONSE.pack(cookie, size, 0, 0)
+        else:
+            response = _RESPONSE.pack(cookie, 0, -error, 0)
         fcntl.ioctl(listener, _SEND, response)
 
     def _decide(self, listener: int, thread: int, call: Call, args: list[int]) -> int:
-        """Return the errno with which a call fails, or 0 if it may proceed."""
-        run = self._shared.run
+        """Return the errno with which a call fails, or 0 if it may proceed. Report a newly blocked call.
+
+        Args:
+            listener: Identifies the filter, and so the run that has started the thread.
+            thread: The native ID of the calling thread.
+            args: The call's six argument registers.
+        """
+        run = self._shared.run  # 0 between runs
         blocked = self._blocked[listener]
         if not run and not blocked:
             return 0
         if not os.access(f"task/{thread}", os.F_OK, dir_fd=self._process):
             return 0  # a child process, which a thread has started after its run
         subject = self._subject(call, args)
-        if thread == self._exempt_thread():
+        if thread == self._exempt_thread():  # the simulator itself makes the call
             if call.name in ("open", "openat"):
                 self._own_files.add(os.path.realpath(subject))
             return 0
         if run != self._runs[listener] and (call.name, subject) in blocked:
-            return errno.EPERM  # a background thread retries what its program has requested
+            return errno.EPERM  # a background thread of an earlier run retries a call that was blocked then
         if not run or self._is_harmless(call, args, subject):
             return 0
         if call.name == "io_uring_setup":  # libraries then use ordinary calls
@@ -273,39 +303,47 @@ class _Supervisor:
         return errno.EPERM
 
     def _report(self, thread: int, call: Call, subject: str) -> None:
+        """Write a blocked call to the shared memory, and wait briefly so that its stack can be read."""
         shared = self._shared
         if shared.reported >= len(shared.reports):
             return
         report = shared.reports[shared.reported]
         report.thread = thread
         report.call = call.name.encode()
-        report.subject = os.fsencode(subject)[: _Report.subject.size - 1]
+        report.subject = os.fsencode(subject)[: _Report.subject.size - 1]  # leave room for the null byte
         report.is_waiting = True
         shared.reported += 1
         deadline = time.monotonic() + _STACK_WAIT_SECONDS
         while shared.seen < shared.reported and time.monotonic() < deadline:
-            time.sleep(0.002)
+            time.sleep(_STACK_POLL_SECONDS)
         report.is_waiting = False
 
     # -- which calls are harmless -----------------------------------------------------------------
 
     def _is_harmless(self, call: Call, args: list[int], subject: str) -> bool:
+        """Return whether a call changes nothing that outlasts the run, or the run has allowed its subject."""
         allowed = os.fsdecode(self._shared.allowed).splitlines()
         if subject.startswith((*_HARMLESS_PATHS, *allowed)):
             return True
         if subject == SIMULATED:
             return False
-        if call.name in ("open", "openat"):
-            return bool(args[call.position + 1] & _O_TMPFILE)
+        if call.name in ("open", "openat"):  # the filter passes these on only if they open for writing
+            flags = args[call.position + 1]
+            return bool(flags & _O_TMPFILE)
         if call.name == "openat2":
-            (flags,) = struct.unpack("Q", self._read(args[2], 8))
+            (flags,) = struct.unpack("Q", self._read(args[2], 8))  # the first field of ``struct open_how``
             return not flags & WRITE_FLAGS
-        if call.name == "mmap" and not args[2] & mmap.PROT_WRITE:
-            return True
+        if call.name == "mmap":
+            protection = args[2]
+            if not protection & mmap.PROT_WRITE:
+                return True
         if call.name == "kill":
-            return args[1] == 0 or os.access(f"task/{subject}", os.F_OK, dir_fd=self._process)
+            signal_number = args[1]
+            if signal_number == 0:  # it only checks that the target exists
+                return True
+            return os.access(f"task/{subject}", os.F_OK, dir_fd=self._process)  # the process signals itself
         if subject == "netlink" and call.name == "sendto":
-            (request,) = struct.unpack("4xH", self._read(args[1], 6))
+            (request,) = struct.unpack("4xH", self._read(args[1], 6))  # the type in ``struct nlmsghdr``
             return request in _NETLINK_QUERIES
         if subject == "netlink":
             return True
@@ -330,9 +368,11 @@ class _Supervisor:
     # -- reading the arguments --------------------------------------------------------------------
 
     def _read(self, address: int, size: int) -> bytes:
+        """Read from the memory of the test's process."""
         return os.pread(self._memory, size, address)
 
     def _exempt_thread(self) -> int:
+        """Return the native ID of the thread that is in ``escape_guard.harness``, and so unrestricted."""
         return int.from_bytes(self._read(self._exemption, 4), sys.byteorder)
 
     def _subject(self, call: Call, args: list[int]) -> str:
@@ -340,7 +380,9 @@ class _Supervisor:
         argument = args[call.position]
         if call.subject == "path":
             directory = _AT_FDCWD if call.directory is None else _as_int(args[call.directory])
-            path = self._read(argument, _PATH_BYTES_MAX).partition(b"\0")[0] if argument else b""
+            path = b""
+            if argument:  # a null pointer means the directory's descriptor itself
+                path = _c_string(self._read(argument, _PATH_BYTES_MAX))
             return os.path.normpath(os.path.join(self._name_of(directory), os.fsdecode(path)))
         if call.subject == "descriptor":
             return self._name_of(_as_int(argument))
@@ -357,28 +399,41 @@ class _Supervisor:
         """Return a descriptor's path, or a name such as "socket:[1234]"."""
         if descriptor >= _FIRST_SIMULATED:
             return SIMULATED
+        link = "cwd" if descriptor == _AT_FDCWD else f"fd/{descriptor}"
         try:
-            return os.readlink("cwd" if descriptor == _AT_FDCWD else f"fd/{descriptor}", dir_fd=self._process)
+            return os.readlink(link, dir_fd=self._process)
         except FileNotFoundError:
             return f"descriptor {descriptor}"
 
 
 def _as_int(register: int) -> int:
+    """Return the signed C ``int`` in a 64-bit argument register."""
     return ctypes.c_int(register).value
 
 
+def _c_string(data: bytes) -> bytes:
+    """Return the bytes before the first null byte."""
+    return data.partition(b"\0")[0]
+
+
 def _format_address(address: bytes) -> str:
+    """Convert a ``struct sockaddr`` into text such as "10.0.0.1:80", "/run/app.sock" or "netlink"."""
     family = int.from_bytes(address[:2], sys.byteorder)
     port = int.from_bytes(address[2:4], "big")
-    if family == socket.AF_INET and len(address) >= 8:
-        return f"{socket.inet_ntop(family, address[4:8])}:{port}"
-    if family == socket.AF_INET6 and len(address) >= 24:
-        return f"[{socket.inet_ntop(family, address[8:24])}]:{port}"
-    if family == _AF_UNIX and address[2:3] == b"\0":
-        return "@" + os.fsdecode(address[3:].partition(b"\0")[0])
+    if family == socket.AF_INET and len(address) >= _SOCKADDR_IN_BYTES:
+        ip = socket.inet_ntop(family, address[4:_SOCKADDR_IN_BYTES])
+        return f"{ip}:{port}"
+    if family == socket.AF_INET6 and len(address) >= _SOCKADDR_IN6_BYTES:
+        ip = socket.inet_ntop(family, address[8:_SOCKADDR_IN6_BYTES])
+        return f"[{ip}]:{port}"
     if family == _AF_UNIX:
-        return os.fsdecode(address[2:].partition(b"\0")[0])
-    return "netlink" if family == _AF_NETLINK else f"address family {family}"
+        path = address[2:]
+        if path.startswith(b"\0"):  # an abstract name
+            return "@" + os.fsdecode(_c_string(path[1:]))
+        return os.fsdecode(_c_string(path))
+    if family == _AF_NETLINK:
+        return "netlink"
+    return f"address family {family}"
 
 
 if __name__ == "__main__":

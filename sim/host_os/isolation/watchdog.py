@@ -12,8 +12,6 @@ import sys
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
-from itertools import takewhile
-from pathlib import PurePath
 from time import process_time, thread_time
 from types import FrameType
 from typing import Any, Final
@@ -22,6 +20,7 @@ from tercet.net.real.user_code import raise_in_thread
 
 from ...engine import escape_guard
 from ..kernel import HostThread, Kernel
+from ..preemption import locate
 from ..process.thread_locks import current_locks
 from .loop_thread import LoopThread
 
@@ -35,6 +34,9 @@ _CHECKS: Final = 10  # per ``BLOCKED_SECONDS``
 #: A process that uses less CPU time between two checks is blocked, and not just competing with others.
 _IDLE_SECONDS: Final = 0.003
 _SIMULATOR: Final = ("tercet.sim.", "trio.", "outcome.")
+#: The functions that start a Trio task and a thread. The frames from there outward are not the program's.
+_STACK_BOTTOMS: Final = ("unrolled_run", "_bootstrap_inner")
+_SHOWN_FRAMES_MAX: Final = 20
 _BLOCKED: Final = (
     "has been blocked outside the simulator for {:g} s. It may wait for a socket or pipe that was created"
     " before the run (create it inside the program), or in C code that does its own I/O"
@@ -65,125 +67,215 @@ class ProgramHung(BaseException):
 @contextmanager
 def watch(kernel: Kernel, loop: LoopThread) -> Iterator[None]:
     """Raise ``ProgramHung`` from the body, which runs the simulation, if that stops making progress."""
-    reports: list[str] = []
-    interrupted_at: object = None  # the progress of the run when a Trio task was last interrupted
-    engine, interval = kernel.sim.engine, BLOCKED_SECONDS / _CHECKS
-    preempted_at: set[str] = set()
-
-    def fail(*_: object) -> None:
-        raise ProgramHung
-
-    def interrupt(problem: str) -> None:
-        nonlocal interrupted_at
-        thread = kernel.thread
-        frame = sys._current_frames().get(engine.loop_thread if thread is None else thread.thread.ident or 0)
-        frames = list(traceback.walk_stack(frame)) if frame else []
-        if any(one.f_globals.get("__name__") == "bdb" for one, _ in frames):  # stopped in a debugger
-            return
-        who = "a Trio task" if thread is None else f"a thread on {thread.process.host.name}"
-        reports.append(f"{who} {problem}:\n{_format_stack(frames)}")
-        for other in list(kernel.threads.values()):  # each of them could hang in the same way
-            if len(reports) == 1 and other.preempted_at is not None:
-                preempted_at.add(other.preempted_at)
-            other.abandon()
-        engine.at(0, fail)
-        if thread is not None:
-            thread.freeze()
-        elif interrupted_at == (engine.progress, kernel.turns):  # a real wait does not see the exception
-            loop.abandon()
-        else:
-            interrupted_at = engine.progress, kernel.turns
-            raise_in_thread(engine.loop_thread, ProgramHung)
-
-    def check_periodically() -> Iterator[float]:
-        """Yield the real seconds until each check."""
-        progress: object = None
-        own_cpu = thread_time()
-        since, latest, idle_checks, reading_checks = 0.0, 0.0, 0, 0
-        # After a report, only ``finally`` blocks run, and those that hang get less patience.
-        while True:
-            yield interval / _CHECKS if reports else interval
-            cpu = process_time() - (thread_time() - own_cpu)  # without this thread's polling
-            previous, progress = progress, (engine.progress, kernel.turns)
-            idle_checks = idle_checks + 1 if cpu - latest < _IDLE_SECONDS else 0
-            latest = cpu
-            if progress != previous or not escape_guard.is_active():
-                since, idle_checks, reading_checks = cpu, 0, 0
-                continue
-            reading_checks = reading_checks + 1 if not idle_checks and _only_reads(kernel.thread) else 0
-            if reading_checks >= _READING_CHECKS:
-                interrupt(_ONLY_READING)
-                progress = None
-            elif idle_checks >= _CHECKS or cpu - since >= (CPU_SECONDS / _CHECKS if reports else CPU_SECONDS):
-                is_blocked = idle_checks >= _CHECKS
-                interrupt(_BLOCKED.format(BLOCKED_SECONDS) if is_blocked else _SPINNING.format(CPU_SECONDS))
-                progress = None
-
-    loop.checks = check_periodically()
+    watchdog = _Watchdog(kernel, loop)
+    loop.checks = watchdog.check_periodically()
     try:
         yield
     finally:
         loop.checks = iter(())
-        if reports:
-            error = ProgramHung(reports[0])
-            error.preempted_at = frozenset(preempted_at)
+        if watchdog.reports:
+            error = ProgramHung(watchdog.reports[0])
+            error.preempted_at = frozenset(watchdog.preempted_at)
             raise error from None
+
+
+def _raise_hung(*_: object) -> None:
+    """Fail the run. The engine calls this as an event."""
+    raise ProgramHung
+
+
+class _Watchdog:
+    """Detects that a run hangs, and interrupts it. Its methods run in the thread that waits for the run."""
+
+    def __init__(self, kernel: Kernel, loop: LoopThread) -> None:
+        self._kernel = kernel
+        self._loop = loop
+        #: The real seconds between two checks.
+        self._interval = BLOCKED_SECONDS / _CHECKS
+        #: A message with a stack for each hang. Those after the first come from ``finally`` blocks.
+        self.reports: list[str] = []
+        #: The sites at which threads were preempted at the first hang.
+        self.preempted_at: set[str] = set()
+        #: The progress of the run when a Trio task was last interrupted.
+        self._interrupted_at: object = None
+
+    def _progress(self) -> object:
+        """Return a value that changes whenever the simulation advances or switches to a thread."""
+        return self._kernel.sim.engine.progress, self._kernel.turns
+
+    def check_periodically(self) -> Iterator[float]:
+        """Yield the real seconds to wait, then check for a hang, and repeat that forever."""
+        own_cpu_at_start = thread_time()
+        last_progress: object = None
+        cpu_at_last_progress = 0.0
+        cpu_at_last_check = 0.0
+        idle_checks = 0  # consecutive checks between which the run has used almost no CPU time
+        reading_checks = 0  # consecutive checks that have found a thread in a loop that only reads
+        while True:
+            # After a report, only ``finally`` blocks run, and they get shorter limits.
+            speedup = _CHECKS if self.reports else 1
+            yield self._interval / speedup
+
+            cpu = process_time() - (thread_time() - own_cpu_at_start)  # without this thread's polling
+            progress = self._progress()
+            is_idle = cpu - cpu_at_last_check < _IDLE_SECONDS
+            cpu_at_last_check = cpu
+            if progress != last_progress or not escape_guard.is_active():
+                last_progress = progress
+                cpu_at_last_progress = cpu
+                idle_checks = 0
+                reading_checks = 0
+                continue
+
+            idle_checks = idle_checks + 1 if is_idle else 0
+            is_reading = not is_idle and _only_reads(self._kernel.thread)
+            reading_checks = reading_checks + 1 if is_reading else 0
+            if reading_checks >= _READING_CHECKS:
+                self._interrupt(_ONLY_READING)
+            elif idle_checks >= _CHECKS:
+                self._interrupt(_BLOCKED.format(BLOCKED_SECONDS))
+            elif cpu - cpu_at_last_progress >= CPU_SECONDS / speedup:
+                self._interrupt(_SPINNING.format(CPU_SECONDS))
+            else:
+                continue
+            last_progress = None  # so that the next check starts counting again
+
+    def _interrupt(self, problem: str) -> None:
+        """Report the thread or Trio task that hangs, stop it, and make the run fail.
+
+        Args:
+            problem: The rest of a sentence that begins with the thread or task.
+        """
+        engine = self._kernel.sim.engine
+        thread = self._kernel.thread
+        ident = engine.loop_thread if thread is None else thread.thread.ident
+        innermost = sys._current_frames().get(ident or 0)
+        frames = list(traceback.walk_stack(innermost)) if innermost else []
+        if any(_module(frame) == "bdb" for frame, _ in frames):  # it is stopped in a debugger
+            return
+
+        culprit = "a Trio task" if thread is None else f"a thread on {thread.process.host.name}"
+        self.reports.append(f"{culprit} {problem}:\n{_format_stack(frames)}")
+        is_first_report = len(self.reports) == 1
+        for other in list(self._kernel.threads.values()):  # each of them could hang in the same way
+            if is_first_report and other.preempted_at is not None:
+                self.preempted_at.add(other.preempted_at)
+            other.abandon()
+        engine.at(0, _raise_hung)
+
+        if thread is not None:
+            thread.freeze()
+        elif self._interrupted_at == self._progress():  # the task is in a real wait, and missed the exception
+            self._loop.abandon()
+        else:
+            self._interrupted_at = self._progress()
+            raise_in_thread(engine.loop_thread, ProgramHung)
 
 
 def _only_reads(thread: HostThread | None) -> bool:
     """Return whether a thread is in a loop like ``while not flag: pass``, which it cannot end itself."""
-    if thread is None or (frame := sys._current_frames().get(thread.thread.ident or 0)) is None:
+    if thread is None:
         return False
-    offset, instructions = frame.f_lasti, list(dis.get_instructions(frame.f_code))
-    loops = (
-        [one for one in instructions if jump.argval <= one.offset <= jump.offset]
-        for jump in instructions
-        if "JUMP_BACKWARD" in jump.opname and jump.argval <= offset <= jump.offset
-    )
-    return any(all(one.opname.startswith(_READING_INSTRUCTIONS) for one in loop) for loop in loops)
+    frame = sys._current_frames().get(thread.thread.ident or 0)
+    if frame is None:
+        return False
+    current_offset = frame.f_lasti
+    instructions = list(dis.get_instructions(frame.f_code))
+    for jump in instructions:
+        if "JUMP_BACKWARD" not in jump.opname:
+            continue
+        loop_offsets = range(jump.argval, jump.offset + 1)  # from the jump's target to the jump
+        if current_offset not in loop_offsets:
+            continue
+        names = [instruction.opname for instruction in instructions if instruction.offset in loop_offsets]
+        if all(name.startswith(_READING_INSTRUCTIONS) for name in names):
+            return True
+    return False
 
 
 def _module(frame: FrameType) -> str:
+    """Return the name of the module whose code a frame runs."""
     return str(frame.f_globals.get("__name__"))
 
 
 def _format_stack(frames: list[tuple[FrameType, Any]]) -> str:
-    """Format the program's part of a stack, which is given with the innermost frame first."""
-    own = takewhile(lambda one: one[0].f_code.co_name not in ("unrolled_run", "_bootstrap_inner"), frames)
-    lines = [(one, line or one.f_code.co_firstlineno) for one, line in own]
-    shown = [one for one in lines if not _module(one[0]).startswith(_SIMULATOR)] or lines
-    return "".join(reversed(traceback.StackSummary.extract(shown, limit=20).format()))
+    """Format the program's part of a stack like a traceback.
+
+    Args:
+        frames: Each frame with its line number or None, innermost first.
+    """
+    entries = []
+    for frame, line in frames:
+        if frame.f_code.co_name in _STACK_BOTTOMS:
+            break
+        entries.append((frame, line or frame.f_code.co_firstlineno))
+    shown = [(frame, line) for frame, line in entries if not _module(frame).startswith(_SIMULATOR)]
+    if not shown:  # the simulator itself hangs
+        shown = entries
+    summary = traceback.StackSummary.extract(shown, limit=_SHOWN_FRAMES_MAX)
+    return "".join(reversed(summary.format()))
 
 
 def blocked_threads() -> list[str]:
     """Return a line for each simulated thread and asyncio task: its host, and where it waits in user code."""
-    lines, frames = [], sys._current_frames()
-    for thread in () if Kernel.current is None else Kernel.current.threads.values():
-        stacks = [[one for one, _ in traceback.walk_stack(frames[thread.thread.ident or 0])]]
-        stacks += [_awaited_frames(task.get_coro()) for task in thread.tasks.values() if not task.done()]
-        for stack in stacks:
-            if (frame := next(filter(_is_user_code, stack), None)) is not None:
-                where = (
-                    f"{frame.f_code.co_name} at {PurePath(frame.f_code.co_filename).name}:{frame.f_lineno}"
-                )
-                if stack is stacks[0]:
-                    where += f" (thread {thread.thread.name}{_library_call(stack[: stack.index(frame)])})"
-                lines.append(f"{thread.process.host.name} waits in {where}")
-    return lines if (locks := current_locks()) is None else lines + locks.describe_cycles()
+    lines = []
+    innermost_frames = sys._current_frames()
+    if Kernel.current is not None:
+        for thread in Kernel.current.threads.values():
+            lines += _describe_waits(thread, innermost_frames[thread.thread.ident or 0])
+    locks = current_locks()
+    if locks is not None:
+        lines += locks.describe_cycles()
+    return lines
+
+
+def _describe_waits(thread: HostThread, innermost: FrameType) -> list[str]:
+    """Return a line for a thread and for each of its asyncio tasks, if their stacks have user code."""
+    lines = []
+    host = thread.process.host.name
+    stack = [frame for frame, _ in traceback.walk_stack(innermost)]
+    user_frame = _first_user_frame(stack)
+    if user_frame is not None:
+        library_call = _library_call(stack[: stack.index(user_frame)])
+        lines.append(f"{host} waits in {locate(user_frame)} (thread {thread.thread.name}{library_call})")
+    for task in thread.tasks.values():
+        if task.done():
+            continue
+        user_frame = _first_user_frame(_awaited_frames(task.get_coro()))
+        if user_frame is not None:
+            lines.append(f"{host} waits in {locate(user_frame)}")
+    return lines
+
+
+def _first_user_frame(stack: list[FrameType]) -> FrameType | None:
+    """Return the first frame that runs the user's own code, or None."""
+    return next(filter(_is_user_code, stack), None)
 
 
 def _library_call(inner: list[FrameType]) -> str:
-    """Return text such as ", in Queue.get" for the frames below user code, given with the innermost first."""
-    is_library = inner and not _module(inner[-1]).startswith(_SIMULATOR)
-    return f", in {inner[-1].f_code.co_qualname}" if is_library else ""
+    """Return text such as ", in Queue.get" if user code waits in a library function, and otherwise "".
+
+    Args:
+        inner: The frames that the user code has called, innermost first.
+    """
+    if not inner:
+        return ""
+    called = inner[-1]
+    if _module(called).startswith(_SIMULATOR):
+        return ""
+    return f", in {called.f_code.co_qualname}"
 
 
 def _awaited_frames(coroutine: Any) -> list[FrameType]:
+    """Return the frames of a suspended coroutine and of those that it awaits, innermost first."""
     frame = getattr(coroutine, "cr_frame", None)
-    return [] if frame is None else [*_awaited_frames(coroutine.cr_await), frame]
+    if frame is None:
+        return []
+    return [*_awaited_frames(coroutine.cr_await), frame]
 
 
 def _is_user_code(frame: FrameType) -> bool:
+    """Return whether a frame belongs to neither the standard library, Tercet nor an installed package."""
     package = _module(frame).partition(".")[0]
     is_library = package in sys.stdlib_module_names or package == "tercet"
     return not is_library and "site-packages" not in frame.f_code.co_filename

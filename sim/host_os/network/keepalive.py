@@ -25,12 +25,15 @@ class Keepalive:
     def __init__(self, endpoint: Endpoint, settings: KeepaliveSettings) -> None:
         #: The end that sends the probes.
         self._endpoint = endpoint
+        #: When to probe, and how often.
         self._settings = settings
+        #: Provides the virtual time and the timers.
         self._engine = endpoint.process.host.engine
         #: When the probing began, or the peer last acknowledged a probe, in virtual ns.
         self._acknowledged_at = self._engine.now
         #: The number of probes in a row that have had no response.
         self._unanswered = 0
+        #: Once this is set, the pending timer does nothing.
         self._is_stopped = False
         self._engine.after(settings.idle_seconds * SECOND, self._on_timer)
 
@@ -38,7 +41,11 @@ class Keepalive:
         self._is_stopped = True
 
     def _on_timer(self, _: object) -> bool:
-        """Send a probe if one is due. Return whether a task was woken."""
+        """Send a probe if one is due, and set the next timer. Fail the connection after too many probes.
+
+        Returns:
+            Whether a task was woken.
+        """
         endpoint = self._endpoint
         if self._is_stopped or endpoint.gone:
             return False

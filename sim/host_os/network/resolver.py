@@ -33,6 +33,7 @@ def wait_for_reverse_lookup(address: str) -> None:
 
 
 def _wait(seconds: float) -> None:
+    """Block the calling thread for ``seconds`` of virtual time. A Trio task continues immediately."""
     # A Trio task that calls the blocking function shares its thread with the simulator, so it cannot wait.
     if seconds and current_kernel().thread is not None:
         block("socket.getaddrinfo", bool, seconds)

@@ -23,26 +23,59 @@ __all__ = ["get_option", "set_option"]
 #: an effect. The others are only stored.
 _NAMED_DEFAULTS: Final[dict[int, dict[str, int | bytes]]] = {
     socket.SOL_SOCKET: {
-        "SO_BROADCAST": 0, "SO_LINGER": bytes(8), "SO_SNDBUF": 16_384, "SO_RCVBUF": 131_072,
-        "SO_REUSEADDR": 0, "SO_REUSEPORT": 0, "SO_KEEPALIVE": 0, "SO_PRIORITY": 0, "SO_OOBINLINE": 0,
+        "SO_BROADCAST": 0,
+        "SO_LINGER": bytes(8),
+        "SO_SNDBUF": 16_384,
+        "SO_RCVBUF": 131_072,
+        "SO_REUSEADDR": 0,
+        "SO_REUSEPORT": 0,
+        "SO_KEEPALIVE": 0,
+        "SO_PRIORITY": 0,
+        "SO_OOBINLINE": 0,
         "SO_EXCLUSIVEADDRUSE": 0,
     },
     socket.IPPROTO_IP: {"IP_TOS": 0, "IP_TTL": 64, "IP_MULTICAST_TTL": 1, "IP_MULTICAST_LOOP": 1},
     socket.IPPROTO_TCP: {
-        "TCP_NODELAY": 0, "TCP_CORK": 0, "TCP_QUICKACK": 1, "TCP_KEEPIDLE": 7200, "TCP_KEEPALIVE": 7200,
-        "TCP_KEEPINTVL": 75, "TCP_KEEPCNT": 9, "TCP_USER_TIMEOUT": 0, "TCP_NOTSENT_LOWAT": 0,
-        "TCP_FASTOPEN": 0, "TCP_DEFER_ACCEPT": 0, "TCP_SYNCNT": 6,
+        "TCP_NODELAY": 0,
+        "TCP_CORK": 0,
+        "TCP_QUICKACK": 1,
+        "TCP_KEEPIDLE": 7200,
+        "TCP_KEEPALIVE": 7200,
+        "TCP_KEEPINTVL": 75,
+        "TCP_KEEPCNT": 9,
+        "TCP_USER_TIMEOUT": 0,
+        "TCP_NOTSENT_LOWAT": 0,
+        "TCP_FASTOPEN": 0,
+        "TCP_DEFER_ACCEPT": 0,
+        "TCP_SYNCNT": 6,
     },
-}  # fmt: skip
-_NAMES: Final = {
-    (level, getattr(socket, name)): name
-    for level, defaults in _NAMED_DEFAULTS.items()
-    for name in defaults
-    if hasattr(socket, name)
 }
-_SWITCHES: Final = frozenset({
-    "SO_BROADCAST", "SO_REUSEADDR", "SO_REUSEPORT", "SO_KEEPALIVE", "SO_OOBINLINE", "TCP_NODELAY", "TCP_CORK",
-})  # fmt: skip
+
+
+def _option_names() -> dict[tuple[int, int], str]:
+    """Return the names of the simulated options that this platform has, by level and number."""
+    names = {}
+    for level, defaults in _NAMED_DEFAULTS.items():
+        for name in defaults:
+            if hasattr(socket, name):
+                names[level, getattr(socket, name)] = name
+    return names
+
+
+_NAMES: Final = _option_names()
+#: The options whose value is 0 or 1.
+_SWITCHES: Final = frozenset(
+    {
+        "SO_BROADCAST",
+        "SO_REUSEADDR",
+        "SO_REUSEPORT",
+        "SO_KEEPALIVE",
+        "SO_OOBINLINE",
+        "TCP_NODELAY",
+        "TCP_CORK",
+    }
+)
+_C_INT: Final = struct.Struct("i")
 _BUFFER_BYTES_MIN: Final = {"SO_SNDBUF": 4608, "SO_RCVBUF": 2304}
 _BUFFER_BYTES_MAX: Final = 212_992  # net.core.wmem_max and rmem_max
 #: The largest value of each option of keepalive. TCP_KEEPALIVE is the name of TCP_KEEPIDLE on macOS.
@@ -54,16 +87,25 @@ _KEEPALIVE_MAX: Final = {
 }
 
 
+def _has_level(transport: Transport, level: int) -> bool:
+    """Return whether this kind of socket has the options of a protocol level."""
+    if level == socket.SOL_SOCKET:
+        return True
+    if transport.path is not None:  # a Unix socket
+        return False
+    if level == socket.IPPROTO_TCP:
+        return transport.type == socket.SOCK_STREAM
+    return level == socket.IPPROTO_IP
+
+
 def _name(call: str, transport: Transport, level: int, option: int) -> str:
-    """Return the name of an option. Raise if the socket has no such level, or the option is not simulated."""
-    has_level = level == socket.SOL_SOCKET or (
-        transport.path is None
-        and (
-            level == socket.IPPROTO_IP
-            or (level == socket.IPPROTO_TCP and transport.type == socket.SOCK_STREAM)
-        )
-    )
-    if not has_level:
+    """Return the name of an option, for the call "getsockopt" or "setsockopt".
+
+    Raises:
+        OSError: The socket has no such level. The errno is that of Linux.
+        Escape: The option is not simulated.
+    """
+    if not _has_level(transport, level):
         is_unsupported = transport.path is not None or call == "getsockopt"
         raise os_error(errno.EOPNOTSUPP if is_unsupported else errno.ENOPROTOOPT)
     if (level, option) not in _NAMES:
@@ -71,20 +113,28 @@ def _name(call: str, transport: Transport, level: int, option: int) -> str:
     return _NAMES[level, option]
 
 
+def _decode_value(name: str, value: Any) -> int | bytes:
+    """Convert an integer or a buffer from the program: to bytes for SO_LINGER, and otherwise to an int."""
+    if hasattr(value, "__index__"):
+        number = index(value)
+        if name == "SO_LINGER":  # it needs a structure
+            raise os_error(errno.EINVAL)
+        return number
+    raw = bytes(memoryview(value))
+    if len(raw) < _C_INT.size:
+        raise os_error(errno.EINVAL)
+    if name == "SO_LINGER":
+        return raw
+    return int(_C_INT.unpack_from(raw)[0])
+
+
 def set_option(transport: Transport, level: int, option: int, value: Any) -> None:
     """Perform ``setsockopt``. ``value`` is an integer or a buffer."""
     name = _name("setsockopt", transport, level, option)
-    if hasattr(value, "__index__"):
-        value = index(value)
-    elif len(value := bytes(memoryview(value))) < 4:
-        raise os_error(errno.EINVAL)
-    elif name != "SO_LINGER":
-        value = struct.unpack_from("i", value)[0]
-    if name == "SO_LINGER" and isinstance(value, int):
-        raise os_error(errno.EINVAL)
+    value = _decode_value(name, value)
     if name in _SWITCHES:
         value = int(bool(value))
-    elif name in _BUFFER_BYTES_MIN:
+    elif name in _BUFFER_BYTES_MIN:  # Linux doubles the requested size; see socket(7)
         value = max(2 * min(value, _BUFFER_BYTES_MAX), _BUFFER_BYTES_MIN[name])
     elif name in _KEEPALIVE_MAX and not 1 <= value <= _KEEPALIVE_MAX[name]:
         raise os_error(errno.EINVAL)
@@ -98,7 +148,9 @@ def _keepalive_settings(transport: Transport) -> KeepaliveSettings | None:
     values: dict[str, Any] = dict(_NAMED_DEFAULTS[socket.IPPROTO_TCP])
     for key, value in transport.options.items():
         name = _NAMES[key]
-        values["TCP_KEEPIDLE" if name == "TCP_KEEPALIVE" else name] = value
+        if name == "TCP_KEEPALIVE":  # the name on macOS
+            name = "TCP_KEEPIDLE"
+        values[name] = value
     if transport.path is not None or not values.get("SO_KEEPALIVE"):
         return None
     return KeepaliveSettings(values["TCP_KEEPIDLE"], values["TCP_KEEPINTVL"], values["TCP_KEEPCNT"])
@@ -107,7 +159,6 @@ def _keepalive_settings(transport: Transport) -> KeepaliveSettings | None:
 def get_option(transport: Transport, level: int, option: int) -> int | bytes:
     """Perform ``getsockopt``."""
     if level == socket.SOL_SOCKET:
-        is_stream = transport.type == socket.SOCK_STREAM
         if option == socket.SO_ERROR:
             return transport.take_error()
         if option == socket.SO_TYPE:
@@ -117,9 +168,9 @@ def get_option(transport: Transport, level: int, option: int) -> int | bytes:
         if option == getattr(socket, "SO_DOMAIN", None):
             return int(socket.AF_INET if transport.path is None else unix_family())
         if option == getattr(socket, "SO_PROTOCOL", None):
-            return (
-                0 if transport.path is not None else socket.IPPROTO_TCP if is_stream else socket.IPPROTO_UDP
-            )
+            if transport.path is not None:  # a Unix socket
+                return 0
+            return socket.IPPROTO_TCP if transport.type == socket.SOCK_STREAM else socket.IPPROTO_UDP
     name = _name("getsockopt", transport, level, option)
     value: int | bytes = transport.options.get((level, option), _NAMED_DEFAULTS[level][name])
     return value

@@ -51,7 +51,8 @@ __all__ = [
 ]
 
 _getaddrinfo_in_executor = asyncio.BaseEventLoop.getaddrinfo
-_LOOKUP_SECONDS: Final = 0.0002  # in some calls, so that other tasks can overtake a lookup
+#: The seed chooses one of these durations for each lookup, so that other tasks can sometimes overtake it.
+_LOOKUP_SECONDS: Final = (0, 0, 0.0002)
 
 _AF_UNIX: Final = getattr(socket, "AF_UNIX", 1)
 _MSG_DONTWAIT: Final = int(getattr(socket, "MSG_DONTWAIT", 0))  # arithmetic on an ``IntFlag`` is slow
@@ -64,6 +65,9 @@ _FLAGS: Final = sum(
     for name in ("PEEK", "DONTWAIT", "WAITALL", "NOSIGNAL", "MORE", "CMSG_CLOEXEC")
 )
 _DATAGRAM_BYTES_MAX: Final = 1 << 16
+_PORT_MAX: Final = 65_535
+_TIMEOUT_SECONDS_MAX: Final = 9e9  # CPython stores it as a 64-bit number of ns
+_C_INT: Final = struct.Struct("i")
 _SO_REUSEPORT: Final = getattr(socket, "SO_REUSEPORT", -1)
 _UNIX_NAME_BYTES_MAX: Final = 108
 _TYPE_MASK: Final = 0xF  # without SOCK_NONBLOCK and SOCK_CLOEXEC
@@ -72,14 +76,20 @@ _PROTOCOLS: Final = {SOCK_STREAM: socket.IPPROTO_TCP, SOCK_DGRAM: socket.IPPROTO
 
 
 class Socket(socket.socket):
-    """A descriptor for a ``Transport``. The base class never opens a real one."""
+    """Stands in for ``socket.socket``. The base class never opens a real descriptor.
 
-    _fd = -1
+    As in CPython, the object has a descriptor and a timeout, and does the waiting. The kernel's side of the
+    socket is a ``Transport``, whose methods never block.
+    """
+
+    _fd = -1  # the descriptor; -1 once it is closed or detached, or if ``__init__`` has failed
 
     def __init__(self, family: int = -1, type: int = -1, proto: int = -1, fileno: int | None = None) -> None:
-        self._io_refs, self._closed = 0, False  # for ``makefile``
-        self._process = system_call()
-        self._kernel, self._proto = current_kernel(), max(proto, 0)
+        self._io_refs = 0  # for the base class: the number of open files from ``makefile``
+        self._closed = False  # for the base class: ``close`` or ``detach`` has been called
+        self._process = system_call()  # that has created this object
+        self._kernel = current_kernel()  # of the run in which it was created
+        self._proto = max(proto, 0)
         if fileno is None:
             fileno = self._kernel.add(_new_transport(family, type))
         elif index(fileno) < 0:
@@ -89,9 +99,12 @@ class Socket(socket.socket):
         transport = self._kernel.find(fileno)
         if not isinstance(transport, Transport):
             raise os_error(errno.ENOTSOCK)
-        self._transport, self._fd = transport, fileno
-        self._timeout = 0.0 if type > 0 and type & _SOCK_NONBLOCK else socket.getdefaulttimeout()
-        if self._timeout is not None:
+        self._transport = transport  # what the descriptor referred to at the last call
+        self._fd = fileno
+        has_nonblock_flag = type > 0 and type & _SOCK_NONBLOCK
+        #: In seconds; 0 for a non-blocking socket, and None for no limit.
+        self._timeout = 0.0 if has_nonblock_flag else socket.getdefaulttimeout()
+        if self._timeout is not None:  # CPython implements a timeout with a non-blocking descriptor
             transport.blocking = False
 
     def __repr__(self) -> str:
@@ -100,12 +113,14 @@ class Socket(socket.socket):
         text += f", proto={self.proto}"
         if self._fd >= 0 and self._transport.path is None:
             with suppress(OSError):
-                if (local := self._transport.local_address())[1]:
-                    text += f", laddr={local}"
+                host, port = self._transport.local_address()
+                if port:  # it is bound
+                    text += f", laddr={(host, port)}"
                 text += f", raddr={self._transport.peer_address()}"
         return f"{text}>"
 
     def __del__(self) -> None:
+        """Close the descriptor. As in CPython, warn if the program has left it open."""
         if self._fd >= 0:
             is_leak = self._process.alive and self._fd in self._kernel.descriptors
             self._kernel.close(self._fd, self._process)
@@ -113,29 +128,42 @@ class Socket(socket.socket):
                 warnings.warn(f"unclosed {self!r}", ResourceWarning, stacklevel=2, source=self)
 
     def transport(self) -> Transport:
-        """Begin a system call on this socket. Raise ``OSError`` (EBADF) if it or its process has ended."""
+        """Begin a system call on this socket, and return the kernel's side of it.
+
+        Raises:
+            OSError: The socket is closed, or its process has ended (EBADF).
+        """
         if is_guarded_thread():
             system_call()
-        if not isinstance(found := self._kernel.find(self.fileno()), Transport):  # after ``os.dup2``
+        description = self._kernel.find(self.fileno())
+        if not isinstance(description, Transport):  # ``os.dup2`` has put a file under this number
             raise os_error(errno.ENOTSOCK)
-        self._transport = found
-        return found
+        self._transport = description
+        return description
 
     def _wait(self, call: str, ready: Callable[[], bool], flags: int = 0) -> None:
-        """Block until ``ready()``, as the socket's timeout allows."""
-        if flags & ~_FLAGS:
-            refuse(call, f"the flags {flags & ~_FLAGS:#x} are not simulated")
+        """Block until ``ready()`` is true.
+
+        Args:
+            call: The name of the blocking function, for error messages.
+            flags: The flags of ``send`` or ``recv``.
+
+        Raises:
+            BlockingIOError: The socket or this call is non-blocking.
+            TimeoutError: The socket's timeout has expired.
+        """
+        unsupported_flags = flags & ~_FLAGS
+        if unsupported_flags:
+            refuse(call, f"the flags {unsupported_flags:#x} are not simulated")
         if ready():
             return
-        if (
-            self._timeout == 0
-            or flags & _MSG_DONTWAIT
-            or (self._timeout is None and not self._transport.blocking)
-        ):
+        if self._timeout == 0 or flags & _MSG_DONTWAIT:
+            raise os_error(errno.EAGAIN)
+        if self._timeout is None and not self._transport.blocking:  # O_NONBLOCK was set on the descriptor
             raise os_error(errno.EAGAIN)
         if not block(call, lambda: self._fd < 0 or ready(), self._timeout, self._transport.changed):
             raise TimeoutError("timed out")
-        self.transport()
+        self.transport()  # raises if another thread has closed the socket
 
     # -- attributes and options -------------------------------------------------------------------
 
@@ -152,7 +180,8 @@ class Socket(socket.socket):
         return self._proto
 
     def fileno(self) -> int:
-        if self._fd >= 0 and self._kernel is not Kernel.current:  # each run uses the same numbers
+        # Each run uses the same numbers, so that of an earlier run's socket would now refer to another one.
+        if self._fd >= 0 and self._kernel is not Kernel.current:
             self._transport.check_owner()
         return self._fd
 
@@ -164,7 +193,7 @@ class Socket(socket.socket):
     def settimeout(self, value: float | None, /) -> None:
         if value is not None and not value >= 0:
             raise ValueError("Timeout value out of range")
-        if value is not None and value > 9e9:
+        if value is not None and value > _TIMEOUT_SECONDS_MAX:
             raise OverflowError("timeout doesn't fit into C timeval")
         self.transport().blocking = value is None
         self._timeout = None if value is None else float(value)
@@ -181,9 +210,13 @@ class Socket(socket.socket):
         set_option(self.transport(), level, option, value)
 
     def getsockopt(self, level: int, option: int, length: int | None = None, /) -> Any:
+        """Return an option as an integer, or as at most ``length`` bytes."""
         value = get_option(self.transport(), level, option)
-        raw = struct.pack("i", value) if isinstance(value, int) else bytes(value)
-        return raw[:length] if length else struct.unpack_from("i", raw.ljust(4, b"\0"))[0]
+        raw = _C_INT.pack(value) if isinstance(value, int) else bytes(value)
+        if length:
+            return raw[:length]
+        (number,) = _C_INT.unpack_from(raw.ljust(_C_INT.size, b"\0"))
+        return number
 
     def getsockname(self) -> Any:
         transport = self.transport()
@@ -196,6 +229,7 @@ class Socket(socket.socket):
     # -- connections ------------------------------------------------------------------------------
 
     def bind(self, address: Any, /) -> None:
+        """Bind to an IPv4 address, or create the name of a Unix socket."""
         transport = self.transport()
         try:
             transport.bind(self._parse(address, creates=True))
@@ -211,31 +245,35 @@ class Socket(socket.socket):
 
     def accept(self) -> tuple[Socket, Any]:
         self._wait("socket.accept", self.transport().readable)
-        accepted = Socket(proto=self._proto, fileno=self._kernel.add(self._transport.accept()))
+        descriptor = self._kernel.add(self._transport.accept())
+        accepted = Socket(proto=self._proto, fileno=descriptor)
         return accepted, accepted.getpeername()
 
     def connect(self, address: Any, /) -> None:
+        """Start to connect, and wait for the result. A non-blocking socket raises EINPROGRESS instead."""
         transport = self.transport()
         transport.connect(self._parse(address))
         if self._timeout == 0 and not transport.writable():
             raise os_error(errno.EINPROGRESS)
         self._wait("socket.connect", transport.writable)
-        if code := transport.take_error():
+        code = transport.take_error()
+        if code:
             raise os_error(code)
 
     def connect_ex(self, address: Any, /) -> int:
+        """Like ``connect``, but return the errno, or 0. A failed name lookup still raises."""
         try:
             self.connect(address)
         except socket.gaierror:
             raise
         except OSError as error:
-            return error.errno or errno.EAGAIN
+            return error.errno or errno.EAGAIN  # a timeout has no errno
         return 0
 
     def shutdown(self, how: int, /) -> None:
         if _c_int(how) not in (socket.SHUT_RD, socket.SHUT_WR, socket.SHUT_RDWR):
             raise os_error(errno.EINVAL)
-        self.transport().shutdown(how != socket.SHUT_WR, how != socket.SHUT_RD)
+        self.transport().shutdown(reading=how != socket.SHUT_WR, writing=how != socket.SHUT_RD)
 
     def dup(self) -> Socket:
         copy = Socket(proto=self._proto, fileno=self._kernel.add(self.transport()))
@@ -243,31 +281,47 @@ class Socket(socket.socket):
         return copy
 
     def detach(self) -> int:
-        fd, self._fd, self._closed = self._fd, -1, True
+        fd = self._fd
+        self._fd = -1
+        self._closed = True
         return fd
 
     def _real_close(self) -> None:
-        """Called by ``close`` once the files from ``makefile`` are closed too."""
+        """Close the descriptor. The base class calls this once all files from ``makefile`` are closed too."""
         if self._fd >= 0:
-            fd, self._fd = self._fd, -1
+            fd = self._fd
+            self._fd = -1
             release(self._kernel, self._process, fd)
 
     def _parse(self, address: Any, *, creates: bool = False) -> Address:
-        if self._transport.path is not None:
-            if creates and self._transport.path:
+        """Validate an address from the program, and return the host and the port that it stands for.
+
+        The simulated network represents the name of a Unix socket as a port of the loopback address.
+
+        Args:
+            creates: The address is for ``bind``, which creates the file of a Unix socket.
+        """
+        if self._transport.path is not None:  # a Unix socket
+            if creates and self._transport.path:  # it is bound already
                 raise os_error(errno.EINVAL)
-            if not (name := _unix_name(address)) and creates:
+            name = _unix_name(address)
+            if creates and not name:
                 refuse("socket.bind", "automatic names of Unix sockets are not simulated")
-            return LOOPBACK, unix_port(socket_name(os.fsdecode(name), creates=creates))
+            port = unix_port(socket_name(os.fsdecode(name), creates=creates))
+            return LOOPBACK, port
         if not isinstance(address, tuple) or len(address) != 2:
             raise TypeError(f"AF_INET address must be a pair (host, port), not {address!r}")
-        if not 0 <= index(address[1]) <= 65_535:
+        host, port = address
+        if not 0 <= index(port) <= _PORT_MAX:
             raise OverflowError("port must be 0-65535")
-        return os.fsdecode(address[0]), address[1]
+        return os.fsdecode(host), port
 
     # -- data -------------------------------------------------------------------------------------
+    # These methods call each other through ``Socket``, because a subclass such as ``SSLSocket`` overrides
+    # them. The methods of a real socket are written in C, and never call those of a subclass either.
 
     def recvfrom(self, size: int, flags: int = 0, /) -> tuple[bytes, Any]:
+        """Wait for data, and return at most ``size`` bytes. The sender is None for a stream."""
         transport = self.transport()
         if index(size) < 0:
             raise ValueError("negative buffersize in recv")
@@ -277,19 +331,23 @@ class Socket(socket.socket):
             raise os_error(errno.ENOTCONN if transport.path is None else errno.EINVAL)
         self._wait("socket.recv", transport.readable, flags)
         data, sender = transport.receive(size, bool(flags & _MSG_PEEK))
-        if (
-            flags & ~_MSG_NOSIGNAL == socket.MSG_WAITALL
-            and self._timeout is None
-            and self.type == SOCK_STREAM
-        ):
-            while 0 < len(data) < size and (more := Socket.recv(self, size - len(data))):
+        waits_for_all = (flags & ~_MSG_NOSIGNAL) == socket.MSG_WAITALL
+        if waits_for_all and self._timeout is None and self.type == SOCK_STREAM:
+            while 0 < len(data) < size:
+                more = Socket.recv(self, size - len(data))
+                if not more:  # the stream has ended
+                    break
                 data += more
         return data, sender
 
     def recv(self, size: int, flags: int = 0, /) -> bytes:
-        return Socket.recvfrom(self, size, flags)[0] if index(size) else b""
+        if index(size) == 0:
+            return b""
+        data, _ = Socket.recvfrom(self, size, flags)
+        return data
 
     def recvfrom_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> tuple[int, Any]:
+        """Receive into ``buffer``, and return the size and the sender. ``nbytes`` 0 means its whole size."""
         with writable_view(buffer) as view:
             if nbytes < 0:
                 raise ValueError("negative buffersize in recv_into")
@@ -300,27 +358,38 @@ class Socket(socket.socket):
         return len(data), sender
 
     def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
-        return Socket.recvfrom_into(self, buffer, nbytes, flags)[0]
+        size, _ = Socket.recvfrom_into(self, buffer, nbytes, flags)
+        return size
 
     def recvmsg(self, size: int, ancbufsize: int = 0, flags: int = 0, /) -> tuple[bytes, list[Any], int, Any]:
+        """Return the data, the ancillary data (always empty), the message's flags, and the sender."""
         if index(size) < 0 or index(ancbufsize) < 0:
             raise ValueError("negative buffer size in recvmsg()")
-        data, sender = Socket.recvfrom(self, size if self.type == SOCK_STREAM else _DATAGRAM_BYTES_MAX, flags)
-        return data[:size], [], int(socket.MSG_TRUNC) if len(data) > size else 0, sender
+        # Receive a datagram as a whole, to learn whether ``size`` truncates it.
+        limit = size if self.type == SOCK_STREAM else _DATAGRAM_BYTES_MAX
+        data, sender = Socket.recvfrom(self, limit, flags)
+        message_flags = int(socket.MSG_TRUNC) if len(data) > size else 0
+        return data[:size], [], message_flags, sender
 
     def recvmsg_into(
         self, buffers: Iterable[Any], ancbufsize: int = 0, flags: int = 0, /
     ) -> tuple[int, list[Any], int, Any]:
-        message: list[Any] = []
+        """Receive one message, and distribute its bytes over ``buffers``. There is no ancillary data."""
+        message_flags = 0
+        sender = None
 
-        def receive(size: int) -> Any:
-            message.extend(Socket.recvmsg(self, size, ancbufsize, flags))
-            return message[0]
+        def receive(size: int) -> bytes:
+            nonlocal message_flags, sender
+            data, _, message_flags, sender = Socket.recvmsg(self, size, ancbufsize, flags)
+            return data
 
-        return scatter(list(buffers), receive), [], message[2], message[3]
+        received = scatter(list(buffers), receive)
+        return received, [], message_flags, sender
 
     def send(self, data: Any, flags: int = 0, /) -> int:
-        transport, payload = self.transport(), bytes(memoryview(data))
+        """Send data, and return how many bytes were accepted. As on Linux, a blocking socket sends all."""
+        transport = self.transport()
+        payload = bytes(memoryview(data))
         self._wait("socket.send", transport.writable, flags)
         sent = transport.write(payload)
         while sent < len(payload) and self._timeout is None and not flags & _MSG_DONTWAIT:
@@ -329,20 +398,26 @@ class Socket(socket.socket):
         return sent
 
     def sendall(self, data: Any, flags: int = 0, /) -> None:
+        """Send all of ``data``, or raise ``TimeoutError``."""
         payload = bytes(memoryview(data))
-        clock, timeout = machine_of(self._transport.process).clock, self._timeout
-        start, sent = clock.monotonic_ns(), Socket.send(self, payload, flags)
+        clock = machine_of(self._transport.process).clock
+        timeout = self._timeout
+        start_ns = clock.monotonic_ns()
+        sent = Socket.send(self, payload, flags)
         while sent < len(payload):
-            if timeout:  # it limits the whole call
-                left, transport = timeout - (clock.monotonic_ns() - start) / 1e9, self._transport
-                if not block("socket.send", transport.writable, left, transport.changed):
+            if timeout:  # it limits the whole call, and not each ``send``
+                seconds_left = timeout - (clock.monotonic_ns() - start_ns) / 1e9
+                transport = self._transport
+                if not block("socket.send", transport.writable, seconds_left, transport.changed):
                     raise TimeoutError("timed out")
             sent += Socket.send(self, payload[sent:], flags)
 
     def sendto(self, *args: Any) -> int:
+        """Take either ``(data, address)`` or ``(data, flags, address)``. A stream ignores the address."""
         if len(args) not in (2, 3):
             raise TypeError(f"sendto() takes 2 or 3 arguments ({len(args)} given)")
-        data, flags = bytes(memoryview(args[0])), index(args[1]) if len(args) == 3 else 0
+        data = bytes(memoryview(args[0]))
+        flags = index(args[1]) if len(args) == 3 else 0
         address = self._parse(args[-1])
         if self.type == SOCK_STREAM:
             return Socket.send(self, data, flags)
@@ -356,14 +431,16 @@ class Socket(socket.socket):
         data = b"".join(buffers)
         if list(ancdata):
             refuse("socket.sendmsg", "ancillary data is not simulated")
-        return (
-            Socket.send(self, data, flags) if address is None else Socket.sendto(self, data, flags, address)
-        )
+        if address is None:
+            return Socket.send(self, data, flags)
+        return Socket.sendto(self, data, flags, address)
 
     def makefile(self, mode: str = "r", buffering: int | None = None, **options: Any) -> Any:
+        """Return a file for this socket, with buffers whose locks wait in virtual time."""
         if buffering == 0:
             return super().makefile(mode, 0)  # type: ignore[call-overload]
-        raw = super().makefile(f"{mode.replace('b', '')}b", 0)  # type: ignore[call-overload]
+        binary_mode = mode.replace("b", "") + "b"
+        raw = super().makefile(binary_mode, 0)  # type: ignore[call-overload]
         size = io.DEFAULT_BUFFER_SIZE if buffering is None or buffering < 0 else buffering
         return add_layers(raw, mode, size, is_duplex=True, **options)
 
@@ -380,16 +457,19 @@ def _unix_name(address: Any) -> str | bytes:
 
 
 def _c_int(value: int) -> int:
+    """Return an argument as an ``int``. Raise CPython's error if it does not fit a C ``int``."""
     if not -(1 << 31) <= index(value) < 1 << 31:
         raise OverflowError("Python int too large to convert to C int")
     return index(value)
 
 
 def _new_transport(family: int, kind: int) -> Transport:
+    """Return the kernel's side of a new socket. The arguments are those of ``socket.socket``."""
     kind = SOCK_STREAM if kind == -1 else kind & _TYPE_MASK
     if family not in (-1, AF_INET, _AF_UNIX):  # as on a kernel that was built without the family
         raise OSError(errno.EAFNOSUPPORT, "the simulated network supports only IPv4 and Unix sockets")
-    if kind != SOCK_STREAM and (kind != SOCK_DGRAM or family == _AF_UNIX):
+    is_udp = kind == SOCK_DGRAM and family != _AF_UNIX
+    if kind != SOCK_STREAM and not is_udp:
         refuse("socket.socket", "the simulated network supports only TCP, UDP and Unix streams")
     transport = TcpTransport() if kind == SOCK_STREAM else UdpTransport()
     transport.path = "" if family == _AF_UNIX else None
@@ -403,9 +483,13 @@ def new_socket(kind: Any, *_: object, **__: object) -> socket.socket:
 
 @cache
 def _simulated_class(kind: type[socket.socket]) -> type[socket.socket]:
+    """Return the class to instantiate in place of ``socket.socket`` or one of its subclasses."""
     if issubclass(kind, Socket):
         return kind
-    return Socket if kind is Socket.__base__ else type(kind.__name__, (kind, Socket), {})
+    if kind is Socket.__base__:  # ``socket.socket`` itself
+        return Socket
+    # In the new class, ``Socket`` comes between the subclass and ``socket.socket``.
+    return type(kind.__name__, (kind, Socket), {})
 
 
 def socketpair(family: int | None = None, type: int = SOCK_STREAM, proto: int = 0) -> tuple[Socket, Socket]:
@@ -413,27 +497,42 @@ def socketpair(family: int | None = None, type: int = SOCK_STREAM, proto: int = 
     system_call()
     if family not in (None, _AF_UNIX):
         raise os_error(errno.EOPNOTSUPP)
-    _new_transport(_AF_UNIX, type)  # refuses datagrams
-    one, other = (Socket(type=type, fileno=current_kernel().add(end)) for end in channel_pair())
-    return one, other
+    _new_transport(_AF_UNIX, type)  # only to reject the types that are not simulated
+    first_end, second_end = channel_pair()
+    first = Socket(type=type, fileno=current_kernel().add(first_end))
+    second = Socket(type=type, fileno=current_kernel().add(second_end))
+    return first, second
 
 
 def getaddrinfo(host: Any, port: Any, family: int = 0, type: int = 0, proto: int = 0, flags: int = 0) -> Any:
     """Stand in for ``socket.getaddrinfo``. The names of the simulated hosts resolve to IPv4 addresses."""
-    if not flags & socket.AI_NUMERICHOST:
+    must_be_numeric = flags & socket.AI_NUMERICHOST
+    if not must_be_numeric:
         wait_for_lookup(host)
-    name = os.fsdecode(host or (ANY if flags & socket.AI_PASSIVE else LOOPBACK))
+    if not host:
+        host = ANY if flags & socket.AI_PASSIVE else LOOPBACK
+    name = os.fsdecode(host)
     address = address_of(name)
-    if family not in (0, AF_INET) or (flags & socket.AI_NUMERICHOST and address != name):
+    if family not in (socket.AF_UNSPEC, AF_INET) or (must_be_numeric and address != name):
         raise socket.gaierror(socket.EAI_NONAME, f"lookup {name}: no such host")
-    with suppress(ValueError):
-        port = int(port or 0)
-    if not isinstance(port, int):
-        port = _SERVICES.get(os.fsdecode(port), -1)
+    port = _port_number(port)
+
+    results = []
+    for kind, protocol in _PROTOCOLS.items():
+        if type in (0, kind) and proto in (0, protocol):  # 0 accepts any
+            results.append((AF_INET, kind, protocol, "", (address, port)))
+    return results
+
+
+def _port_number(service: Any) -> int:
+    """Return the port for a number, a name such as "http", or None. Raise ``gaierror`` if there is none."""
+    try:
+        port = int(service or 0)
+    except ValueError:
+        port = _SERVICES.get(os.fsdecode(service), -1)
     if port < 0:
         raise socket.gaierror(socket.EAI_SERVICE, "Servname not supported for ai_socktype")
-    kinds = [(kind, number) for kind, number in _PROTOCOLS.items() if type in (0, kind)]
-    return [(AF_INET, kind, number, "", (address, port)) for kind, number in kinds if proto in (0, number)]
+    return port
 
 
 def address_of(name: str) -> str:
@@ -461,7 +560,7 @@ async def getaddrinfo_on_loop(loop: Any, host: Any, port: Any, **options: int) -
     """
     if loop._default_executor is not None:  # the lookup must queue behind the program's own jobs
         return await _getaddrinfo_in_executor(loop, host, port, **options)
-    await asyncio.sleep(current_kernel().entropy.choice((0, 0, _LOOKUP_SECONDS)))
+    await asyncio.sleep(current_kernel().entropy.choice(_LOOKUP_SECONDS))
     if lookup_seconds(host):  # a slow lookup occupies a thread, and must not block the loop
         return await _getaddrinfo_in_executor(loop, host, port, **options)
     return socket.getaddrinfo(host, port, **options)
@@ -469,4 +568,7 @@ async def getaddrinfo_on_loop(loop: Any, host: Any, port: Any, **options: int) -
 
 def getnameinfo(address: Any, flags: int) -> tuple[str, str]:
     """Stand in for ``socket.getnameinfo``."""
-    return address[0] if flags & socket.NI_NUMERICHOST else gethostbyaddr(address[0])[0], str(address[1])
+    host = address[0]
+    if not flags & socket.NI_NUMERICHOST:
+        host, _, _ = gethostbyaddr(host)
+    return host, str(address[1])

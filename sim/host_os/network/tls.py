@@ -19,7 +19,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from tercet.net.common.portable import private_file
 
@@ -36,11 +36,19 @@ __all__ = [
     "set_default_verify_paths",
 ]  # fmt: skip
 
-_Context: Final[Any] = _ssl._SSLContext  # a run replaces the methods of its subclass only
+
+class _VerifyError(NamedTuple):
+    """OpenSSL's code and message for a certificate that it rejects."""
+
+    code: int
+    message: str
+
+
+#: The base class of ``ssl.SSLContext``. Its methods stay real, because a run replaces only the subclass's.
+_Context: Final[Any] = _ssl._SSLContext
 _NO_CHECK_TIME: Final = 0x200000  # X509_V_FLAG_NO_CHECK_TIME
-#: OpenSSL's codes and messages for a certificate's dates.
-_NOT_YET_VALID: Final = (9, "certificate is not yet valid")
-_EXPIRED: Final = (10, "certificate has expired")
+_NOT_YET_VALID: Final = _VerifyError(9, "certificate is not yet valid")
+_EXPIRED: Final = _VerifyError(10, "certificate has expired")
 _HEADER_BYTES: Final = 5  # of a record: its type, version and length (RFC 8446, section 5.1)
 _HASHED_NAME: Final = re.compile(r"[0-9a-f]{8}\.r?\d+")  # the files that OpenSSL uses in a ``capath``
 
@@ -49,6 +57,7 @@ class Session:
     """Stands in for the result of ``SSLContext._wrap_bio``, and checks the dates of the peer's chain."""
 
     def __init__(self, context: ssl.SSLContext, *args: Any, **options: Any) -> None:
+        # Turn off OpenSSL's own check of the dates for this session only.
         flags = _Context.verify_flags.__get__(context)
         _Context.verify_flags.__set__(context, flags | _NO_CHECK_TIME)
         try:
@@ -65,6 +74,7 @@ class Session:
         return getattr(self._openssl, name)
 
     def __setattr__(self, name: str, value: object) -> None:
+        """Store private attributes in this object, and forward the others to OpenSSL's object."""
         if name.startswith("_"):
             super().__setattr__(name, value)
         else:
@@ -76,6 +86,7 @@ class Session:
         self._has_shaken_hands = True
 
     def read(self, *args: Any) -> Any:
+        """Decrypt data, after the handshake if necessary. A client's certificate can arrive with the data."""
         if not self._has_shaken_hands:
             self.do_handshake()
         result = self._openssl.read(*args)
@@ -102,11 +113,13 @@ class Session:
             begin = ssl.cert_time_to_seconds(fields["notBefore"])
             end = ssl.cert_time_to_seconds(fields["notAfter"])
             if not (begin <= host_time <= end or begin <= real_time <= end):
-                raise _verification_error(*(_EXPIRED if end < real_time else _NOT_YET_VALID))
+                reason = _EXPIRED if end < real_time else _NOT_YET_VALID
+                raise _verification_error(reason.code, reason.message)
         self._awaits_chain = False
 
 
 def _verification_error(code: int, message: str) -> ssl.SSLCertVerificationError:
+    """Return the exception that CPython raises when OpenSSL rejects a certificate with this code."""
     text = f"[SSL: CERTIFICATE_VERIFY_FAILED] certificate verify failed: {message}"
     error = ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, text)
     error.library = "SSL"
@@ -137,12 +150,14 @@ class BlockingSession:
         return getattr(self._session, name)
 
     def __setattr__(self, name: str, value: object) -> None:
+        """Store private attributes in this object, and forward the others to the ``Session``."""
         if name.startswith("_"):
             super().__setattr__(name, value)
         else:
             setattr(self._session, name, value)
 
     def do_handshake(self) -> None:
+        """Perform the handshake, and send its last messages."""
         call = self._begin("handshake")
         self._perform(call, self._session.do_handshake)
         # OpenSSL ignores that a client has left before the server could send its session tickets.
@@ -150,6 +165,7 @@ class BlockingSession:
             self._flush(call)
 
     def read(self, *args: Any) -> Any:
+        """Decrypt data as ``Session.read`` does, and receive from the socket until there is some."""
         call = self._begin("read")
         result = self._perform(call, self._session.read, *args)
         with suppress(OSError):  # the next operation fails too, and the data must not be lost
@@ -157,6 +173,11 @@ class BlockingSession:
         return result
 
     def write(self, data: Any) -> int:
+        """Encrypt and send all of ``data``, and return its size.
+
+        If sending times out or would block, the data is already encrypted. As with OpenSSL, the caller must
+        then repeat the call with the same data, and that call only sends the rest.
+        """
         call = self._begin("write")
         if self._interrupted_write is None:
             self._interrupted_write = self._perform(call, self._session.write, data)
@@ -168,12 +189,14 @@ class BlockingSession:
         return size
 
     def shutdown(self) -> Socket:
+        """Exchange the ``close_notify`` alerts with the peer, and return the plain socket."""
         call = self._begin("read")
         self._perform(call, self._session.shutdown)
         self._flush(call)
         return call.socket
 
     def _begin(self, operation: str) -> _Call:
+        """Begin a "handshake", "read" or "write" on the socket. Raise ``SSLError`` if that has been freed."""
         sock = self._socket()
         if sock is None:
             raise ssl.SSLError(ssl.SSL_ERROR_SSL, "Underlying socket connection gone")
@@ -189,13 +212,14 @@ class BlockingSession:
         while True:
             try:
                 return function(*args)
-            except ssl.SSLWantReadError:
+            except ssl.SSLWantReadError:  # it needs more bytes from the peer
                 pass
             except ssl.SSLError as error:
-                # After a rejected date, OpenSSL has produced the end of a successful handshake, not an alert.
-                if getattr(error, "verify_code", None) in (_EXPIRED[0], _NOT_YET_VALID[0]):
+                # If ``Session`` has rejected a date, OpenSSL has produced the end of a successful handshake.
+                # The peer must not receive that, so discard it.
+                if getattr(error, "verify_code", None) in (_EXPIRED.code, _NOT_YET_VALID.code):
                     self._outgoing.read()
-                with suppress(OSError):
+                with suppress(OSError):  # send OpenSSL's alert, if possible
                     self._send(transport)
                 raise
             try:
@@ -212,17 +236,27 @@ class BlockingSession:
         """Send as much as the socket accepts without waiting."""
         self._unsent += self._outgoing.read()
         while self._unsent and transport.writable():
-            del self._unsent[: transport.write(bytes(self._unsent))]
+            sent = transport.write(bytes(self._unsent))
+            del self._unsent[:sent]
 
     def _flush(self, call: _Call) -> None:
+        """Send all bytes that OpenSSL has produced, and wait for the socket if necessary."""
         self._send(call.transport)
         while self._unsent:
             call.wait(call.transport.writable, ssl.SSL_ERROR_WANT_WRITE)
             self._send(call.transport)
 
     def _receive(self, transport: Transport) -> None:
-        """Read at most to the end of a record. ``select`` must see the next, and ``unwrap`` what follows."""
-        data = transport.read(self._missing or _HEADER_BYTES - len(self._header))
+        """Pass bytes from the socket to OpenSSL, but none beyond the end of the current TLS record.
+
+        Later bytes must stay in the socket. ``select`` has to report the next record, and after ``unwrap``
+        the program reads the plain text that follows.
+        """
+        if self._missing:  # the body of a record
+            size = self._missing
+        else:
+            size = _HEADER_BYTES - len(self._header)
+        data = transport.read(size)
         if not data:
             self._incoming.write_eof()
             return
@@ -232,7 +266,7 @@ class BlockingSession:
             return
         self._header += data
         if len(self._header) == _HEADER_BYTES:
-            self._missing = int.from_bytes(self._header[-2:])
+            self._missing = int.from_bytes(self._header[-2:])  # the header ends with the body's length
             self._header = b""
 
 
@@ -253,11 +287,11 @@ class _Call:
             if code == ssl.SSL_ERROR_WANT_READ:
                 raise ssl.SSLWantReadError(code, "The operation did not complete (read)")
             raise ssl.SSLWantWriteError(code, "The operation did not complete (write)")
-        left = self._timeout
-        if left is not None:
-            left -= (self._clock.monotonic_ns() - self._began) / 1e9
+        seconds_left = self._timeout
+        if seconds_left is not None:
+            seconds_left -= (self._clock.monotonic_ns() - self._began) / 1e9
         call = f"SSLSocket.{self._operation}"
-        if not block(call, lambda: self.socket.fileno() < 0 or ready(), left, self.transport.changed):
+        if not block(call, lambda: self.socket.fileno() < 0 or ready(), seconds_left, self.transport.changed):
             raise TimeoutError(f"The {self._operation} operation timed out")
         Socket.transport(self.socket)  # raises if another thread has closed it
 
@@ -267,21 +301,29 @@ class _Call:
 
 @contextmanager
 def _readable_by_openssl(path: Any) -> Iterator[str | None]:
-    """Yield a real path with the contents that the caller's host has at ``path``, or None for None."""
-    real = None if path is None else real_file(path)
-    if path is None or real is not None:
-        yield real
+    """Yield the path of a real file with the contents that the caller's host has at ``path``.
+
+    OpenSSL cannot read the simulated disk, so a simulated file is copied to a temporary one. If ``path`` is
+    None, so is the result.
+    """
+    if path is None:
+        yield None
+        return
+    real_path = real_file(path)
+    if real_path is not None:
+        yield real_path
         return
     with open(os.fspath(path), "rb") as file:
         data = file.read()
-    copy = ExitStack()
+    # Only the creation and the removal of the copy may use the real disk, and the body may not.
+    cleanup = ExitStack()
     with harness():
-        real = copy.enter_context(private_file(data))
+        copy_path = cleanup.enter_context(private_file(data))
     try:
-        yield real
+        yield copy_path
     finally:
         with harness():
-            copy.close()
+            cleanup.close()
 
 
 def load_cert_chain(
@@ -302,20 +344,30 @@ def load_verify_locations(
     context: ssl.SSLContext, cafile: Any = None, capath: Any = None, cadata: Any = None
 ) -> None:
     """Stand in for ``SSLContext.load_verify_locations``. A simulated ``capath`` is read immediately."""
-    directory = None if capath is None else real_node(capath)
-    with _readable_by_openssl(cafile) as file:
-        if capath is None or directory is not None or file is not None or cadata is not None:
-            _Context.load_verify_locations(context, file, directory and directory.real, cadata)
-    if capath is None or not os.path.isdir(capath):
-        return
-    for name in sorted(os.listdir(os.fsdecode(capath))):
-        path = os.path.join(os.fsdecode(capath), name)
+    real_directory = None if capath is None else real_node(capath)
+    real_capath = None if real_directory is None else real_directory.real
+    with _readable_by_openssl(cafile) as real_cafile:
+        # If a simulated directory is the only argument, OpenSSL would get none and raise ``TypeError``.
+        is_simulated_directory = capath is not None and real_directory is None
+        if not is_simulated_directory or real_cafile is not None or cadata is not None:
+            _Context.load_verify_locations(context, real_cafile, real_capath, cadata)
+    if capath is not None and os.path.isdir(capath):
+        _load_simulated_certificates(context, os.fsdecode(capath))
+
+
+def _load_simulated_certificates(context: ssl.SSLContext, directory: str) -> None:
+    """Load the files of a ``capath`` that exist only on the simulated disk, where OpenSSL cannot see them."""
+    for name in sorted(os.listdir(directory)):
+        path = os.path.join(directory, name)
         if _HASHED_NAME.fullmatch(name) and real_file(path) is None and os.path.isfile(path):
             load_verify_locations(context, path)
 
 
 def set_default_verify_paths(context: ssl.SSLContext) -> None:
-    """Stand in for ``SSLContext.set_default_verify_paths``. Its variables can name simulated files."""
+    """Stand in for ``SSLContext.set_default_verify_paths``.
+
+    The environment variables SSL_CERT_FILE and SSL_CERT_DIR may name files on the simulated disk.
+    """
     _Context.set_default_verify_paths(context)
     file = os.environ.get("SSL_CERT_FILE")
     directory = os.environ.get("SSL_CERT_DIR")

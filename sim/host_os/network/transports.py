@@ -29,23 +29,28 @@ Address: TypeAlias = tuple[str, int]
 _ABORT: Final = (struct.pack("ii", 1, 0), struct.pack("HH", 1, 0))
 _DATAGRAM_BYTES_MAX: Final = 65_507
 _SEND_BUFFER_BYTES: Final = 16_384  # the initial size on Linux, from which the buffer grows
-_SEGMENT_BYTES, _LOOPBACK_SEGMENT_BYTES = 1448, 32_768
+_SEGMENT_BYTES: Final = 1448  # the payload of one TCP packet on Ethernet
+_LOOPBACK_SEGMENT_BYTES: Final = 32_768
 #: Packets that the simulated network delivers together can be this far apart on a real one, in ns.
 _PACKET_GAP: Final = 100_000
+#: An endpoint remembers the stream positions at which this many of its last sends have ended.
 _SEND_ENDS_MAX: Final = 16
+_SHORT_READ_PROBABILITY: Final = 0.25
+_SHORT_WRITE_PROBABILITY: Final = 0.5
+_MULTICAST_FIRST_OCTETS: Final = range(224, 240)
 
 
 class Transport(Description):
-    """A socket. The operations that its kind does not support fail."""
+    """The kernel's side of a socket. An operation fails unless the subclass supports it."""
 
     type = SOCK_STREAM
     file_type = stat.S_IFSOCK
 
     def __init__(self) -> None:
         super().__init__()
-        self.network = current_kernel().sim.network
-        self.options: dict[tuple[int, int], Any] = {}
-        self.path: Any = None  # the local address of a Unix socket; None for IPv4
+        self.network = current_kernel().sim.network  # shared by all hosts
+        self.options: dict[tuple[int, int], Any] = {}  # from ``setsockopt``, by level and option
+        self.path: Any = None  # the local address of a Unix socket, or "" if it has none; None for IPv4
 
     def set_keepalive(self, settings: KeepaliveSettings | None) -> None:
         """Turn TCP keepalive on, or off with None. Other kinds of socket ignore it."""
@@ -56,9 +61,11 @@ class Transport(Description):
         return self.network.names.destination_of(name, self.process.host)
 
     def local_address(self) -> Address:
+        """Return the address to which the socket is bound. The port is 0 if it is not bound."""
         return ANY, 0
 
     def peer_address(self) -> Address:
+        """Return the address of the peer. Raise ``OSError`` (ENOTCONN) if there is none."""
         raise os_error(errno.ENOTCONN)
 
     def is_listening(self) -> bool:
@@ -79,6 +86,7 @@ class Transport(Description):
         raise os_error(errno.EOPNOTSUPP)
 
     def accept(self) -> Transport:
+        """Return the next connection of a listening socket. Call this only if ``readable``."""
         raise os_error(errno.EOPNOTSUPP)
 
     def connect(self, address: Address) -> None:
@@ -93,9 +101,11 @@ class Transport(Description):
         raise NotImplementedError
 
     def read(self, size: int) -> bytes:
-        return self.receive(size, False)[0]
+        data, _ = self.receive(size, peek=False)
+        return data
 
     def send_to(self, data: bytes, address: Address) -> int:
+        """Send a datagram to ``address``, and return the bytes sent. A stream ignores the address."""
         return self.write(data)
 
 
@@ -105,18 +115,21 @@ class TcpTransport(Transport):
     def __init__(self) -> None:
         super().__init__()
         self._bound: SimListener | None = None  # holds the local address; listens if it has a backlog
-        self._attempt: ConnectionAttempt | None = None
-        self._endpoint: Endpoint | None = None
-        self._connect_error = 0
-        self._reported = False  # the connection's error, which Linux reports only once
-        self._shut_reading = self._shut_writing = False
-        self._sent = self._received = 0  # in bytes
+        self._attempt: ConnectionAttempt | None = None  # exists while the socket is connecting
+        self._endpoint: Endpoint | None = None  # this end of the connection, once it is established
+        self._connect_error = 0  # the errno of a failed attempt, until the program has received it
+        self._has_reported_error = False  # Linux reports the error of a connection only once
+        self._shut_reading = False  # after ``shutdown`` with SHUT_RD or SHUT_RDWR
+        self._shut_writing = False  # after ``shutdown`` with SHUT_WR or SHUT_RDWR
+        self._sent = 0  # the total of bytes that the program has written
+        self._received = 0  # the total of bytes that the program has read
         self._seen = 0  # the position in the stream up to which the program knows that data has arrived
-        self._choices = current_kernel().io_choices
+        self._choices = current_kernel().io_choices  # random source for short reads and writes
         self._keepalive_settings: KeepaliveSettings | None = None  # None while SO_KEEPALIVE is off
         self._keepalive: Keepalive | None = None  # exists once the socket is connected too
 
     def set_keepalive(self, settings: KeepaliveSettings | None) -> None:
+        """Store the settings, and restart the probes if the socket is connected. None turns them off."""
         self._keepalive_settings = settings
         if self._keepalive is not None:
             self._keepalive.stop()
@@ -128,10 +141,11 @@ class TcpTransport(Transport):
         return self._bound is not None and self._bound.backlog > 0
 
     def available(self) -> int:
+        """Return the number of received bytes that the program has not read (FIONREAD)."""
         if self.is_listening():
             raise os_error(errno.EINVAL)
         count = 0 if self._endpoint is None else self._endpoint.available
-        self._seen = self._received + count
+        self._seen = self._received + count  # the next read must not return less than this promises
         return count
 
     def local_address(self) -> Address:
@@ -142,9 +156,12 @@ class TcpTransport(Transport):
         return _split(self._connected().remote)
 
     def take_error(self) -> int:
-        code, self._connect_error = self._connect_error, 0
-        if self._endpoint is not None and self._endpoint.error and not self._reported:
-            code, self._reported = self._endpoint.error, True
+        """Return the errno of a failed attempt or of a broken connection, or 0. Each is returned once."""
+        code = self._connect_error
+        self._connect_error = 0
+        if self._endpoint is not None and self._endpoint.error and not self._has_reported_error:
+            code = self._endpoint.error
+            self._has_reported_error = True
         return code
 
     def bind(self, address: Address) -> None:
@@ -154,18 +171,21 @@ class TcpTransport(Transport):
         self._bound.waiter = self.changed
 
     def listen(self, backlog: int) -> None:
+        """Start to accept connections. An unbound socket first gets a free port."""
         if self._endpoint or self._attempt:
             raise os_error(errno.EINVAL)
         if self._bound is None:
             self.bind((ANY, 0))
         assert self._bound is not None
-        self._bound.backlog = max(backlog, 0) + 1  # as on Linux
+        self._bound.backlog = max(backlog, 0) + 1  # Linux queues one more connection than requested
 
     def accept(self) -> Transport:
+        """Return a socket for the next connection. It inherits this listener's options."""
         if self._bound is None or not self._bound.backlog:
             raise os_error(errno.EINVAL)
         accepted = TcpTransport()
-        accepted.options, accepted.path = dict(self.options), self.path
+        accepted.options = dict(self.options)
+        accepted.path = self.path
         accepted.set_keepalive(self._keepalive_settings)
         endpoint = self._bound.accept_now()
         endpoint.move_to(accepted.process)  # several processes can share the listener
@@ -173,6 +193,7 @@ class TcpTransport(Transport):
         return accepted
 
     def move_to(self, process: Process) -> None:
+        """Tie the listener, the connection or the connection attempt to the lifetime of ``process``."""
         super().move_to(process)
         if self._bound is not None:
             self._bound.move_to(process)
@@ -184,21 +205,24 @@ class TcpTransport(Transport):
                 self._attempt.endpoint.move_to(process)
 
     def connect(self, address: Address) -> None:
+        """Send the SYN. The socket becomes writable once ``take_error`` has the result."""
         if self._attempt is not None:
             raise os_error(errno.EALREADY)
         if self._endpoint is not None or (self._bound is not None and self._bound.backlog):
             raise os_error(errno.EISCONN)
         self.process.network_operation()
-        ip = self._destination_of(address[0])
-        source = self.local_address()[1]
-        self.network.socket_api_ports.add(address[1])
-        self._attempt = ConnectionAttempt(self.network, self.process, ip, address[1], source)
-        self._attempt.waiter = self
+        host, port = address
+        ip = self._destination_of(host)
+        _, source_port = self.local_address()
+        self.network.socket_api_ports.add(port)
+        self._attempt = ConnectionAttempt(self.network, self.process, ip, port, source_port)
+        self._attempt.waiter = self  # it calls ``fire`` when it has a result
         self._attempt.syn_sent()
 
     def fire(self) -> bool:
-        """Complete the connection attempt."""
-        attempt, self._attempt = self._attempt, None
+        """Take the result of the connection attempt, which calls this. Return whether a waiter was woken."""
+        attempt = self._attempt
+        self._attempt = None
         if attempt is None or not self.process.alive:
             return False
         if attempt.error or attempt.endpoint is None:
@@ -209,6 +233,7 @@ class TcpTransport(Transport):
         return self.changed.fire()
 
     def _attach(self, endpoint: Endpoint) -> None:
+        """Make this socket one end of an established connection."""
         self._endpoint = endpoint
         endpoint.notify(self.changed)
         self.set_keepalive(self._keepalive_settings)
@@ -218,81 +243,117 @@ class TcpTransport(Transport):
             return self._endpoint.readable or self._shut_reading
         if self._bound is not None and self._bound.backlog:
             return self._bound.readable
-        return self._attempt is None
+        return self._attempt is None  # a read of an unconnected socket fails immediately
 
     def writable(self) -> bool:
         if self._endpoint is not None:
             return self._shut_writing or self._endpoint.poll_writable()
-        return self._attempt is None
+        return self._attempt is None  # a write to an unconnected socket fails immediately
 
     def events(self) -> int:
+        """Return the mask that Linux's ``poll`` reports for a TCP socket in this state."""
         endpoint = self._endpoint
         if endpoint is None:
             if self._attempt is not None or self.is_listening():
                 return POLLIN if self.readable() else 0
-            return POLLOUT | POLLHUP | (POLLIN | POLLERR | POLLRDHUP if self._connect_error else 0)
-        if endpoint.error:
-            return POLLIN | POLLOUT | POLLHUP | POLLRDHUP | (0 if self._reported else POLLERR)
-        events = POLLOUT if self._shut_writing or endpoint.poll_writable() else 0
-        if self._shut_reading or endpoint.peer_has_finished:
-            return events | POLLIN | POLLRDHUP | (POLLHUP if self._shut_writing else 0)
-        return events | POLLIN if endpoint.available else events
+            if self._connect_error:
+                return POLLIN | POLLOUT | POLLHUP | POLLRDHUP | POLLERR
+            return POLLOUT | POLLHUP  # it is not connected
 
-    def _arrived(self, endpoint: Endpoint, size: int) -> int:
-        """Return how many of ``size`` available bytes to read. The seed can end the read after any packet."""
-        if self._seen > self._received or (peer := endpoint.arriving_from(_PACKET_GAP)) is None:
+        if endpoint.error:
+            events = POLLIN | POLLOUT | POLLHUP | POLLRDHUP
+            if not self._has_reported_error:
+                events |= POLLERR
+            return events
+
+        events = 0
+        if self._shut_writing or endpoint.poll_writable():
+            events |= POLLOUT
+        if self._shut_reading or endpoint.peer_has_finished:
+            events |= POLLIN | POLLRDHUP
+            if self._shut_writing:  # both directions have ended
+                events |= POLLHUP
+        elif endpoint.available:
+            events |= POLLIN
+        return events
+
+    def _choose_read_size(self, endpoint: Endpoint, size: int) -> int:
+        """Return how many of ``size`` available bytes a read gets.
+
+        Packets that the simulated network delivers together would arrive one after another on a real one. So
+        if the data has only just arrived, the seed can end the read at the end of any packet.
+        """
+        if self._seen > self._received:  # a peek or FIONREAD has already shown the data to the program
             return size
-        if endpoint.has_unread_handshake:
+        peer = endpoint.arriving_from(_PACKET_GAP)
+        if peer is None:  # all packets would have arrived by now
             return size
-        if size <= _SEGMENT_BYTES and (len(peer.send_ends) < 2 or peer.send_ends[-2] <= self._received):
-            return size  # one packet
-        segment = _LOOPBACK_SEGMENT_BYTES if peer.process.host is self.process.host else _SEGMENT_BYTES
-        ends = [end - self._received for end in peer.send_ends if 0 < end - self._received < size]
-        if (ends or size > segment) and self._choices.random() < 0.25:
-            return self._choices.choice([*ends, *range(segment, size, segment)])
+        if endpoint.has_unread_handshake:  # the size of a TLS handshake is random, and must not affect a run
+            return size
+        is_from_one_send = len(peer.send_ends) < 2 or peer.send_ends[-2] <= self._received
+        if is_from_one_send and size <= _SEGMENT_BYTES:  # a single packet
+            return size
+
+        # A packet ends where one of the peer's sends has ended, or after a full segment.
+        is_loopback = peer.process.host is self.process.host
+        segment = _LOOPBACK_SEGMENT_BYTES if is_loopback else _SEGMENT_BYTES
+        send_ends = [end - self._received for end in peer.send_ends if 0 < end - self._received < size]
+        has_several_packets = bool(send_ends) or size > segment
+        if has_several_packets and self._choices.random() < _SHORT_READ_PROBABILITY:
+            segment_ends = range(segment, size, segment)
+            return self._choices.choice([*send_ends, *segment_ends])
         return size
 
     def receive(self, size: int, peek: bool) -> tuple[bytes, Address | None]:
+        """Return at most ``size`` bytes, or none at the end of the stream. A stream has no sender."""
         if self._endpoint is None:
             raise os_error(self.take_error() or errno.ENOTCONN)
-        size = self._arrived(self._endpoint, min(size, self._endpoint.available))
+        size = self._choose_read_size(self._endpoint, min(size, self._endpoint.available))
         data = self._endpoint.receive_now(size, peek)
         if peek:
             self._seen = max(self._seen, self._received + len(data))
         else:
             self._received += len(data)
-        if not data and (code := self.take_error()):
-            raise os_error(code)
+        if not data:  # an error is reported only after the data that has arrived before it
+            code = self.take_error()
+            if code:
+                raise os_error(code)
         return data, None
 
     def write(self, data: bytes) -> int:
+        """Send a prefix of ``data``, and return its length. The seed can shorten a write above SO_SNDBUF."""
         endpoint = self._endpoint
         if endpoint is None or endpoint.error or self._shut_writing:
             raise os_error(self.take_error() or errno.EPIPE)
         if is_tls_handshake(data):
             endpoint.start_tls()
-        certain = min(self.options.get((SOL_SOCKET, SO_SNDBUF), _SEND_BUFFER_BYTES), _SEND_BUFFER_BYTES)
-        if len(data) > certain and self._choices.random() < 0.5:
-            data = data[: self._choices.randrange(certain, len(data))]
+        buffer_size = self.options.get((SOL_SOCKET, SO_SNDBUF), _SEND_BUFFER_BYTES)
+        guaranteed_size = min(buffer_size, _SEND_BUFFER_BYTES)
+        if len(data) > guaranteed_size and self._choices.random() < _SHORT_WRITE_PROBABILITY:
+            accepted_size = self._choices.randrange(guaranteed_size, len(data))
+            data = data[:accepted_size]
         sent = endpoint.try_send(data)
         self._sent += sent
-        endpoint.send_ends.append(self._sent)
+        endpoint.send_ends.append(self._sent)  # for the peer's ``_choose_read_size``
         del endpoint.send_ends[:-_SEND_ENDS_MAX]
         return sent
 
     def shutdown(self, reading: bool, writing: bool) -> None:
+        """End one or both directions of the connection. A listening socket stops listening instead."""
         if self._bound is not None and self._bound.backlog:  # servers do this to end a blocked ``accept``
             self._bound.backlog = 0
         else:
             if self._connected().gone:
                 raise os_error(errno.ENOTCONN)
-            self._shut_reading |= reading
+            if reading:
+                self._shut_reading = True
             if writing and not self._shut_writing:
                 self._shut_writing = True
                 self._connected().close_sending()
         self.changed.fire()
 
     def close(self) -> None:
+        """Release the connection and the port. If SO_LINGER has a timeout of 0, reset the connection."""
         if self._attempt is not None:
             self._attempt.abort()
         if self._endpoint is not None:
@@ -303,6 +364,7 @@ class TcpTransport(Transport):
             self._bound.close()
 
     def _connected(self) -> Endpoint:
+        """Return this end of the connection. Raise ``OSError`` (ENOTCONN) if there is none."""
         if self._endpoint is None:
             raise os_error(errno.ENOTCONN)
         return self._endpoint
@@ -315,13 +377,15 @@ class UdpTransport(Transport):
 
     def __init__(self) -> None:
         super().__init__()
-        self._bound: SimDatagramSocket | None = None
+        self._bound: SimDatagramSocket | None = None  # has the port and the received datagrams, once bound
 
     def local_address(self) -> Address:
         if self._bound is None:
             return ANY, 0
         peer = self._bound.peer
-        return ANY if peer is None and self._bound.ip is None else self._bound.source(peer), self._bound.port
+        if peer is None and self._bound.ip is None:  # it is bound to all addresses, and not connected
+            return ANY, self._bound.port
+        return self._bound.source(peer), self._bound.port
 
     def peer_address(self) -> Address:
         if self._bound is None or self._bound.peer is None:
@@ -342,27 +406,38 @@ class UdpTransport(Transport):
 
     def connect(self, address: Address) -> None:
         peer = self._resolve(address)
-        self._socket().peer = peer
+        self._ensure_bound().peer = peer
 
     def shutdown(self, reading: bool, writing: bool) -> None:
+        """Raise ``OSError`` (ENOTCONN) unless the socket is connected. It has no other effect here."""
         self.peer_address()
 
     def readable(self) -> bool:
         return self._bound is not None and (bool(self._bound.queue) or self._bound.refused)
 
     def available(self) -> int:
-        return len(self._bound.queue[0][0]) if self._bound is not None and self._bound.queue else 0
+        """Return the size of the next datagram, or 0 if there is none."""
+        if self._bound is None or not self._bound.queue:
+            return 0
+        data, _ = self._bound.queue[0]
+        return len(data)
 
     def events(self) -> int:
-        if self._bound is None:
-            return POLLOUT
-        return POLLOUT | (POLLIN if self._bound.queue else 0) | (POLLERR if self._bound.refused else 0)
+        events = POLLOUT
+        if self._bound is not None:
+            if self._bound.queue:
+                events |= POLLIN
+            if self._bound.refused:
+                events |= POLLERR
+        return events
 
     def receive(self, size: int, peek: bool) -> tuple[bytes, Address | None]:
+        """Return the next datagram and its sender. The bytes beyond ``size`` are discarded."""
         self.process.network_operation()
-        if code := self.take_error():
+        code = self.take_error()
+        if code:
             raise os_error(code)
-        queue = self._socket().queue
+        queue = self._ensure_bound().queue
         data, sender = queue[0] if peek else queue.popleft()
         return data[:size], sender
 
@@ -372,13 +447,15 @@ class UdpTransport(Transport):
         return self.send_to(data, self._bound.peer)
 
     def send_to(self, data: bytes, address: Address) -> int:
+        """Send one datagram. If an earlier one was refused, raise that error instead."""
         self.process.network_operation()
         if len(data) > _DATAGRAM_BYTES_MAX:
             raise os_error(errno.EMSGSIZE)
-        if code := self.take_error():
+        code = self.take_error()
+        if code:
             raise os_error(code)
         target = self._resolve(address)
-        self._socket().send(data, target)
+        self._ensure_bound().send(data, target)
         return len(data)
 
     def close(self) -> None:
@@ -391,14 +468,20 @@ class UdpTransport(Transport):
             self._bound.move_to(process)
 
     def _resolve(self, address: Address) -> Address:
-        ip = BROADCAST if address[0] == "<broadcast>" else self._destination_of(address[0])
+        """Return the IP address and the port of a destination. Reject one that this socket may not use."""
+        host, port = address
+        ip = BROADCAST if host == "<broadcast>" else self._destination_of(host)
         if ip == BROADCAST and not self.options.get((SOL_SOCKET, SO_BROADCAST)):
             raise os_error(errno.EACCES)
-        if 224 <= int(ip.partition(".")[0]) < 240:
+        first_octet = int(ip.partition(".")[0])
+        if first_octet in _MULTICAST_FIRST_OCTETS:
             refuse(f"socket.sendto({ip!r})", "multicast is not simulated")
-        return LOOPBACK if ip == ANY else ip, address[1]
+        if ip == ANY:  # as a destination, it means this host
+            ip = LOOPBACK
+        return ip, port
 
-    def _socket(self) -> SimDatagramSocket:
+    def _ensure_bound(self) -> SimDatagramSocket:
+        """Return the network's socket. First bind to a free port if necessary."""
         if self._bound is None:
             self.bind((ANY, 0))
         assert self._bound is not None
@@ -412,9 +495,9 @@ class Channel(Transport):
 
     def __init__(self) -> None:
         super().__init__()
-        self.path = ""
-        self.peer = self
-        self._buffer = bytearray()
+        self.path = ""  # a Unix socket without a name
+        self.peer = self  # the other end, once ``channel_pair`` has connected the two
+        self._buffer = bytearray()  # the bytes that this end can read
         self._ended = False  # no more data is added to the buffer
 
     def peer_address(self) -> Address:
@@ -427,8 +510,12 @@ class Channel(Transport):
         return len(self._buffer)
 
     def events(self) -> int:
-        hangup = (POLLRDHUP | (POLLHUP if self.peer._ended else 0)) if self._ended else 0
-        return super().events() | hangup
+        events = super().events()
+        if self._ended:
+            events |= POLLRDHUP
+            if self.peer._ended:  # both directions have ended
+                events |= POLLHUP
+        return events
 
     def writable(self) -> bool:
         return len(self.peer._buffer) < CAPACITY or self.peer._ended
@@ -436,36 +523,44 @@ class Channel(Transport):
     def receive(self, size: int, peek: bool) -> tuple[bytes, Address | None]:
         data = bytes(self._buffer[:size])
         if not peek:
-            if len(self._buffer) >= CAPACITY:
+            if len(self._buffer) >= CAPACITY:  # the peer becomes writable again
                 self.peer.changed.fire()
             del self._buffer[:size]
         return data, None
 
     def write(self, data: bytes) -> int:
+        """Append as much of ``data`` to the peer's buffer as fits, and return that number of bytes."""
         if self.peer._ended:
             raise os_error(errno.EPIPE)
-        accepted = data[: CAPACITY - len(self.peer._buffer)]
+        free_space = CAPACITY - len(self.peer._buffer)
+        accepted = data[:free_space]
         self.peer._buffer += accepted
         self.peer.changed.fire()
         return len(accepted)
 
     def shutdown(self, reading: bool, writing: bool) -> None:
-        self._ended |= reading
-        self.peer._ended |= writing
+        """End the stream towards this end (``reading``), towards the peer (``writing``), or both."""
+        if reading:
+            self._ended = True
+        if writing:
+            self.peer._ended = True
         self.changed.fire()
         self.peer.changed.fire()
 
     def close(self) -> None:
-        self.shutdown(True, True)
+        self.shutdown(reading=True, writing=True)
 
 
 def channel_pair() -> tuple[Channel, Channel]:
     """Return the two ends of a new channel."""
-    one, other = Channel(), Channel()
-    one.peer, other.peer = other, one
-    return one, other
+    first = Channel()
+    second = Channel()
+    first.peer = second
+    second.peer = first
+    return first, second
 
 
 def _split(address: str) -> Address:
+    """Convert text such as "10.0.0.1:80" into a host and a port."""
     host, _, port = address.rpartition(":")
     return host, int(port)

@@ -43,6 +43,7 @@ class _Alarm:
         self._table[process] = self
 
     def stop(self) -> None:
+        """Cancel the timer, and remove it from its process."""
         self._clock.stop_timer(self._timer)
         self._process.on_end.pop(_Alarm, None)
         del self._table[self._process]
@@ -52,16 +53,18 @@ class _Alarm:
         return max(self._timer.deadline - self._clock.monotonic_ns(), _MICROSECOND)
 
     def fire(self) -> bool:
+        """Send SIGALRM, and restart a periodic timer. The clock calls this. Return whether it was sent."""
         process = self._process
         if not process.alive or self._table.get(process) is not self:
             return False
-        if process.host.blocked:
+        if process.host.blocked:  # the host fires it again when it can run
             process.host.defer(self)
             return False
         if self.interval:
             period = max(self.interval, _PERIOD_MIN)
-            late = self._clock.monotonic_ns() - self._timer.deadline  # after a pause
-            self._timer = self._clock.start_timer(period - late % period, self)
+            # After a pause, skip the missed signals, and keep the later ones on their original schedule.
+            lateness = self._clock.monotonic_ns() - self._timer.deadline
+            self._timer = self._clock.start_timer(period - lateness % period, self)
         else:
             self.stop()
         send(process, getattr(signal, "SIGALRM"))  # noqa: B009 - not on Windows
@@ -77,22 +80,27 @@ def _alarms() -> _Alarms:
 
 
 def _setting(running: _Alarm | None) -> tuple[float, float]:
+    """Return the seconds until a timer fires and the seconds of its interval, as ``getitimer`` does."""
     if running is None:
         return 0.0, 0.0
-    return running.remaining() // _MICROSECOND / 1e6, running.interval / 1e9
+    remaining_microseconds = running.remaining() // _MICROSECOND
+    return remaining_microseconds / 1e6, running.interval / 1e9
 
 
 def _nanoseconds(seconds: float) -> int:
+    """Validate an argument of ``setitimer`` as CPython does, and round it up to whole µs. Return ns."""
     if math.isnan(seconds):
         raise ValueError("Invalid value NaN (not a number)")
     if abs(seconds) > _SECONDS_MAX:
         raise OverflowError("timestamp too large to convert to C PyTime_t")
     if seconds < 0:
         raise _invalid_argument()
-    return math.ceil(round(seconds * 1e6, 3)) * _MICROSECOND
+    microseconds = round(seconds * 1e6, 3)  # so that a floating-point error is not rounded up
+    return math.ceil(microseconds) * _MICROSECOND
 
 
 def _invalid_argument() -> OSError:
+    """Return the ``ItimerError`` for EINVAL."""
     kind: type[OSError] = getattr(signal, "ItimerError")  # noqa: B009 - not on Windows
     return kind(errno.EINVAL, os.strerror(errno.EINVAL))
 
@@ -129,7 +137,7 @@ def set_timer(which: int, seconds: float, interval: float = 0.0, /) -> tuple[flo
     if running is not None:
         running.stop()
     if delay:
-        _Alarm(process, delay, period)
+        _Alarm(process, delay, period)  # it starts and registers itself
     return previous
 
 
@@ -137,5 +145,8 @@ def alarm(seconds: int, /) -> int:
     """Stand in for ``signal.alarm``. The remaining seconds are rounded, but never to 0."""
     if not -(1 << 31) <= index(seconds) < 1 << 31:
         raise OverflowError("Python int too large to convert to C int")
-    remaining, _ = set_timer(_ITIMER_REAL, index(seconds) % (1 << 32))
-    return max(int(remaining + 0.5), 1) if remaining else 0
+    unsigned_seconds = index(seconds) % (1 << 32)  # C converts a negative int in this way
+    remaining, _ = set_timer(_ITIMER_REAL, unsigned_seconds)
+    if not remaining:
+        return 0
+    return max(int(remaining + 0.5), 1)

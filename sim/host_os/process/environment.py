@@ -34,11 +34,16 @@ _seed_generator = random.Random.seed
 _add_log_handler = logging.Logger.addHandler
 _UUID_EPOCH: Final = 0x01B21DD213814000  # 1970, in units of 100 ns since 1582 (RFC 9562, section 5.1)
 _CLOCK_REALTIME: Final = 0
-_SYSTEM: Final = tuple(getattr(os, "uname", tuple)())  # empty on Windows
+#: The fields of the real ``os.uname``, which Windows lacks.
+_SYSTEM: Final = tuple(getattr(os, "uname", tuple)())
+_SEED_BYTES: Final = 32
 
 
 def _clock() -> HostClock | None:
-    """Return the clock of the caller's host. A thread that keeps reading it is charged time."""
+    """Return the clock of the caller's host, or None if the caller belongs to no process.
+
+    A thread that keeps reading the clock is charged virtual time, so that a busy wait ends.
+    """
     thread = None if Kernel.current is None else Kernel.current.thread
     if thread is not None:
         thread.charge()
@@ -74,10 +79,13 @@ def clock_ns(clock: int) -> int:
 @contextmanager
 def host_dates() -> Iterator[None]:
     """Make ``datetime.now`` and all references to ``time.time`` read the clock of the caller's host."""
-    began = time.time_ns() - _real_monotonic_ns()
+    real_offset_ns = time.time_ns() - _real_monotonic_ns()
 
     def time_ns() -> int:
-        return wall_ns() if is_guarded_thread() else began + _real_monotonic_ns()
+        if is_guarded_thread():
+            return wall_ns()
+        # Threads outside the simulation get the real time, which ``time.time_ns`` no longer returns.
+        return real_offset_ns + _real_monotonic_ns()
 
     with time_machine.travel(0, tick=False) as traveller:
         traveller.time_ns = time_ns  # type: ignore[method-assign]
@@ -87,41 +95,52 @@ def host_dates() -> Iterator[None]:
 def urandom(size: int, flags: int = 0) -> bytes:
     """Stand in for ``os.urandom``."""
     # An import must not advance the stream, or the first run in a process would differ from later ones.
-    return _real_urandom(size) if is_importing() else current_kernel().entropy.randbytes(size)
+    if is_importing():
+        return _real_urandom(size)
+    return current_kernel().entropy.randbytes(size)
 
 
 def seed_generator(generator: random.Random, a: Any = None, version: int = 2) -> None:
     """Stand in for ``Random.seed``, which would read the kernel's entropy directly for the seed None."""
-    _seed_generator(generator, int.from_bytes(urandom(32)) if a is None else a, version)
+    seed = a  # the parameter has the name that ``Random.seed`` gives it
+    if seed is None:
+        seed = int.from_bytes(urandom(_SEED_BYTES))
+    _seed_generator(generator, seed, version)
 
 
 def time_based_uuid(node: int | None = None, clock_seq: int | None = None) -> uuid.UUID:
     """Stand in for ``uuid.uuid1``: the host's time, with a random clock sequence and node by default."""
     ticks = wall_ns() // 100 + _UUID_EPOCH
-    head = (ticks & 0xFFFF_FFFF) << 32 | (ticks >> 32 & 0xFFFF) << 16 | ticks >> 48
-    sequence = os.urandom(2) if clock_seq is None else (clock_seq & 0x3FFF).to_bytes(2)
-    tail = os.urandom(6) if node is None else node.to_bytes(6)
-    return uuid.UUID(bytes=head.to_bytes(8) + sequence + tail, version=1)
+    # The fields of RFC 9562, section 5.1. ``uuid.UUID`` adds the bits for the version and the variant.
+    time_low = ticks & 0xFFFF_FFFF
+    time_mid = (ticks >> 32) & 0xFFFF
+    time_high = ticks >> 48
+    timestamp = (time_low << 32) | (time_mid << 16) | time_high
+    sequence_bytes = os.urandom(2) if clock_seq is None else (clock_seq & 0x3FFF).to_bytes(2)
+    node_bytes = os.urandom(6) if node is None else node.to_bytes(6)
+    return uuid.UUID(bytes=timestamp.to_bytes(8) + sequence_bytes + node_bytes, version=1)
 
 
 def process_id() -> int:
-    """Stand in for ``os.getpid``."""
+    """Stand in for ``os.getpid``. Code that belongs to no simulated process gets 1."""
     thread = current_kernel().thread
     process = CURRENT_PROCESS.get(None) if thread is None else thread.process
     return 1 if process is None else process.pid
 
 
 def uname() -> os.uname_result:
-    """Stand in for ``os.uname``."""
-    return os.uname_result((_SYSTEM[0], current_process().host.name, *_SYSTEM[2:]))
+    """Stand in for ``os.uname``: the real system's fields, with the name of the caller's host."""
+    system, _, release, version, machine = _SYSTEM
+    return os.uname_result((system, current_process().host.name, release, version, machine))
 
 
 def add_log_handler(logger: logging.Logger, handler: logging.Handler) -> None:
     """Stand in for ``Logger.addHandler``. The handler is removed when its process ends."""
     is_shared = isinstance(logger, logging.Logger)  # a command has its own copy of ``logging``
     if is_shared and handler not in logger.handlers and not is_importing():
-        current_process().check()
-        current_process().on_end[logger, id(handler)] = partial(_remove_log_handler, logger, handler)
+        process = current_process()
+        process.check()
+        process.on_end[logger, id(handler)] = partial(_remove_log_handler, logger, handler)
     _add_log_handler(logger, handler)
 
 
@@ -132,7 +151,10 @@ def _remove_log_handler(logger: logging.Logger, handler: logging.Handler) -> Non
 
 @contextmanager
 def _restored_loggers() -> Iterator[None]:
-    """Undo calls such as ``logging.config.dictConfig``, which disables the loggers that it does not name."""
+    """Restore the level, the handlers and the flags of every existing logger after the body.
+
+    A program can change them all. ``logging.config.dictConfig`` even disables the loggers that it omits.
+    """
     manager = logging.root.manager
     threshold = manager.disable
     saved = [
@@ -157,25 +179,38 @@ def _restored_loggers() -> Iterator[None]:
 @contextmanager
 def restored_settings() -> Iterator[None]:
     """Undo what the body changes in the real process, so that it affects no later run or test."""
-    variables, timeout = dict(os.environ), socket.getdefaulttimeout()
-    zone = time.tzname
+    variables = dict(os.environ)
+    socket_timeout = socket.getdefaulttimeout()
+    time_zone = time.tzname
     recursion_limit = sys.getrecursionlimit()
-    standard_input = sys.stdin
+    stdin = sys.stdin
+    stdout = sys.stdout
+    stderr = sys.stderr
     argv = sys.argv
-    arguments = list(argv)
-    hooks = sys.stdout, sys.stderr, sys.excepthook, threading.excepthook
+    arguments = list(argv)  # a program can both replace the list and change it
+    exception_hook = sys.excepthook
+    thread_exception_hook = threading.excepthook
     try:
         with _restored_loggers():
             yield
     finally:
         sys.setrecursionlimit(recursion_limit)
-        sys.stdin = standard_input
+        sys.stdin = stdin
+        sys.stdout = stdout
+        sys.stderr = stderr
         sys.argv = argv
         argv[:] = arguments
-        sys.stdout, sys.stderr, sys.excepthook, threading.excepthook = hooks
-        socket.setdefaulttimeout(timeout)
-        for name in os.environ.keys() - variables.keys():
-            del os.environ[name]
-        os.environ.update(variables.items() - os.environ.items())
-        if time.tzname != zone:
+        sys.excepthook = exception_hook
+        threading.excepthook = thread_exception_hook
+        socket.setdefaulttimeout(socket_timeout)
+        _restore_environment_variables(variables)
+        if time.tzname != time_zone:  # the body has set TZ and called ``tzset``
             getattr(time, "tzset")()  # noqa: B009 - not on Windows
+
+
+def _restore_environment_variables(variables: dict[str, str]) -> None:
+    """Make ``os.environ`` equal to ``variables``, and leave the variables alone that already match."""
+    for name in os.environ.keys() - variables.keys():
+        del os.environ[name]
+    changed = variables.items() - os.environ.items()
+    os.environ.update(changed)

@@ -28,9 +28,15 @@ __all__ = [
 
 # The values of Linux
 _SIGCHLD: Final = 17
-_WNOHANG, _WNOWAIT = 1, 0x0100_0000
-_P_ALL, _P_PID, _P_PGID = 0, 1, 2
-_CLD_EXITED, _CLD_KILLED = 1, 2
+_WNOHANG: Final = 1
+_WNOWAIT: Final = 0x0100_0000
+_P_ALL: Final = 0
+_P_PID: Final = 1
+_P_PGID: Final = 2
+_CLD_EXITED: Final = 1
+_CLD_KILLED: Final = 2
+_ANY_CHILD: Final = -1  # as the PID for ``waitpid``
+_EXIT_CODE_SHIFT: Final = 8  # in a wait status, whose low byte has the fatal signal
 
 
 def adopt(child: Process, descriptors: Iterable[int]) -> None:
@@ -64,7 +70,10 @@ def descendants_of(program: Process) -> list[Process]:
 
 
 def _close_shared_descriptors(process: Process) -> None:
-    """Close the descriptors whose end another process can see. The others end with the process."""
+    """Close those descriptors of an ending process whose closing another process of the host can notice.
+
+    Its other descriptors need no ``close``, because their sockets and files end with the process.
+    """
     kernel = current_kernel()
     for number in kernel.descriptors_of(process):
         description = kernel.descriptors[number]
@@ -73,6 +82,10 @@ def _close_shared_descriptors(process: Process) -> None:
 
 
 def _notify_relatives(process: Process) -> None:
+    """Handle the end of a process: orphan its children, and send SIGCHLD to its parent.
+
+    If it was the first process of a program, also kill all its descendants.
+    """
     kernel = current_kernel()
     if not kernel.sim.is_running:
         return
@@ -99,20 +112,35 @@ def parent_id() -> int:
 
 
 def _await_child(pid: int, options: int) -> Process | None:
-    """Return a child that has ended, or None because of WNOHANG. ``pid`` is as for ``waitpid``."""
+    """Wait until a selected child has ended, and return it. Reap it, unless ``options`` has WNOWAIT.
+
+    Args:
+        pid: Selects children as for ``waitpid``: a PID, -1 for all, 0 for the caller's process group, or the
+            negated ID of another group.
+
+    Returns:
+        None if ``options`` has WNOHANG, and all selected children are alive.
+
+    Raises:
+        ChildProcessError: No child is selected.
+    """
     kernel = current_kernel()
     state = kernel.state(system_call())
 
     def selected() -> list[Process]:
-        if pid > 0 or pid == -1:
-            return [child for child in state.children if pid in (-1, child.pid)]
-        return [child for child in state.children if kernel.state(child).group == (-pid or state.group)]
+        if pid == _ANY_CHILD:
+            return list(state.children)
+        if pid > 0:
+            return [child for child in state.children if child.pid == pid]
+        group = state.group if pid == 0 else -pid
+        return [child for child in state.children if kernel.state(child).group == group]
 
     def is_decided() -> bool:
         children = selected()
         return not children or not all(child.alive for child in children)
 
-    if not block("os.waitpid", is_decided, 0 if options & _WNOHANG else None, state.child_ended):
+    timeout = 0 if options & _WNOHANG else None
+    if not block("os.waitpid", is_decided, timeout, state.child_ended):
         return None
     for child in selected():
         if not child.alive:
@@ -125,7 +153,11 @@ def _await_child(pid: int, options: int) -> Process | None:
 def _fatal_signal(child: Process) -> int:
     """Return the number of the signal that has ended a process, or 0."""
     name = child.fatal_signal
-    return int(getattr(signal, name, None) or name.removeprefix("signal ") or 0)
+    if not name:
+        return 0
+    if hasattr(signal, name):
+        return int(getattr(signal, name))
+    return int(name.removeprefix("signal "))  # a signal without a name, such as "signal 40"
 
 
 def wait_for_pid(pid: int, options: int, /) -> tuple[int, int]:
@@ -133,19 +165,25 @@ def wait_for_pid(pid: int, options: int, /) -> tuple[int, int]:
     child = _await_child(index(pid), index(options))
     if child is None:
         return 0, 0
-    return child.pid, _fatal_signal(child) or current_kernel().state(child).exit_code << 8
+    if child.fatal_signal:
+        return child.pid, _fatal_signal(child)
+    return child.pid, current_kernel().state(child).exit_code << _EXIT_CODE_SHIFT
 
 
 def wait_for_id(kind: int, number: int, options: int, /) -> Any:
     """Stand in for ``os.waitid``."""
-    pids = {_P_ALL: -1, _P_PID: number, _P_PGID: -number}
+    pids = {_P_ALL: _ANY_CHILD, _P_PID: number, _P_PGID: -number}  # the same selection for ``waitpid``
     if kind not in pids:
         raise os_error(errno.EINVAL)
     child = _await_child(pids[kind], options)
     if child is None:
         return None
-    code = _CLD_KILLED if child.fatal_signal else _CLD_EXITED
-    status = _fatal_signal(child) or current_kernel().state(child).exit_code
+    if child.fatal_signal:
+        code = _CLD_KILLED
+        status = _fatal_signal(child)
+    else:
+        code = _CLD_EXITED
+        status = current_kernel().state(child).exit_code
     return os.waitid_result((child.pid, os.getuid(), _SIGCHLD, status, code))
 
 
@@ -153,7 +191,7 @@ def wait_for_id(kind: int, number: int, options: int, /) -> Any:
 
 
 def set_group(pid: int, group: int, /) -> None:
-    """Stand in for ``os.setpgid``."""
+    """Stand in for ``os.setpgid``. The PID 0 means the caller, and the group 0 means that process's PID."""
     process = signals.find_process(system_call(), index(pid))
     current_kernel().state(process).group = index(group) or process.pid
 
@@ -162,6 +200,7 @@ def start_session() -> None:
     """Stand in for ``os.setsid``."""
     process = system_call()
     state = current_kernel().state()
-    if state.group == process.pid:
+    if state.group == process.pid:  # the leader of a process group cannot start a session
         raise os_error(errno.EPERM)
-    state.group = state.session = process.pid
+    state.group = process.pid
+    state.session = process.pid

@@ -51,30 +51,37 @@ __all__ = [
     "show_warning",
 ]  # fmt: skip
 
+#: The kind of finalizer that the instances of a class have; see ``_role_of``. "" means none that matters.
 _Role: TypeAlias = Literal["", "marker", "destructor", "frame", "reference", "log handler", "buffer"]
 
-#: The finalizers of these packages belong to the simulation or the test runner, and use no files.
 _WRITE_BUFFERS: Final = frozenset({io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom})
+#: The finalizers of these packages belong to the simulation or the test runner, and use no files.
 _INFRASTRUCTURE: Final = ("tercet.sim.", "trio.", "outcome.", "hypothesis.", "_pytest.", "pluggy.")
 #: The weak reference callbacks of these modules only update their own tables.
 _BOOKKEEPERS: Final = ("weakref.", "_weakrefset.", "logging.", "threading.", "functools.", "concurrent.")
 _FRAME_ATTRIBUTES: Final = {
-    GeneratorType: "gi_frame", CoroutineType: "cr_frame", AsyncGeneratorType: "ag_frame",
-}  # fmt: skip
+    GeneratorType: "gi_frame",
+    CoroutineType: "cr_frame",
+    AsyncGeneratorType: "ag_frame",
+}
+#: The opcode with which each ``except`` and ``finally`` block begins.
 _BEGINS_HANDLER: Final = opmap["PUSH_EXC_INFO"]
 _CLOSE_ATTEMPTS: Final = 10  # each ``await`` in a ``finally`` block takes one
 _ROLES_MAX: Final = 10_000
 #: Set while code runs on behalf of a process that has ended.
 _AFTER_DEATH: ContextVar[bool] = ContextVar("after_death", default=False)
 
-_create_finalizer, _register_at_exit = weakref.finalize.__init__, atexit.register
+_create_finalizer = weakref.finalize.__init__
+_register_at_exit = atexit.register
 _load_module = importlib._bootstrap._load_unlocked  # type: ignore[attr-defined]
 _show_warning = warnings._showwarnmsg  # type: ignore[attr-defined]
-# It calls the finalizer of an object and marks it as finalized, so that Python never calls it again.
-_call_finalizer, _add_reference, _drop_reference = (
-    ctypes.PYFUNCTYPE(None, ctypes.py_object)((name, ctypes.pythonapi))
-    for name in ("PyObject_CallFinalizer", "Py_IncRef", "Py_DecRef")
-)
+_OBJECT_FUNCTION: Final = ctypes.PYFUNCTYPE(None, ctypes.py_object)  # ``void f(PyObject *)``
+#: Calls the finalizer of an object and marks it as finalized, so that Python never calls it again.
+_call_finalizer = _OBJECT_FUNCTION(("PyObject_CallFinalizer", ctypes.pythonapi))
+_add_reference = _OBJECT_FUNCTION(("Py_IncRef", ctypes.pythonapi))
+_drop_reference = _OBJECT_FUNCTION(("Py_DecRef", ctypes.pythonapi))
+#: In the C structure of a weak reference, the callback follows the object's header and the referent.
+_CALLBACK_OFFSET: Final = object.__basicsize__ + ctypes.sizeof(ctypes.c_void_p)
 
 
 class _Marker:
@@ -87,26 +94,45 @@ class _Marker:
 
 
 def _is_program_code(function: object, excluded: tuple[str, ...] = _INFRASTRUCTURE) -> bool:
+    """Return whether ``function`` is a Python function that is not defined in the packages ``excluded``."""
     return type(function) is FunctionType and not f"{function.__module__}.".startswith(excluded)
 
 
-def _role_of(kind: type) -> _Role:
-    def inherited(name: str) -> object:
-        return next((vars(base)[name] for base in kind.__mro__ if name in vars(base)), None)
+def _class_attribute(kind: type, name: str) -> object:
+    """Return an attribute that a class defines or inherits, or None. No code of a metaclass runs."""
+    for base in kind.__mro__:
+        if name in vars(base):
+            return vars(base)[name]
+    return None
 
+
+def _role_of(kind: type) -> _Role:
+    """Classify a class by the finalizer of its instances, as in the table at the top of this module."""
     bases = kind.__mro__
-    if kind is _Marker or kind in (GeneratorType, CoroutineType, AsyncGeneratorType):
-        return "marker" if kind is _Marker else "frame"
-    if weakref.ref in bases or logging.Handler in bases:
-        return "reference" if weakref.ref in bases else "log handler"
-    if (destructor := inherited("__del__")) is None:
+    if kind is _Marker:
+        return "marker"
+    if kind in (GeneratorType, CoroutineType, AsyncGeneratorType):
+        return "frame"
+    if weakref.ref in bases:
+        return "reference"
+    if logging.Handler in bases:
+        return "log handler"
+    destructor = _class_attribute(kind, "__del__")
+    if destructor is None:
         return ""
-    if _is_program_code(destructor) or (io.IOBase.__base__ in bases and _is_program_code(inherited("close"))):
+    if _is_program_code(destructor):
         return "destructor"
-    return "buffer" if _WRITE_BUFFERS.intersection(bases) else ""
+    is_file_class = io.IOBase.__base__ in bases  # its built-in destructor calls ``close``
+    if is_file_class and _is_program_code(_class_attribute(kind, "close")):
+        return "destructor"
+    if _WRITE_BUFFERS.intersection(bases):
+        return "buffer"
+    return ""
 
 
 class _Roles(dict[type, _Role]):
+    """Caches ``_role_of`` for each class."""
+
     def __missing__(self, kind: type) -> _Role:
         if len(self) >= _ROLES_MAX:  # programs can create classes in every run
             self.clear()
@@ -121,21 +147,29 @@ class _Callback:
 
     def __init__(self, function: Callable[..., Any], owner: Process | None) -> None:
         self.function = function
-        self._kernel = weakref.ref(current_kernel())
-        self._owner = None if owner is None else weakref.ref(owner)
+        self._kernel = weakref.ref(current_kernel())  # of the run that has registered it
+        self._owner = None if owner is None else weakref.ref(owner)  # None: a module has registered it
 
     def __call__(self, /, *args: Any, **options: Any) -> Any:
-        call, kernel = partial(self.function, *args, **options), Kernel.current
-        if kernel is not None and kernel is self._kernel() and escape_guard.is_guarded_thread():
-            owner = None if self._owner is None else self._owner()
-            if self._owner is None or (owner is _caller() and owner is not None and owner.alive):
-                return call()
-            if owner is not None and owner.alive:
-                return _call_as(owner, call)
-        return _call_after_death(call)
+        """Call the function as its owner. If the owner or its run has ended, call it without any system."""
+        call = partial(self.function, *args, **options)
+        kernel = Kernel.current
+        is_in_own_run = kernel is not None and kernel is self._kernel() and escape_guard.is_guarded_thread()
+        if not is_in_own_run:
+            return _call_after_death(call)
+        if self._owner is None:
+            return call()
+        owner = self._owner()
+        caller = _caller()
+        if owner is None or not owner.alive:
+            return _call_after_death(call)
+        if owner is caller:
+            return call()
+        return _call_as(owner, call)
 
 
 def _caller() -> Process | None:
+    """Return the simulated process of the calling thread or task, or None if it belongs to none."""
     with suppress(ProcessDied):
         return current_process()
     return None
@@ -143,12 +177,14 @@ def _caller() -> Process | None:
 
 def _call_as(process: Process | None, function: Callable[[], Any]) -> Any:
     """Call ``function`` as a task of ``process`` would. With None, its system calls raise ``ProcessDied``."""
-    context, kernel = Context(), current_kernel()
+    context = Context()
+    kernel = current_kernel()
     if process is None:
         context.run(_AFTER_DEATH.set, True)
     else:
         context.run(CURRENT_PROCESS.set, process)
-    thread, kernel.thread = kernel.thread, None
+    thread = kernel.thread
+    kernel.thread = None  # otherwise system calls would be made for this thread's process
     try:
         return context.run(function)
     finally:
@@ -166,39 +202,49 @@ def _call_after_death(function: Callable[[], Any]) -> None:
 
 
 def _wrap_callback(reference: weakref.ref[Any], owner: Process | None) -> None:
-    """Bind the callback of a weak reference to its owner, if it is a program's own code."""
-    function = callback = vars(weakref.ref)["__callback__"].__get__(reference)
+    """Make the callback of a weak reference run on behalf of ``owner``, if it is a program's own code."""
+    callback = vars(weakref.ref)["__callback__"].__get__(reference)  # a subclass may override the attribute
+    function = callback
     while type(function) in (partial, MethodType):
         function = function.func if type(function) is partial else function.__func__
+    if function is None or type(function) in (_Callback, weakref.finalize):  # absent, or already wrapped
+        return
     if type(function) is FunctionType:
         if not _is_program_code(function, _INFRASTRUCTURE + _BOOKKEEPERS):
             return
-    elif function is None or type(function) in (_Callback, weakref.finalize) or inspect.isbuiltin(function):
+    elif inspect.isbuiltin(function):
         return
-    # The attribute is read-only. In C, the field follows the object's header and the referent.
-    field = ctypes.c_void_p.from_address(
-        id(reference) + object.__basicsize__ + ctypes.sizeof(ctypes.c_void_p)
-    )
-    if field.value == id(callback):
-        _add_reference(wrapper := _Callback(callback, owner))
-        field.value = id(wrapper)
+
+    # The attribute is read-only, so write the pointer in the C structure, and adjust the reference counts.
+    pointer = ctypes.c_void_p.from_address(id(reference) + _CALLBACK_OFFSET)
+    if pointer.value == id(callback):  # otherwise this version of Python has another layout
+        wrapper = _Callback(callback, owner)
+        _add_reference(wrapper)
+        pointer.value = id(wrapper)
         _drop_reference(callback)
 
 
 def _disable_destructors(objects: list[Any]) -> None:
-    """Mark the objects as finalized, by finalizing them while their classes have an empty ``__del__``."""
-    saved = {kind: vars(kind).get("__del__") for kind in map(type, objects)}
+    """Make sure that Python never calls the ``__del__`` methods of these objects.
+
+    Python finalizes an object only once. So finalize them now, while their classes have an empty ``__del__``.
+    """
+    own_destructors = {kind: vars(kind).get("__del__") for kind in map(type, objects)}
     try:
-        for kind in saved:
+        for kind in own_destructors:
             type.__setattr__(kind, "__del__", lambda _: None)
         for item in objects:
             _call_finalizer(ctypes.py_object(item))
     finally:
-        for kind, own in saved.items():
-            type.__delattr__(kind, "__del__") if own is None else type.__setattr__(kind, "__del__", own)
+        for kind, destructor in own_destructors.items():
+            if destructor is None:  # the class inherits it
+                type.__delattr__(kind, "__del__")
+            else:
+                type.__setattr__(kind, "__del__", destructor)
 
 
 def _frame_of(item: Any) -> Any:
+    """Return the frame of a generator or coroutine, or None if it has finished."""
     return getattr(item, _FRAME_ATTRIBUTES[type(item)])
 
 
@@ -207,21 +253,30 @@ def _is_unstarted_coroutine(item: Any) -> bool:
 
 
 def _has_cleanup(item: Any) -> bool:
-    """Return whether closing a generator or coroutine could run a program's handler."""
+    """Return whether closing a generator or coroutine could run a program's ``except`` or ``finally``."""
     frame = _frame_of(item)
-    if frame is None or str(frame.f_globals.get("__name__")).startswith((*_INFRASTRUCTURE, "contextlib")):
+    if frame is None:
         return False
-    return _BEGINS_HANDLER in frame.f_code.co_code[::2]
+    module = str(frame.f_globals.get("__name__"))
+    if module.startswith((*_INFRASTRUCTURE, "contextlib")):
+        return False
+    opcodes = frame.f_code.co_code[::2]  # each instruction has an opcode byte and an argument byte
+    return _BEGINS_HANDLER in opcodes
 
 
 def _close(item: Any) -> None:
+    """Close a generator or coroutine, and ignore its errors. Try again if its ``finally`` block suspends."""
     for _ in range(_CLOSE_ATTEMPTS):
         if _frame_of(item) is not None:
             with suppress(BaseException):
-                item.aclose().send(None) if type(item) is AsyncGeneratorType else item.close()
+                if type(item) is AsyncGeneratorType:
+                    item.aclose().send(None)
+                else:
+                    item.close()
 
 
 def _frames_of_tasks(task: trio.lowlevel.Task) -> Iterator[object]:
+    """Yield the coroutine frames of a Trio task and of all its descendants."""
     yield from (frame for frame, _ in task.iter_await_frames())
     for nursery in task.child_nurseries:
         for child in nursery.child_tasks:
@@ -232,43 +287,52 @@ class _Owned:
     """The objects of one process that have finalizers, in order of creation."""
 
     def __init__(self) -> None:
-        self.references: list[Callable[[], Any]] = []
+        self.references: list[Callable[[], Any]] = []  # each returns its object, or None once that is freed
         self.finalizers: list[Any] = []  # instances of ``weakref.finalize``
-        self.held: list[Any] = []  # kept from being finalized on behalf of another process
+        self.held: list[Any] = []  # strong references, so that no other process finalizes these objects
 
     def add(self, item: object) -> None:
+        """Track an object, with a weak reference if possible."""
         try:
             self.references.append(weakref.ref(item))
         except TypeError:  # its class has ``__slots__``, so it stays alive until its process ends
             self.references.append(lambda: item)
 
     def hold_all(self) -> None:
+        """Take strong references to all live objects, so that a garbage collection does not finalize them."""
         self.references = [reference for reference in self.references if reference() is not None]
         self.held = [reference() for reference in self.references]
 
     def hold_only_garbage(self) -> None:
-        """Let go of the objects that are still in use, so that their reference counts can reach zero."""
-        *counts, unused = map(sys.getrefcount, [*self.held, object()])
-        self.held = [item for item, count in zip(self.held, counts, strict=True) if count == unused + 1]
+        """Keep holding only the objects to which nothing else refers.
+
+        Dropping these would finalize them now, on behalf of the wrong process. The others must be dropped, so
+        that they are freed as soon as their program stops using them.
+        """
+        # A new object shows which count the measurement itself causes. ``held`` adds one reference to that.
+        *counts, baseline = map(sys.getrefcount, [*self.held, object()])
+        self.held = [item for item, count in zip(self.held, counts, strict=True) if count == baseline + 1]
 
     def find(self, role: _Role) -> list[Any]:
-        found = (reference() for reference in self.references)
-        return [item for item in found if item is not None and _roles[type(item)] == role]
+        """Return the live objects that have this kind of finalizer."""
+        items = (reference() for reference in self.references)
+        return [item for item in items if item is not None and _roles[type(item)] == role]
 
 
 class Owners(trio.abc.Instrument):
     """Knows which process has created each object of a run that has a finalizer."""
 
     def __init__(self) -> None:
+        #: The objects with finalizers, by the process that has created them. None stands for all modules.
         self._owned: dict[Process | None, _Owned] = {}
-        self._markers: list[_Marker] = []  # those in the youngest generation
+        self._markers: list[_Marker] = []  # keeps those in the youngest generation alive
         self._owner: Process | None = None  # of the objects that are created now
-        self._is_sorting = False
+        self._is_assigning = False  # ``_assign_new_objects`` has started the collection in progress
 
     @contextmanager
     def tracking(self) -> Iterator[None]:
         """Track the objects that the body creates, and release them all at its end."""
-        self._mark(None)
+        self._switch_owner(None)
         trio.lowlevel.add_instrument(self)
         gc.callbacks.append(self._on_collection)
         try:
@@ -281,20 +345,37 @@ class Owners(trio.abc.Instrument):
                 self._release(owner)
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        """Note whose turn it is. A simulated thread runs during a step of its task."""
-        if (process := task.context.get(CURRENT_PROCESS)) is not self._owner:
-            self._mark(process)
+        """Attribute new objects to the process of the task that Trio is about to run.
 
-    def _mark(self, owner: Process | None) -> None:
+        This also covers simulated threads, because each runs during a step of its task.
+        """
+        process = task.context.get(CURRENT_PROCESS)
+        if process is not self._owner:
+            self._switch_owner(process)
+
+    def _switch_owner(self, owner: Process | None) -> None:
+        """Attribute all objects that are created from now on to ``owner``, by creating a marker."""
         self._owner = owner
         self._markers.append(_Marker(owner))
 
-    def _of(self, owner: Process | None) -> _Owned:
-        return self._owned.get(owner) or self._owned.setdefault(owner, _Owned())
+    def _objects_of(self, owner: Process | None) -> _Owned:
+        """Return the record of an owner's objects, and create it if necessary."""
+        owned = self._owned.get(owner)
+        if owned is None:
+            owned = self._owned.setdefault(owner, _Owned())
+        return owned
 
     def _read_youngest_generation(self) -> None:
-        objects, marker = gc.get_objects(0), None
-        for item in compress(objects, map(_roles.__getitem__, map(type, objects))):
+        """Assign each new object that has a finalizer to the owner of the last marker before it.
+
+        The garbage collector's youngest generation lists the objects in order of creation.
+        """
+        objects = gc.get_objects(0)
+        # These iterators skip the many objects without a role, and run no Python code for them.
+        roles = map(_roles.__getitem__, map(type, objects))
+        objects_with_role = compress(objects, roles)
+        marker = None
+        for item in objects_with_role:
             role = _roles[type(item)]
             if role == "marker":
                 marker = item
@@ -303,45 +384,53 @@ class Owners(trio.abc.Instrument):
             elif role == "reference":
                 _wrap_callback(item, marker.owner)
             elif role != "frame" or _has_cleanup(item) or _is_unstarted_coroutine(item):
-                self._of(marker.owner).add(item)
+                self._objects_of(marker.owner).add(item)
         self._markers.clear()
 
     def _on_collection(self, phase: str, _: object) -> None:
-        """Keep a collection from running the finalizers of one process on behalf of another."""
-        is_simulated = escape_guard.is_guarded_thread() and not self._is_sorting
-        collector = _caller() if is_simulated else None
+        """Keep a garbage collection from running the finalizers of one process on behalf of another.
+
+        Python calls this before and after each collection, with the phase "start" or "stop".
+        """
+        is_simulated = escape_guard.is_guarded_thread() and not self._is_assigning
+        collecting_process = _caller() if is_simulated else None
         if phase == "start":
             self._read_youngest_generation()
             for owner, owned in list(self._owned.items()):
                 owned.hold_all()
-                if owner is collector is not None:
-                    owned.held.clear()
+                if collecting_process is not None and owner is collecting_process:
+                    owned.held.clear()  # a process may finalize its own objects
             return
-        self._mark(self._owner)
+
+        self._switch_owner(self._owner)  # the youngest generation is empty now, and needs a first marker
+        is_by_engine = is_simulated and collecting_process is None
         for owner, owned in list(self._owned.items()):
             owned.hold_only_garbage()
-            if is_simulated and collector is None and owner is not None and owner.alive:
-                _call_as(owner, owned.held.clear)  # the engine's collections bound the memory of a long run
+            # The engine collects to bound the memory of a long run. So free the garbage, as its owner.
+            if is_by_engine and owner is not None and owner.alive:
+                _call_as(owner, owned.held.clear)
 
-    def _sort(self) -> None:
-        """Find the owners of the newest objects. The collection only moves them to the next generation."""
+    def _assign_new_objects(self) -> None:
+        """Find the owners of the newest objects, and move those objects out of the youngest generation."""
         if Kernel.is_disposable:
             self._read_youngest_generation()
             gc.freeze()  # empties that generation without visiting its objects
-            self._mark(self._owner)
+            self._switch_owner(self._owner)
             return
-        self._is_sorting = True
+        self._is_assigning = True
         try:
-            gc.collect(0)
+            gc.collect(0)  # ``_on_collection`` does the work
         finally:
-            self._is_sorting = False
+            self._is_assigning = False
 
     def has_work_at_exit(self) -> bool:
         """Return whether ``finalize_at_exit`` may have anything to do for the calling process."""
-        self._sort()
-        owned = self._of(current_process())
-        roles: tuple[_Role, ...] = "log handler", "destructor", "buffer"
-        return bool(owned.finalizers) or any(map(owned.find, roles))
+        self._assign_new_objects()
+        owned = self._objects_of(current_process())
+        if owned.finalizers:
+            return True
+        roles: tuple[_Role, ...] = ("log handler", "destructor", "buffer")
+        return any(map(owned.find, roles))
 
     def finalize_at_exit(self, is_alone: bool) -> None:
         """Finalize the objects of the calling process, which is ending normally, and flush its files.
@@ -352,44 +441,64 @@ class Owners(trio.abc.Instrument):
         process = current_process()
         if not self.has_work_at_exit():
             return
-        owned = self._of(process)
+        owned = self._objects_of(process)
         for finalizer in reversed(owned.finalizers):
             with suppress(Exception):  # CPython only prints it
                 if finalizer.atexit:
                     finalizer()
         logging.shutdown([weakref.ref(handler) for handler in owned.find("log handler")])
-        for item in owned.find("destructor") if is_alone else ():
-            process.check()
-            _call_finalizer(ctypes.py_object(item))
+        if is_alone:
+            for item in owned.find("destructor"):
+                process.check()
+                _call_finalizer(ctypes.py_object(item))
         for file in reversed(owned.find("buffer")):
             with suppress(OSError, ValueError):  # it is closed, has no descriptor, or cannot be written
-                if file.fileno() >= FIRST_DESCRIPTOR and file.writable() and (is_alone or file.seekable()):
+                is_simulated = file.fileno() >= FIRST_DESCRIPTOR
+                # A daemon thread could be blocked in a write to a pipe or socket, which is not seekable.
+                if is_simulated and file.writable() and (is_alone or file.seekable()):
                     file.flush()
 
     def release(self, process: Process) -> None:
         """Disable the finalizers of a dead process whose threads and tasks have ended."""
-        self._sort()
+        self._assign_new_objects()
         self._release(process)
 
     def _release(self, owner: Process | None) -> None:
-        was_interrupted = owner is not None and owner.was_killed  # so an unawaited coroutine is no bug
-        if (owned := self._owned.pop(owner, None)) is None:
+        """Disable the finalizers of an owner's objects, close its generators, and stop tracking them."""
+        was_killed = owner is not None and owner.was_killed
+        owned = self._owned.pop(owner, None)
+        if owned is None:
             return
         for finalizer in owned.finalizers:
             finalizer.atexit = False
         _disable_destructors(owned.find("destructor"))
-        if handlers := set(map(id, owned.find("log handler"))):
-            known = logging._handlerList  # type: ignore[attr-defined]
-            known[:] = [reference for reference in known if id(reference()) not in handlers]
-        if frames := [
-            one for one in owned.find("frame") if was_interrupted or not _is_unstarted_coroutine(one)
-        ]:
-            # A program can start a task in a nursery that is not its own. Trio must finish that one.
-            root = trio.lowlevel.current_root_task()
-            in_use = set() if root is None else set(_frames_of_tasks(root))
-            for item in frames:
-                if _frame_of(item) not in in_use:
-                    _call_as(None, partial(_close, item))
+        _hide_from_logging_shutdown(owned.find("log handler"))
+        # Closing an unstarted coroutine suppresses the "never awaited" warning, which only a kill excuses.
+        unfinished = [item for item in owned.find("frame") if was_killed or not _is_unstarted_coroutine(item)]
+        _close_abandoned(unfinished)
+
+
+def _hide_from_logging_shutdown(handlers: list[logging.Handler]) -> None:
+    """Keep ``logging.shutdown`` from flushing and closing these handlers when the real process exits."""
+    if not handlers:
+        return
+    hidden_ids = set(map(id, handlers))
+    references = logging._handlerList  # type: ignore[attr-defined]
+    references[:] = [reference for reference in references if id(reference()) not in hidden_ids]
+
+
+def _close_abandoned(items: list[Any]) -> None:
+    """Close the generators and coroutines of a dead process, except those that a Trio task still runs.
+
+    A program can start a task in a nursery that is not its own. Trio must finish that one.
+    """
+    if not items:
+        return
+    root_task = trio.lowlevel.current_root_task()
+    frames_in_use = set() if root_task is None else set(_frames_of_tasks(root_task))
+    for item in items:
+        if _frame_of(item) not in frames_in_use:
+            _call_as(None, partial(_close, item))
 
 
 def current_owners() -> Owners:
@@ -401,33 +510,43 @@ def load_module(spec: object) -> object:
     """Stand in for the function that executes a module. The module's objects belong to no process."""
     owners = current_owners()
     previous = owners._owner
-    owners._mark(None)
+    owners._switch_owner(None)
     try:
         return _load_module(spec)
     finally:
-        owners._mark(previous)
+        owners._switch_owner(previous)
 
 
 def create_finalizer(finalizer: Any, item: object, function: Any, /, *args: Any, **options: Any) -> None:
-    """Stand in for ``weakref.finalize.__init__``."""
+    """Stand in for ``weakref.finalize.__init__``. The function will run on behalf of the calling process."""
     owners = current_owners()
     _create_finalizer(finalizer, item, _Callback(function, owners._owner), *args, **options)
-    owners._of(owners._owner).finalizers.append(finalizer)
+    owners._objects_of(owners._owner).finalizers.append(finalizer)
 
 
 def register_for_module(function: Callable[..., object], /, *args: Any, **options: Any) -> None:
-    """Register the exit handler of a module that a run imports. The files that it knows are simulated."""
+    """Register the ``atexit`` handler of a module that a run imports.
+
+    The handler runs when the real process exits. It then has no access to any system, because the paths that
+    it knows are those of a simulated disk.
+    """
     _register_at_exit(_Callback(function, None), *args, **options)
 
 
 def is_silenced(problem: object) -> bool:
     """Return whether a warning or an error of a finalizer only results from the end of its process."""
     process = _caller()
-    if process is None or isinstance(problem, ProcessDied):
-        return _AFTER_DEATH.get() or isinstance(problem, ResourceWarning | ProcessDied)
-    if not process.alive:
-        return process.was_killed or isinstance(problem, ResourceWarning) or not isinstance(problem, Warning)
-    return isinstance(problem, ResourceWarning) and current_kernel().state().main_has_ended
+    if isinstance(problem, ProcessDied):
+        return True
+    is_about_open_resource = isinstance(problem, ResourceWarning)
+    if process is None:
+        return _AFTER_DEATH.get() or is_about_open_resource
+    if process.alive:  # a program need not close its files and sockets before it exits
+        return is_about_open_resource and current_kernel().state().main_has_ended
+    if process.was_killed:
+        return True
+    # After a normal exit, only warnings such as that about a coroutine that was never awaited are shown.
+    return is_about_open_resource or not isinstance(problem, Warning)
 
 
 def show_warning(message: warnings.WarningMessage) -> None:

@@ -25,48 +25,67 @@ __all__ = ["Future", "Task", "as_completed", "can_number", "next_hash", "numbere
 #: The hash of each numbered object by its ``id``, and the reference that removes the entry.
 _hashes: dict[int, tuple[int, weakref.ref[Any]]] = {}
 _real_as_completed = asyncio.as_completed
+#: Numbers the objects that are created outside a simulation.
 _unsimulated = count()
 
 
 def _next(name: str) -> tuple[int, int]:
-    """Return the next number and hash of a class. The hashes vary with the seed, as addresses would."""
+    """Return the serial number and the hash for a new instance of the class with this name.
+
+    The hashes vary with the seed, as addresses would vary between real runs.
+    """
     if not is_guarded_thread():
-        return (number := next(_unsimulated)), number
+        number = next(_unsimulated)
+        return number, number
     kernel = current_kernel()
-    kernel.instances[name] = number = kernel.instances.get(name, 0) + 1
+    number = kernel.instances.get(name, 0) + 1
+    kernel.instances[name] = number
     return number, hash((kernel.sim.seed, crc32(name.encode()), number))
 
 
 def next_hash(name: str) -> int:
     """Return the hash for the next object of the class with this qualified name."""
-    return _next(name)[1]
+    _, hash_value = _next(name)
+    return hash_value
 
 
 def _number(item: object) -> None:
-    if (key := id(item)) not in _hashes:
-        _hashes[key] = next_hash(type(item).__qualname__), weakref.ref(item, partial(_hashes.pop, key))
+    """Assign a deterministic hash to an object, unless it has one. It is forgotten when the object is."""
+    key = id(item)
+    if key in _hashes:  # the ``__init__`` of a subclass has already assigned it
+        return
+    hash_value = next_hash(type(item).__qualname__)
+    forget = partial(_hashes.pop, key)
+    _hashes[key] = (hash_value, weakref.ref(item, forget))
 
 
 def numbered_hash(item: object) -> int:
-    """Stand in for ``object.__hash__``."""
-    found = _hashes.get(id(item))
-    return object.__hash__(item) if found is None else found[0]
+    """Stand in for ``object.__hash__``. An object from before the run keeps its hash by address."""
+    entry = _hashes.get(id(item))
+    if entry is None:
+        return object.__hash__(item)
+    hash_value, _ = entry
+    return hash_value
 
 
 def can_number(kind: Any) -> bool:
-    """Return whether a class has the default hash, and allows ``numbering``."""
-    if issubclass(kind, type) or any("__setattr__" in vars(meta) for meta in type(kind).__mro__[:-2]):
+    """Return whether a class hashes by address, and its ``__init__`` and ``__hash__`` can be replaced."""
+    if issubclass(kind, type):  # a metaclass
+        return False
+    custom_metaclasses = type(kind).__mro__[:-2]  # without ``type`` and ``object``
+    if any("__setattr__" in vars(metaclass) for metaclass in custom_metaclasses):
         return False
     if getattr(kind, "_is_protocol", False):  # ``isinstance`` would require a ``__hash__`` of its instances
         return False
-    has_default_hash = kind.__hash__ is object.__hash__ or kind.__hash__ is numbered_hash
-    return (
-        has_default_hash and hasattr(vars(kind).get("__init__"), "__code__") and kind.__weakrefoffset__ != 0
-    )
+    if kind.__hash__ is not object.__hash__ and kind.__hash__ is not numbered_hash:
+        return False
+    has_own_python_init = hasattr(vars(kind).get("__init__"), "__code__")
+    supports_weak_references = bool(kind.__weakrefoffset__)
+    return has_own_python_init and supports_weak_references
 
 
 def numbering(initialize: Callable[..., None]) -> Callable[..., None]:
-    """Wrap an ``__init__`` method, so that it numbers the objects that a run creates."""
+    """Wrap an ``__init__`` method, so that the objects that a run creates get deterministic hashes."""
 
     @wraps(initialize)
     def __init__(self: object, /, *args: Any, **options: Any) -> None:
@@ -103,4 +122,5 @@ class Task(asyncio.Task[Any]):
 
 def as_completed(awaitables: Iterable[Any], **options: Any) -> Any:
     """Stand in for ``asyncio.as_completed``, which starts coroutines in the order of their addresses."""
-    return _real_as_completed([asyncio.ensure_future(one) for one in dict.fromkeys(awaitables)], **options)
+    futures = [asyncio.ensure_future(awaitable) for awaitable in dict.fromkeys(awaitables)]
+    return _real_as_completed(futures, **options)

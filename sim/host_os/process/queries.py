@@ -25,6 +25,7 @@ __all__ = [
 #: The indexes and names of a host's network interfaces.
 INTERFACES: Final = ((1, "lo"), (2, "eth0"))
 _RUSAGE_CHILDREN: Final = -1
+_RUSAGE_COUNTERS: Final = 13  # the fields of ``struct rusage`` after the two times and the resident size
 _PRIO_PROCESS: Final = 0
 _real_sysconf: Final[Any] = getattr(os, "sysconf", None)
 
@@ -42,42 +43,50 @@ def configuration(name: str | int, /) -> Any:
 
 def resource_usage(who: int, /) -> Any:
     """Stand in for ``resource.getrusage``. The user time is that of ``time.process_time``."""
-    if who == _RUSAGE_CHILDREN:
-        first_fields = (0.0, 0.0, 0)
-    else:
-        first_fields = (time.process_time(), 0.0, RESIDENT_KIB)
-    return import_module("resource").struct_rusage((*first_fields, *[0] * 13))
+    user_seconds = 0.0
+    system_seconds = 0.0
+    resident_kib = 0
+    if who != _RUSAGE_CHILDREN:
+        user_seconds = time.process_time()
+        resident_kib = RESIDENT_KIB
+    counters = [0] * _RUSAGE_COUNTERS
+    return import_module("resource").struct_rusage((user_seconds, system_seconds, resident_kib, *counters))
 
 
 def of_process(result: Callable[[], object]) -> Callable[[int], object]:
     """Return a stand-in for a query whose argument is a PID. It raises ``OSError`` for an unknown one."""
 
     def query(pid: int, /) -> object:
-        group_of(pid)
+        _require_process(pid)
         return result()
 
     return query
 
 
+def _require_process(pid: int) -> None:
+    """Raise ``ProcessLookupError`` unless the caller's host has a process with this PID."""
+    group_of(pid)
+
+
 def priority(which: int, who: int) -> int:
-    """Stand in for ``os.getpriority``."""
+    """Stand in for ``os.getpriority``. Every process has the default priority."""
     if which == _PRIO_PROCESS:
-        group_of(who)
+        _require_process(who)
     return 0
 
 
 def interface_index(name: str | bytes, /) -> int:
     """Stand in for ``socket.if_nametoindex``."""
-    for number, known in INTERFACES:
-        if known == os.fsdecode(name):
+    for number, candidate in INTERFACES:
+        if candidate == os.fsdecode(name):
             return number
     raise OSError("no interface with this name")
 
 
 def interface_name(number: int, /) -> str:
     """Stand in for ``socket.if_indextoname``."""
-    for known, name in INTERFACES:
-        if known == number:
+    for candidate, name in INTERFACES:
+        if candidate == number:
             return name
     raise os_error(errno.ENXIO)
 
@@ -94,11 +103,20 @@ def describe_executable(target: str, default: str = "") -> str:
 
 
 def find_shared_library(name: str) -> str | None:
-    """Stand in for the run of ``ldconfig -p`` in ``ctypes.util.find_library``, which prints this file."""
+    """Return the newest file of a library, such as "libssl.so.3" for "ssl", or None if there is none.
+
+    This stands in for the run of ``ldconfig -p`` in ``ctypes.util.find_library``, and reads the same cache.
+    """
     try:
         with harness(), open("/etc/ld.so.cache", "rb") as file:
             cache = os.fsdecode(file.read())
     except OSError:
         return None
-    names = re.findall(rf"[\0/](lib{re.escape(name)}\.so[.\d]*)(?=\0)", cache)
-    return max(names, key=lambda name: list(map(int, re.findall(r"\d+", name))), default=None)
+    # The cache contains file names and paths, each of which ends with a null byte.
+    file_names = re.findall(rf"[\0/](lib{re.escape(name)}\.so[.\d]*)(?=\0)", cache)
+    return max(file_names, key=_version_numbers, default=None)
+
+
+def _version_numbers(file_name: str) -> list[int]:
+    """Return the numbers in a file name, such as [1, 2] for "libz.so.1.2"."""
+    return [int(digits) for digits in re.findall(r"\d+", file_name)]

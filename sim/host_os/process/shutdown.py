@@ -46,7 +46,7 @@ def register(function: F, /, *args: Any, **options: Any) -> F:
 def unregister(function: object, /) -> None:
     """Stand in for ``atexit.unregister``."""
     handlers = current_kernel().state().exit_handlers
-    handlers[:] = [entry for entry in handlers if entry[0] != function]
+    handlers[:] = [(registered, call) for registered, call in handlers if registered != function]
 
 
 def has_work() -> bool:
@@ -65,10 +65,12 @@ def shut_down(on_lingering: Callable[[], object]) -> None:
     """
     state = current_kernel().state()
     end_threads(on_lingering)
-    handlers, state.exit_handlers = state.exit_handlers, []
+    handlers = state.exit_handlers
+    state.exit_handlers = []  # as in CPython, a handler that is registered from now on is not called
     while handlers:
-        _call(handlers.pop()[1])
-    _call(partial(current_owners().finalize_at_exit, is_alone=len(state.threads) == 1))
+        _call(handlers.pop()[1])  # the newest function, with its arguments bound
+    is_alone = len(state.threads) == 1
+    _call(partial(current_owners().finalize_at_exit, is_alone=is_alone))
 
 
 def register_before_join(function: Callable[..., object], /, *args: Any, **options: Any) -> None:
@@ -77,23 +79,43 @@ def register_before_join(function: Callable[..., object], /, *args: Any, **optio
 
 
 def end_threads(on_lingering: Callable[[], object] = bool) -> None:
-    """Stand in for ``threading._shutdown``: stop the executors, and join the non-daemon threads."""
+    """Stand in for ``threading._shutdown``: stop the executors, and join the non-daemon threads.
+
+    Args:
+        on_lingering: See ``shut_down``. The default does nothing.
+    """
     state = current_kernel().state()
     state.main_has_ended = True
     state.main_ended.fire()
     while state.thread_exit_handlers:
         _call(state.thread_exit_handlers.pop())
-    pooled = concurrent.futures.thread._threads_queues
-    for thread in [one for one in state.threads if one in pooled]:
-        reference = getattr(thread, "_args", (None,))[0]  # the first argument of the executor's worker
-        if (executor := reference and reference()) is not None:
+    workers = [thread for thread in state.threads if _is_executor_worker(thread)]
+    for worker in workers:
+        executor = _executor_of(worker)
+        if executor is not None:
             executor.shutdown(wait=False)
     _call(partial(_join_threads, on_lingering))
 
 
+def _is_executor_worker(thread: threading.Thread) -> bool:
+    """Return whether a ``ThreadPoolExecutor`` has started the thread."""
+    return thread in concurrent.futures.thread._threads_queues
+
+
+def _executor_of(worker: threading.Thread) -> Any:
+    """Return the ``ThreadPoolExecutor`` of a worker, or None if the worker has finished or it was freed."""
+    arguments = getattr(worker, "_args", None)  # ``Thread.run`` deletes them at its end
+    if arguments is None:
+        return None
+    weak_reference = arguments[0]
+    return weak_reference()
+
+
 class _Wakeup:
+    """A waiter for a ``WaitQueue`` that sets a Trio event. Unlike ``until``, it needs no live process."""
+
     def __init__(self) -> None:
-        self.event = trio.Event()
+        self.event = trio.Event()  # set once the queue has fired
 
     def fire(self) -> bool:
         self.event.set()
@@ -105,26 +127,34 @@ def clean_up(process: Process) -> None:
     kernel = current_kernel()
 
     async def wait_and_release() -> None:
+        """Wait until the tasks and threads of the process have ended, then disable its finalizers."""
         await process.done.wait()
         while threads := kernel.state(process).threads:
             wakeup = _Wakeup()
-            kernel.threads[id(next(iter(threads)))].exited.waiters[wakeup] = None
+            oldest_id = id(next(iter(threads)))
+            kernel.threads[oldest_id].exited.waiters[wakeup] = None
             await wakeup.event.wait()
         current_owners().release(process)
 
     if kernel.sim.is_running:  # otherwise the end of the run does it
-        Context().run(kernel.nursery.start_soon, wait_and_release)
+        Context().run(kernel.nursery.start_soon, wait_and_release)  # the task belongs to no process
 
 
 def _join_threads(on_lingering: Callable[[], object]) -> None:
-    threads, main = current_kernel().state().threads, threading.current_thread()
-    while remaining := [one for one in threads if not one.daemon and one is not main]:
-        if any(one not in concurrent.futures.thread._threads_queues for one in remaining):
+    """Join the other non-daemon threads of the calling process, including those that start meanwhile."""
+    threads = current_kernel().state().threads
+    main = threading.current_thread()
+    while True:
+        remaining = [thread for thread in threads if not thread.daemon and thread is not main]
+        if not remaining:
+            return
+        if not all(_is_executor_worker(thread) for thread in remaining):
             on_lingering()
         remaining[0].join()
 
 
 def _call(step: Callable[[], object]) -> None:
+    """Perform one step of the shutdown. An error fails the test, and does not prevent the later steps."""
     try:
         step()
     except ProcessDied:
@@ -132,5 +162,6 @@ def _call(step: Callable[[], object]) -> None:
     except (SystemExit, KeyboardInterrupt):  # as from a signal handler; CPython goes on to the next step
         pass
     except BaseException as error:
-        (process := current_process()).check()
+        process = current_process()
+        process.check()
         current_kernel().on_thread_error(f"an exit handler on {process.host.name}", error)

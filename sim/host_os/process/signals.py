@@ -36,6 +36,7 @@ T = TypeVar("T")
 
 
 def _numbers(names: str) -> frozenset[int]:
+    """Return the numbers of those signals in a space-separated list that this platform has."""
     return frozenset(getattr(signal, name) for name in names.split() if hasattr(signal, name))
 
 
@@ -52,30 +53,36 @@ _INIT_PID: Final = 1
 
 
 def _valid(number: int) -> int:
+    """Return a signal's number as a plain ``int``. Raise ``ValueError`` if it is out of range."""
     if not 0 < index(number) < signal.NSIG:
         raise ValueError("signal number out of range")
     return int(number)
 
 
 def _named(number: int) -> int:
+    """Return the member of ``signal.Signals`` with this number, or the number if it has no name."""
     with suppress(ValueError):
         return signal.Signals(number)
     return number
 
 
 def _in_main_thread() -> bool:
+    """Return whether the caller is its program's main thread. A Trio task counts as that."""
     thread = current_kernel().thread
     return thread is None or thread.thread is thread.main
 
 
 def _state_in_main_thread(call: str) -> ProcessState:
+    """Return the state of the caller's process. Raise CPython's error if ``call`` is in another thread."""
     if not _in_main_thread():
         raise ValueError(f"{call} only works in main thread of the main interpreter")
     return current_kernel().state()
 
 
 def _handler(state: ProcessState, number: int) -> object:
-    return state.signal_handlers.get(number, _INITIAL_HANDLERS.get(number, signal.SIG_DFL))
+    """Return a process's handler for a signal: a function, ``SIG_DFL`` or ``SIG_IGN``."""
+    initial_handler = _INITIAL_HANDLERS.get(number, signal.SIG_DFL)
+    return state.signal_handlers.get(number, initial_handler)
 
 
 def get_handler(signalnum: int) -> object:
@@ -86,7 +93,8 @@ def get_handler(signalnum: int) -> object:
 def set_handler(signalnum: int, handler: Any) -> object:
     """Stand in for ``signal.signal``."""
     system_call()
-    state, previous = _state_in_main_thread("signal"), get_handler(signalnum)
+    state = _state_in_main_thread("signal")
+    previous = get_handler(signalnum)
     if not callable(handler):
         if not isinstance(handler, int) or handler not in (signal.SIG_DFL, signal.SIG_IGN):
             raise TypeError("signal handler must be signal.SIG_IGN, signal.SIG_DFL, or a callable object")
@@ -104,7 +112,8 @@ def set_wakeup_descriptor(fd: int, /, *, warn_on_full_buffer: bool = True) -> in
     state = _state_in_main_thread("set_wakeup_fd")
     if index(fd) != -1 and current_kernel().find(fd).blocking:
         raise ValueError(f"the fd {fd} must be in non-blocking mode")
-    previous, state.wakeup_descriptor = state.wakeup_descriptor, fd
+    previous = state.wakeup_descriptor
+    state.wakeup_descriptor = fd
     return previous
 
 
@@ -126,7 +135,8 @@ def send(process: Process, number: int) -> None:
     elif callable(handler):
         state.caught_signals[number] = handler
         state.has_caught_signal = True
-        if (wakeup := kernel.descriptors.get(state.wakeup_descriptor)) is not None and wakeup.writable():
+        wakeup = kernel.descriptors.get(state.wakeup_descriptor)  # from ``signal.set_wakeup_fd``
+        if wakeup is not None and wakeup.writable():
             with suppress(OSError):
                 wakeup.write(bytes([number]))
         state.signalled.fire()
@@ -148,12 +158,16 @@ def kill(pid: int, number: int, /) -> None:
         refuse("os.kill(-1)", "signals to all processes are not simulated")
     if pid == _INIT_PID:  # it exists, and ignores every signal
         return
-    targets = [find_process(caller, pid)] if pid > 0 else _members(caller, -pid)
-    if number:
-        for target in targets:
-            if target.alive:
-                send(target, number)
-        _handle_now()
+    if pid > 0:
+        targets = [find_process(caller, pid)]
+    else:
+        targets = _members(caller, -pid)
+    if number == 0:  # it only checks that the targets exist
+        return
+    for target in targets:
+        if target.alive:
+            send(target, number)
+    _handle_now()
 
 
 def _members(caller: Process, group: int) -> list[Process]:
@@ -168,7 +182,13 @@ def _members(caller: Process, group: int) -> list[Process]:
 
 
 def find_process(caller: Process, pid: int) -> Process:
-    """Return a process of the caller's host, or its own zombie. 0 is the caller. Raise ESRCH otherwise."""
+    """Return the process with a PID on the caller's host. The PID 0 means the caller.
+
+    The caller's own children are found even after they have ended, until it waits for them.
+
+    Raises:
+        ProcessLookupError: There is no such process.
+    """
     for process in (caller, *caller.host.children, *current_kernel().state(caller).children):
         if pid in (0, process.pid):
             return process
@@ -177,14 +197,18 @@ def find_process(caller: Process, pid: int) -> Process:
 
 def group_of(pid: int = 0) -> int:
     """Stand in for ``os.getpgid`` and ``os.getpgrp``."""
-    return pid if pid == _INIT_PID else current_kernel().state(find_process(system_call(), index(pid))).group
+    if pid == _INIT_PID:
+        return pid
+    process = find_process(system_call(), index(pid))
+    return current_kernel().state(process).group
 
 
 def session_of(pid: int, /) -> int:
     """Stand in for ``os.getsid``."""
     if pid == _INIT_PID:
         return pid
-    return current_kernel().state(find_process(system_call(), index(pid))).session
+    process = find_process(system_call(), index(pid))
+    return current_kernel().state(process).session
 
 
 def raise_signal(number: int, /) -> None:
@@ -205,27 +229,38 @@ def _handle_now() -> None:
 def pause() -> None:
     """Stand in for ``signal.pause``. Linux delivers a signal to the main thread, so no other one wakes."""
     system_call()
-    state, is_main = current_kernel().state(), _in_main_thread()
-    handled = state.handled_signals
-    block("signal.pause", lambda: is_main and state.handled_signals != handled, None)
+    state = current_kernel().state()
+    is_main = _in_main_thread()
+    handled_before = state.handled_signals
+    block("signal.pause", lambda: is_main and state.handled_signals != handled_before, None)
 
 
 def set_mask(how: int, mask: Iterable[int]) -> set[int]:
     """Stand in for ``signal.pthread_sigmask``. All threads of a process have the same mask."""
-    process, state = system_call(), current_kernel().state()
-    given, old = set(map(_valid, mask)) - _UNCATCHABLE, state.blocked_signals
-    masks = {signal.SIG_BLOCK: old | given, signal.SIG_UNBLOCK: old - given, signal.SIG_SETMASK: given}
-    if (new := masks.get(how)) is None:  # type: ignore[call-overload]
+    process = system_call()
+    state = current_kernel().state()
+    requested = set(map(_valid, mask)) - _UNCATCHABLE
+    old_mask = state.blocked_signals
+    if how == signal.SIG_BLOCK:
+        new_mask = old_mask | requested
+    elif how == signal.SIG_UNBLOCK:
+        new_mask = old_mask - requested
+    elif how == signal.SIG_SETMASK:
+        new_mask = requested
+    else:
         raise os_error(errno.EINVAL)
-    if new - old and len(state.threads) > 1:
+    newly_blocked = new_mask - old_mask
+    if newly_blocked and len(state.threads) > 1:
         refuse("signal.pthread_sigmask", "threads share one mask; block signals before starting threads")
-    state.blocked_signals = new
-    for number in sorted(state.pending_signals - new):
+    state.blocked_signals = new_mask
+
+    # Deliver the pending signals that are no longer blocked. Each of them may end the process.
+    for number in sorted(state.pending_signals - new_mask):
         state.pending_signals.remove(number)
         send(process, number)
         process.check()
     _handle_now()
-    return set(map(_named, old))
+    return set(map(_named, old_mask))
 
 
 def pending() -> set[int]:
@@ -237,14 +272,17 @@ def pending() -> set[int]:
 def wait(sigset: Iterable[int]) -> int:
     """Stand in for ``signal.sigwait``."""
     system_call()
-    state, wanted = current_kernel().state(), set(map(_valid, sigset)) - _UNCATCHABLE
-    added = wanted - state.blocked_signals  # the wait also accepts the signals that are not blocked
+    state = current_kernel().state()
+    wanted = set(map(_valid, sigset)) - _UNCATCHABLE
+    # Block all wanted signals during the wait, so that they become pending instead of being handled.
+    added = wanted - state.blocked_signals
     state.blocked_signals = state.blocked_signals | added
     try:
         block("signal.sigwait", lambda: wanted & state.pending_signals, None, state.signalled)
     finally:
         state.blocked_signals = state.blocked_signals - added
-    state.pending_signals.remove(number := min(wanted & state.pending_signals))
+    number = min(wanted & state.pending_signals)
+    state.pending_signals.remove(number)
     return _named(number)
 
 
@@ -252,22 +290,28 @@ def wait(sigset: Iterable[int]) -> int:
 
 
 class _TrioMain:
-    """Calls the signal handlers of a process whose main thread runs Trio."""
+    """Calls the signal handlers of a process whose main thread runs Trio.
+
+    ``run_as_main`` adds it to the waiters of ``ProcessState.signalled``.
+    """
 
     def __init__(self) -> None:
-        self.state, self.scope = current_kernel().state(), trio.CancelScope()
-        self.errors: list[BaseException] = []
-        self._context = copy_context()
+        self.state = current_kernel().state()  # of the process
+        self.scope = trio.CancelScope()  # around the main function; cancelled if a handler raises
+        self.errors: list[BaseException] = []  # that handlers have raised
+        self._context = copy_context()  # makes a new task part of the process
 
     def fire(self) -> bool:
+        """Start a task that runs the handlers, because a signal has arrived."""
         self._context.copy().run(current_kernel().nursery.start_soon, self._run_handlers)
         return True
 
     async def _run_handlers(self) -> None:
+        """Run the handlers of the caught signals. If one raises, cancel the main function."""
         with suppress(ProcessDied):
             current_process().check()
             try:
-                if self in self.state.signalled.waiters:
+                if self in self.state.signalled.waiters:  # otherwise the main function has returned meanwhile
                     self.state.run_signal_handlers()
             except BaseException as error:
                 self.errors.append(error)
@@ -293,11 +337,12 @@ class _Receiver(AsyncIterator[int]):
     """Yields the signals that have arrived, in order. A signal that is already waiting is not added again."""
 
     def __init__(self) -> None:
-        self.numbers: dict[int, None] = {}
-        self.is_open = True
-        self._arrived = trio.Event()
+        self.numbers: dict[int, None] = {}  # the unread signals, oldest first
+        self.is_open = True  # the ``with`` block of ``open_receiver`` has not ended
+        self._arrived = trio.Event()  # set while ``numbers`` is not empty
 
     def add(self, number: int, _: object) -> None:
+        """Queue a signal. This is the signal handler."""
         self.numbers[number] = None
         self._arrived.set()
 
@@ -305,7 +350,8 @@ class _Receiver(AsyncIterator[int]):
         if not self.is_open:
             raise RuntimeError("open_signal_receiver block already exited")
         await self._arrived.wait()
-        del self.numbers[number := next(iter(self.numbers))]
+        number = next(iter(self.numbers))
+        del self.numbers[number]
         if not self.numbers:
             self._arrived = trio.Event()
         return number
@@ -320,7 +366,8 @@ def open_receiver(*numbers: int) -> Iterator[AsyncIterator[int]]:
     try:
         with ExitStack() as stack:
             for number in dict.fromkeys(numbers):
-                stack.callback(set_handler, number, set_handler(number, receiver.add))
+                previous_handler = set_handler(number, receiver.add)
+                stack.callback(set_handler, number, previous_handler)
             yield receiver
     finally:
         receiver.is_open = False

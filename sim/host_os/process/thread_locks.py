@@ -18,10 +18,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from functools import partial
-from itertools import takewhile
 from os.path import basename
 from traceback import walk_stack
-from types import BuiltinMethodType, CodeType, FrameType
+from types import BuiltinMethodType, CodeType, FrameType, ModuleType
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -69,10 +68,15 @@ _RLock: Any = _thread.RLock
 _QUEUES: Final = tuple(
     kind for kind in object.__subclasses__() if repr(queue.SimpleQueue) == type.__repr__(kind)
 )
+#: The original methods of each of these types, by name.
 _REAL: Final = {kind: dict(vars(kind)) for kind in (_Lock, _RLock, *_QUEUES)}
-_acquire_lock, _release_lock = _Lock.acquire, _Lock.release
-_acquire_reentrant, _release_reentrant = _RLock.acquire, _RLock.release
+_acquire_lock = _Lock.acquire
+_release_lock = _Lock.release
+_acquire_reentrant = _RLock.acquire
+_release_reentrant = _RLock.release
+#: The globals of ``threading``, by which its frames are recognized.
 _THREADING: Final = vars(threading)
+_NO_TIMEOUT: Final = -1  # as the ``timeout`` of ``acquire``
 
 
 class _Use(Enum):
@@ -85,17 +89,30 @@ class _Use(Enum):
     RESTORING = auto()  # like ``ATOMIC``, at the end of ``Condition.wait``
 
 
-_REAL_USE, _SWITCHING, _ATOMIC, _SIGNAL, _RESTORING = _Use
+# Every call of a lock compares these, and a global is faster than an attribute of an enum.
+_REAL_USE: Final = _Use.REAL
+_SWITCHING: Final = _Use.SWITCHING
+_ATOMIC: Final = _Use.ATOMIC
+_SIGNAL: Final = _Use.SIGNAL
+_RESTORING: Final = _Use.RESTORING
 #: By the origin of the caller. The simulator's own locks stand in for those in C code.
 _USES: Final = {TESTED: _SWITCHING, LIBRARY: _SWITCHING, SIMULATOR: _ATOMIC, HARNESS: _REAL_USE}
-#: The other functions of ``threading`` manage the real threads. ``wait`` and ``notify`` are atomic, because a
-#: kill would leave a stale waiter behind in a condition that outlives the run.
+#: By the calling function in ``threading``. Its other functions manage the real threads, and use real locks.
+#: ``wait`` and ``notify`` are atomic, because a kill would leave a stale waiter behind in a condition that
+#: outlives the run.
 _USES_IN_THREADING: Final = {
-    **dict.fromkeys(("Thread.run", "Timer.run", "Condition.__enter__", "Condition.__exit__"), _SWITCHING),
-    **dict.fromkeys(("_RLock.acquire", "_RLock.release"), _SWITCHING),
-    **dict.fromkeys(("Condition.notify", "Condition._is_owned"), _ATOMIC),
-    **dict.fromkeys(("Condition._release_save", "_RLock._release_save"), _ATOMIC),
-    **dict.fromkeys(("Condition._acquire_restore", "_RLock._acquire_restore"), _RESTORING),
+    "Thread.run": _SWITCHING,
+    "Timer.run": _SWITCHING,
+    "Condition.__enter__": _SWITCHING,
+    "Condition.__exit__": _SWITCHING,
+    "_RLock.acquire": _SWITCHING,
+    "_RLock.release": _SWITCHING,
+    "Condition.notify": _ATOMIC,
+    "Condition._is_owned": _ATOMIC,
+    "Condition._release_save": _ATOMIC,
+    "_RLock._release_save": _ATOMIC,
+    "Condition._acquire_restore": _RESTORING,
+    "_RLock._acquire_restore": _RESTORING,
     "Condition.wait": _SIGNAL,
 }
 
@@ -105,31 +122,44 @@ class Deadlock(AssertionError):
 
 
 class _Hold(msgspec.Struct, eq=False):
+    """Records which thread holds a lock, and where it has acquired it."""
+
     lock: Any
     thread: HostThread | None  # None: a Trio task
-    process: Process | None
+    process: Process | None  # None: code that belongs to no process
     file: str | None  # where the lock was acquired
     line: int
     code: CodeType | None  # that called ``acquire``; None for a ``with`` statement, which also releases it
 
 
 class LockTable:
-    """Who holds and who awaits the locks of one run."""
+    """Tracks the holders and the waiters of all locks and ``SimpleQueue`` objects in one run."""
 
     def __init__(self, kernel: Kernel) -> None:
         self.kernel = kernel
+        #: The holder of each lock that was acquired in the simulation, by lock.
         self.held: dict[Any, _Hold] = {}
+        #: The file and the line at which each lock was created, if that happened during the run.
         self.created: WeakKeyDictionary[Any, tuple[str, int]] = WeakKeyDictionary()
         #: The lock or thread that each thread awaits without a timeout.
         self.awaited: dict[HostThread, Any] = {}
-        self._queues: dict[int, dict[WaitQueue, Process]] = {}  # the waiters, by the ``id`` of the object
-        self._blocked: dict[HostThread, Callable[[], bool]] = {}  # tells whether the wait is over
-        self._wanted: Any = None  # the lock for which a preempted holder continues
+        #: The waiters, by the ``id`` of the lock or queue. Each has its own ``WaitQueue``, and its process.
+        self._waiters: dict[int, dict[WaitQueue, Process]] = {}
+        #: For each thread in ``wait``, a function that returns whether the thread has been woken.
+        self._blocked: dict[HostThread, Callable[[], bool]] = {}
+        #: The lock whose preempted holder runs inside ``_hurry``, or None.
+        self._wanted: Any = None
         kernel.on_thread_killed = self._release_abandoned
 
     def switch_point(self, caller: FrameType, call: str) -> None:
-        """Start the faults that are due, and let the seed preempt the calling thread."""
-        kernel, thread = self.kernel, self.kernel.thread
+        """Start the faults that are due, and let the seed preempt the calling thread.
+
+        Args:
+            caller: The frame that calls a method of a lock or queue.
+            call: The name of that method, such as "acquire".
+        """
+        kernel = self.kernel
+        thread = kernel.thread
         if thread is None:
             return
         # A dead thread needs its locks to unwind, so nothing here may raise ``ProcessDied`` again.
@@ -149,94 +179,143 @@ class LockTable:
         *,
         is_interruptible: bool = True,
     ) -> bool:
-        """Repeat ``attempt``, which has just failed, when the lock or queue changes. False is a timeout."""
-        key, thread, clock = id(subject), self.kernel.thread, machine_of(current_process()).clock
+        """Block until ``attempt`` succeeds, and return True. Return False after a timeout.
+
+        Args:
+            subject: The lock or queue. ``attempt`` is repeated whenever it changes.
+            attempt: Tries to acquire the lock, or tests whether the queue has an item. It has just failed.
+            seconds: The timeout, or None for no limit.
+            is_with: A ``with`` statement acquires the lock; see ``begin_wait``.
+            is_interruptible: A main thread runs its signal handlers during the wait.
+
+        Raises:
+            Escape: The caller is a Trio task, which cannot block.
+        """
+        key = id(subject)
+        thread = self.kernel.thread
+        clock = machine_of(current_process()).clock
         is_lock = not isinstance(subject, _QUEUES)
-        deadline = None if seconds is None else clock.monotonic_ns() + seconds_to_ns(with_slack(seconds))
+        deadline = None
+        if seconds is not None:
+            deadline = clock.monotonic_ns() + seconds_to_ns(with_slack(seconds))
+
         while True:
-            if is_lock and subject in self.held and self._get_from_other_process(subject, attempt):
-                return True
-            left = None if deadline is None else (deadline - clock.monotonic_ns()) / 1e9
-            if left is not None and left <= 0:
-                return False
-            changed = WaitQueue()
-            has_changed = partial(self._has_changed, key, changed)
+            if is_lock and subject in self.held:
+                was_acquired = self._acquire_from_preempted_holder(subject, attempt)
+                if was_acquired:
+                    return True
+            seconds_left = None
+            if deadline is not None:
+                seconds_left = (deadline - clock.monotonic_ns()) / 1e9
+                if seconds_left <= 0:
+                    return False
+
+            waiter = WaitQueue()
+            was_woken = partial(self._was_woken, key, waiter)
             if thread is None:
-                block(f"{type(subject).__name__}.{'acquire' if is_lock else 'get'}", bool, left)
+                method = "acquire" if is_lock else "get"
+                block(f"{type(subject).__name__}.{method}", bool, seconds_left)  # raises ``Escape``
             else:
-                state, handles_signals = thread.state, is_interruptible and thread.thread is thread.main
+                state = thread.state
+                handles_signals = is_interruptible and thread.thread is thread.main
                 try:
-                    self._blocked[thread] = has_changed
-                    self._queues.setdefault(key, {})[changed] = thread.process
-                    if left is None and is_lock and subject in self.held:
+                    self._blocked[thread] = was_woken
+                    self._waiters.setdefault(key, {})[waiter] = thread.process
+                    if seconds_left is None and is_lock and subject in self.held:
                         self.begin_wait(thread, subject, is_with)
                     if handles_signals:
-                        thread.give_way(until, state.or_signal(has_changed), left, (changed, state.signalled))
+                        queues = (waiter, state.signalled)
+                        thread.give_way(until, state.or_signal(was_woken), seconds_left, queues)
                     else:
-                        thread.give_way(until, has_changed, left, (changed,))
+                        thread.give_way(until, was_woken, seconds_left, (waiter,))
                 finally:
                     del self._blocked[thread]
                     self.awaited.pop(thread, None)
-                    self._remove_waiter(key, changed)
+                    self._remove_waiter(key, waiter)
                 if handles_signals:
                     state.run_signal_handlers()
             if attempt():
                 return True
 
-    def _has_changed(self, key: int, changed: WaitQueue) -> bool:
-        return changed not in self._queues.get(key, ())
+    def _was_woken(self, key: int, waiter: WaitQueue) -> bool:
+        """Return whether ``wake`` or ``wake_one`` has removed a waiter of the object with this ``id``."""
+        return waiter not in self._waiters.get(key, ())
 
-    def _remove_waiter(self, key: int, changed: WaitQueue) -> None:
-        if self._queues.get(key, {}).pop(changed, None) is not None and not self._queues[key]:
-            del self._queues[key]
+    def _remove_waiter(self, key: int, waiter: WaitQueue) -> None:
+        """Remove a waiter of the lock or queue with the ``id`` ``key``, if it is still registered."""
+        waiters = self._waiters.get(key, {})
+        was_registered = waiters.pop(waiter, None) is not None
+        if was_registered and not waiters:
+            del self._waiters[key]
 
     def wake_one(self, subject: Any) -> None:
-        """Wake one waiter, which the seed chooses. Each process gets one, because a process can be paused."""
+        """Wake one waiter of a queue in each process. The seed chooses which.
+
+        One waiter in total would not be enough, because its process could be paused.
+        """
+        key = id(subject)
         by_process: dict[Process, list[WaitQueue]] = {}
-        for changed, process in self._queues.get(key := id(subject), {}).items():
-            by_process.setdefault(process, []).append(changed)
-        for changed in map(self.kernel.io_choices.choice, by_process.values()):
-            self._remove_waiter(key, changed)
-            changed.fire()
+        for waiter, process in self._waiters.get(key, {}).items():
+            by_process.setdefault(process, []).append(waiter)
+        for candidates in by_process.values():
+            waiter = self.kernel.io_choices.choice(candidates)
+            self._remove_waiter(key, waiter)
+            waiter.fire()
 
     def wake(self, subject: Any) -> None:
-        """Wake those who wait for a lock or queue."""
-        for changed in self._queues.pop(id(subject), ()):
-            changed.fire()
+        """Wake all threads that wait for a lock or queue."""
+        for waiter in self._waiters.pop(id(subject), ()):
+            waiter.fire()
 
     def released(self, lock: Any) -> None:
-        """Record that a lock has become free."""
+        """Record that a lock has become free, and wake its waiters."""
         self.held.pop(lock, None)
-        if self._queues:  # ``id`` is slow, because it raises an audit event
+        if self._waiters:  # ``wake`` calls ``id``, which is slow because it raises an audit event
             self.wake(lock)
-        if self._wanted is lock and (thread := self.kernel.thread) is not None and thread.process.alive:
-            thread.give_way(trio.lowlevel.checkpoint)
+        if self._wanted is lock:
+            # ``_hurry`` has resumed this thread only to release the lock, so return to its caller now.
+            thread = self.kernel.thread
+            if thread is not None and thread.process.alive:
+                thread.give_way(trio.lowlevel.checkpoint)
 
-    def _get_from_other_process(self, lock: Any, attempt: Callable[[], bool]) -> bool:
-        """Acquire a lock whose holder is merely preempted, for a caller that must not wait for that.
+    def _acquire_from_preempted_holder(self, lock: Any, attempt: Callable[[], bool]) -> bool:
+        """Let the preempted holder of a lock run until it releases it. Return whether ``attempt`` succeeded.
 
-        A Trio task cannot wait at all. A thread of another process would not share the lock on a real system,
-        as with that of a log handler, so a pause of the holder must not stop it.
+        This serves two kinds of callers that must not wait for the holder. A Trio task cannot wait at all.
+        A thread of another process would not share the lock on a real system, as with that of a log handler,
+        so a pause of the holder must not stop it.
         """
-        thread, holder = self.kernel.thread, self.held[lock]
-        if thread is not None and holder.process is thread.process:
+        thread = self.kernel.thread
+        if thread is not None and self.held[lock].process is thread.process:
             return False
         for _ in range(_HURRIES_MAX):
             self._release_abandoned()
             if attempt():
                 return True
-            chain = self._chain(lock)
-            if not chain or not (last := chain[-1]).thread or not last.thread.can_be_hurried():
-                break
-            if last.thread in self._blocked and not self._blocked[last.thread]():
-                break
+            hold = self._hold_to_hurry(lock)
+            if hold is None:
+                return False
             if thread is None:
-                self._hurry(last)
+                self._hurry(hold)
             else:
-                thread.call(self._hurry_later, last)
+                thread.call(self._hurry_on_trio, hold)
         return False
 
+    def _hold_to_hurry(self, lock: Any) -> _Hold | None:
+        """Return the hold that ultimately keeps ``lock`` from being released, if its thread can continue."""
+        chain = self._chain(lock)
+        if not chain:
+            return None
+        holder = chain[-1].thread
+        if holder is None or not holder.can_be_hurried():
+            return None
+        was_woken = self._blocked.get(holder)
+        if was_woken is not None and not was_woken():  # it is not preempted, but waits for something
+            return None
+        return chain[-1]
+
     def _hurry(self, hold: _Hold) -> None:
+        """Run a preempted holder now, until it releases its lock or waits. The caller is a Trio task."""
         assert hold.thread is not None
         self._wanted = hold.lock
         try:
@@ -244,16 +323,19 @@ class LockTable:
         finally:
             self._wanted = None
 
-    async def _hurry_later(self, hold: _Hold) -> None:
+    async def _hurry_on_trio(self, hold: _Hold) -> None:
+        """Call ``_hurry`` on behalf of a thread, if the holder is still preempted."""
         if hold.thread is not None and hold.thread.can_be_hurried():
             self._hurry(hold)
 
     def _release_abandoned(self) -> None:
         """Release the locks of dead processes. The restarted program would have new ones."""
         for hold in list(self.held.values()):
+            # A killed thread that has not ended yet releases its locks itself, in its ``finally`` blocks.
             is_unwinding = hold.thread is not None and id(hold.thread.thread) in self.kernel.threads
             if hold.process is not None and not hold.process.alive and not is_unwinding:
-                _force_release(self.held.pop(hold.lock).lock)
+                del self.held[hold.lock]
+                _force_release(hold.lock)
                 self.wake(hold.lock)
 
     # -- deadlocks --------------------------------------------------------------------------------
@@ -261,12 +343,17 @@ class LockTable:
     def _chain(self, lock: Any) -> list[_Hold]:
         """Return the hold of ``lock``, that of the lock which its holder awaits, and so on."""
         chain: list[_Hold] = []
-        while (hold := self.held.get(lock)) is not None and hold not in chain:
+        hold = self.held.get(lock)
+        while hold is not None and hold not in chain:
             chain.append(hold)
-            lock = self.awaited.get(hold.thread) if hold.thread else None
+            if hold.thread is None:
+                break
+            awaited_lock = self.awaited.get(hold.thread)
+            hold = self.held.get(awaited_lock)
         return chain
 
     def _blocker(self, thread: HostThread) -> HostThread | None:
+        """Return the thread that ``thread`` joins, or the holder of the lock that it awaits, or None."""
         subject = self.awaited.get(thread)
         if subject is None or isinstance(subject, HostThread):
             return subject
@@ -274,41 +361,61 @@ class LockTable:
         return None if hold is None else hold.thread
 
     def _cycle(self, first: HostThread) -> list[HostThread]:
+        """Return the cycle of live threads that wait for each other, from ``first``. It is empty if none."""
         cycle = [first]
-        while (following := self._blocker(cycle[-1])) not in (None, *cycle):
-            assert following is not None
-            cycle.append(following)
-        return cycle if following is first and all(one.process.alive for one in cycle) else []
+        blocker = self._blocker(first)
+        while blocker is not None and blocker not in cycle:
+            cycle.append(blocker)
+            blocker = self._blocker(blocker)
+        if blocker is first and all(thread.process.alive for thread in cycle):
+            return cycle
+        return []
 
     def begin_wait(self, thread: HostThread, subject: Any, is_with: bool = False) -> None:
-        """Record in ``awaited`` that the caller waits for a lock or thread. Fail the test on a deadlock."""
+        """Record in ``awaited`` that the caller waits for a lock or thread. Fail the test on a deadlock.
+
+        Args:
+            is_with: A ``with`` statement acquires the lock. Only then is it a deadlock if the thread waits
+                for a lock that it holds itself. A second ``acquire`` is the usual way to wait for a signal.
+        """
         self.awaited[thread] = subject
         cycle = self._cycle(thread)
-        if len(cycle) == 1 and not is_with:  # a second ``acquire`` is the usual way to wait for a signal
+        if not cycle or (len(cycle) == 1 and not is_with):
             return
-        if cycle and all(map(self._is_certain, cycle)):
-            error = Deadlock("\n  ".join(["threads wait for each other:", *map(self._describe, cycle)]))
+        if all(map(self._is_certain, cycle)):
+            lines = ["threads wait for each other:", *map(self._describe, cycle)]
+            error = Deadlock("\n  ".join(lines))
             self.kernel.on_thread_error(f"{thread.name} on {thread.process.host.name}", error)
 
     def _is_certain(self, thread: HostThread) -> bool:
-        """Return whether only its blocker can end a thread's wait. Any thread may release a plain lock."""
+        """Return whether only the thread that blocks ``thread`` can end its wait.
+
+        That is true for a join and for an ``RLock``. Any thread may release a plain lock, so for that it is
+        assumed only if the holder is going to release it, in a ``with`` statement or a ``finally`` block.
+        """
         subject = self.awaited[thread]
         if isinstance(subject, HostThread) or type(subject) is not _Lock:
             return True
         hold = self.held[subject]
         assert hold.thread is not None
-        return hold.code is None or any(
-            one.f_code is hold.code and _releases_in_handler(one) for one in _stack(hold.thread)
-        )
+        if hold.code is None:  # a ``with`` statement
+            return True
+        return any(frame.f_code is hold.code and _releases_in_handler(frame) for frame in _stack(hold.thread))
 
     def describe_cycles(self) -> list[str]:
-        """Return a line for each thread in a cycle of several, which a third thread could still break."""
-        return [self._describe(one) for one in self.awaited if len(self._cycle(one)) > 1]
+        """Return a line for each thread that is in a cycle of waits with other threads.
+
+        These are the possible deadlocks that ``begin_wait`` has not reported, because they are not certain.
+        """
+        return [self._describe(thread) for thread in self.awaited if len(self._cycle(thread)) > 1]
 
     def _describe(self, thread: HostThread) -> str:
-        subject, blocker = self.awaited[thread], self._blocker(thread)
+        """Return a sentence that says where a thread waits, and for which lock or thread."""
+        subject = self.awaited[thread]
+        blocker = self._blocker(thread)
         assert blocker is not None
-        where = locate(tested_frame(next(_stack(thread))))
+        innermost_frame = next(_stack(thread))
+        where = locate(tested_frame(innermost_frame))
         start = f"{thread.process.host.name} {thread.name} waits in {where}"
         if isinstance(subject, HostThread):
             return f"{start} for {blocker.name} to end"
@@ -317,14 +424,18 @@ class LockTable:
         return f"{start} for {self.name_of(subject)}, which {blocker.name} acquired at {acquired}"
 
     def name_of(self, lock: Any) -> str:
-        """Return text such as "the lock created at jobs.py:7"."""
+        """Return text such as "the lock created at jobs.py:7", or "the lock jobs.MUTEX" for an older one."""
         if (created := self.created.get(lock)) is not None:
-            return f"the lock created at {basename(created[0])}:{created[1]}"
-        names = (name for name, value in _global_values() if value is lock)
-        return f"the lock {name}" if (name := next(names, "")) else "a lock created before the run"
+            file, line = created
+            return f"the lock created at {basename(file)}:{line}"
+        for name, value in _global_values():
+            if value is lock:
+                return f"the lock {name}"
+        return "a lock created before the run"
 
 
 def _stack(thread: HostThread) -> Iterator[FrameType]:
+    """Return the current frames of a thread, innermost first."""
     return (frame for frame, _ in walk_stack(sys._current_frames()[thread.thread.ident or 0]))
 
 
@@ -332,31 +443,51 @@ def _releases_in_handler(frame: FrameType) -> bool:
     """Return whether the frame is inside a ``try`` whose ``finally`` block calls ``release``."""
     bytecode: Any = dis.Bytecode(frame.f_code)
     offset = frame.f_lasti
-    for _ in bytecode.exception_entries:  # from the innermost handler outward
-        entry = next((one for one in bytecode.exception_entries if one.start <= offset < one.end), None)
-        if entry is None:
-            break
-        following = (one for one in bytecode if one.offset >= entry.target)
-        handler = list(takewhile(lambda one: one.opname != "RERAISE", following))
-        if any(one.argval == "release" for one in handler):
+    # Follow an imagined exception from the innermost handler outward. It cannot pass more handlers than this.
+    for _ in range(len(bytecode.exception_entries)):
+        handler = _exception_handler_at(bytecode, offset)
+        if handler is None:
+            return False
+        if any(instruction.argval == "release" for instruction in handler):
             return True
         offset = handler[-1].offset
     return False
 
 
+def _exception_handler_at(bytecode: Any, offset: int) -> list[dis.Instruction] | None:
+    """Return the instructions that handle an exception at ``offset`` until they reraise it, or None."""
+    for entry in bytecode.exception_entries:
+        if entry.start <= offset < entry.end:
+            return _instructions_until_reraise(bytecode, entry.target)
+    return None
+
+
+def _instructions_until_reraise(bytecode: dis.Bytecode, start: int) -> list[dis.Instruction]:
+    """Return the instructions from the offset ``start`` up to the next RERAISE, without that."""
+    instructions = []
+    for instruction in bytecode:
+        if instruction.offset < start:
+            continue
+        if instruction.opname == "RERAISE":
+            break
+        instructions.append(instruction)
+    return instructions
+
+
 def _global_values() -> Iterator[tuple[str, Any]]:
     """Yield the globals of the code under test and the attributes of its classes, with their names."""
     for module_name, module in sys.modules.copy().items():
-        if type(module) is type(sys) and ORIGINS[module_name] == TESTED:
-            for name, value in list(vars(module).items()):
-                yield f"{module_name}.{name}", value
-                if issubclass(type(value), type):
-                    yield from (
-                        (f"{module_name}.{name}.{key}", one) for key, one in list(vars(value).items())
-                    )
+        if type(module) is not ModuleType or ORIGINS[module_name] != TESTED:
+            continue
+        for name, value in list(vars(module).items()):
+            yield f"{module_name}.{name}", value
+            if issubclass(type(value), type):  # a class; ``isinstance`` could make a lazy object load
+                for attribute, attribute_value in list(vars(value).items()):
+                    yield f"{module_name}.{name}.{attribute}", attribute_value
 
 
 def _force_release(lock: Any) -> None:
+    """Release a ``Lock`` or ``RLock``, no matter which thread holds it."""
     with suppress(RuntimeError):  # it was released through a method that was bound before the run
         if type(lock) is _Lock:
             _release_lock(lock)
@@ -366,6 +497,7 @@ def _force_release(lock: Any) -> None:
             _REAL[_RLock]["_release_save"](lock)
 
 
+#: The table of the run in progress, or None between runs.
 _table: LockTable | None = None
 
 
@@ -375,15 +507,23 @@ def current_locks() -> LockTable | None:
 
 
 def _use_by(caller: FrameType | None) -> _Use:
-    """Classify a call of a lock. ``caller`` is None if C code calls it as the function of a new thread."""
+    """Return how to simulate the call of a lock or queue that the frame ``caller`` makes.
+
+    ``caller`` is None if C code calls the method as the function of a new thread.
+    """
     if _table is None or caller is None or not is_guarded_thread():
         return _REAL_USE
-    if (names := caller.f_globals) is _THREADING:
+    caller_globals = caller.f_globals
+    if caller_globals is _THREADING:
         return _USES_IN_THREADING.get(caller.f_code.co_qualname, _REAL_USE)
-    return _USES[ORIGINS[names.get("__name__")]]
+    return _USES[ORIGINS[caller_globals.get("__name__")]]
 
 
 def _acquire(lock: Any, caller: FrameType, use: _Use, seconds: float | None, is_with: bool) -> bool:
+    """Acquire a lock in the simulation. First allow a preemption, and record the call for a failure report.
+
+    The arguments and the result are those of ``_take``.
+    """
     table = _table
     assert table is not None
     if use is _SWITCHING:
@@ -397,79 +537,110 @@ def _acquire(lock: Any, caller: FrameType, use: _Use, seconds: float | None, is_
 def _take(
     table: LockTable, lock: Any, caller: FrameType, use: _Use, seconds: float | None, is_with: bool
 ) -> bool:
-    is_plain = type(lock) is _Lock
-    real = _acquire_lock if is_plain else _acquire_reentrant
-    if not is_plain and lock._is_owned():
-        return bool(real(lock))
-    if not real(lock, False):
+    """Acquire a lock, waiting in virtual time if necessary, and record its holder. False means a timeout.
+
+    Args:
+        caller: The frame that has called the lock.
+        seconds: The timeout; 0 for no wait, and None for no limit.
+        is_with: A ``with`` statement acquires the lock.
+    """
+    is_reentrant = type(lock) is not _Lock
+    real_acquire = _acquire_reentrant if is_reentrant else _acquire_lock
+    if is_reentrant and lock._is_owned():  # the caller holds it already
+        return bool(real_acquire(lock))
+
+    is_acquired = real_acquire(lock, False)
+    if not is_acquired:
         if seconds == 0:
             return False
-        has_foreign_holder = not (use is _SIGNAL or lock in table.held or lock in table.created)
-        if not (has_foreign_holder and real(lock, True, _FOREIGN_SECONDS)):
-            # A signal interrupts neither the end of ``Condition.wait`` nor the wait for a lock in C code.
-            is_python = use in (_SWITCHING, _SIGNAL)
-            try:
-                attempt = partial(real, lock, False)
-                if not table.wait(lock, attempt, seconds, is_with, is_interruptible=is_python):
-                    return False
-            except ProcessDied:
-                if use is not _RESTORING:
-                    raise
-                return True  # so that ``Condition.wait`` goes on to remove its waiter
+        is_known = use is _SIGNAL or lock in table.held or lock in table.created
+        if not is_known:  # a thread outside the simulation may hold it, which needs real time
+            is_acquired = real_acquire(lock, True, _FOREIGN_SECONDS)
+    if not is_acquired:
+        # A signal interrupts neither the end of ``Condition.wait`` nor the wait for a lock in C code.
+        is_interruptible = use in (_SWITCHING, _SIGNAL)
+        attempt = partial(real_acquire, lock, False)
+        try:
+            if not table.wait(lock, attempt, seconds, is_with, is_interruptible=is_interruptible):
+                return False
+        except ProcessDied:
+            if use is not _RESTORING:
+                raise
+            return True  # so that ``Condition.wait`` goes on to remove its waiter
+
     if use is not _SIGNAL:
-        thread, where = table.kernel.thread, tested_frame(caller)
+        thread = table.kernel.thread
         process = CURRENT_PROCESS.get(None) if thread is None else thread.process
-        is_scoped = is_with or use is _RESTORING or caller.f_code.co_name == "__enter__"
-        file, code = where.f_globals.get("__file__"), None if is_scoped else where.f_code
-        table.held[lock] = _Hold(lock, thread, process, file, where.f_lineno, code)
+        frame = tested_frame(caller)
+        is_in_with = is_with or use is _RESTORING or caller.f_code.co_name == "__enter__"
+        file = frame.f_globals.get("__file__")
+        code = None if is_in_with else frame.f_code
+        table.held[lock] = _Hold(lock, thread, process, file, frame.f_lineno, code)
     return True
 
 
 def _lock_methods(kind: type) -> dict[str, Any]:
-    real_acquire, real_release = _REAL[kind]["acquire"], _REAL[kind]["release"]
+    """Return the methods that replace those of the built-in type ``Lock`` or ``RLock``, by name."""
+    real_acquire = _REAL[kind]["acquire"]
+    real_release = _REAL[kind]["release"]
 
-    def acquire(self: Any, blocking: bool = True, timeout: float = -1) -> Any:
+    def acquire(self: Any, blocking: bool = True, timeout: float = _NO_TIMEOUT) -> Any:
+        """Acquire the lock. A caller in the simulation waits in virtual time, and any other in real time."""
         caller: Any = sys._getframe().f_back
-        if (use := _use_by(caller)) is _REAL_USE:
+        use = _use_by(caller)
+        if use is _REAL_USE:
             return real_acquire(self, blocking, timeout)
-        if timeout != -1:
-            _acquire_lock(_thread.allocate_lock(), blocking, timeout)  # validates the arguments
-        return _acquire(self, caller, use, 0 if not blocking else None if timeout == -1 else timeout, False)
+        seconds = None
+        if timeout != _NO_TIMEOUT:
+            # A new, free lock raises CPython's errors for invalid arguments.
+            _acquire_lock(_thread.allocate_lock(), blocking, timeout)
+            seconds = timeout
+        if not blocking:
+            seconds = 0
+        return _acquire(self, caller, use, seconds, is_with=False)
 
     def __enter__(self: Any) -> Any:
-        use = _use_by(caller := sys._getframe(1))
-        return real_acquire(self) if use is _REAL_USE else _acquire(self, caller, use, None, True)
+        caller = sys._getframe(1)
+        use = _use_by(caller)
+        if use is _REAL_USE:
+            return real_acquire(self)
+        return _acquire(self, caller, use, seconds=None, is_with=True)
 
     def release(self: Any, *_: object) -> None:
+        """Release the lock, wake its waiters, and allow a preemption. This is also ``__exit__``."""
         try:
             caller: Any = sys._getframe(1)  # faster than ``f_back``
-        except ValueError:
+        except ValueError:  # no Python code has called it
             caller = None
-        if (use := _use_by(caller)) is _REAL_USE or (table := _table) is None:
+        use = _use_by(caller)
+        table = _table
+        if use is _REAL_USE or table is None:
             real_release(self)
             return
-        thread = table.kernel.thread
+
+        kernel = table.kernel
+        thread = kernel.thread
         if thread is not None and not thread.process.alive:
+            # A thread that is killed in ``Condition.wait`` leaves its ``with`` block without the lock.
             hold = table.held.get(self)
-            if hold is not None and hold.thread is not thread:  # a kill ended its wait in ``with condition``
+            if hold is not None and hold.thread is not thread:
                 return
-        if use is _SWITCHING and table.kernel.call_log is not None:
-            table.kernel.call_log.lock_call("release", self, caller, partial(real_release, self))
+        if use is _SWITCHING and kernel.call_log is not None:
+            kernel.call_log.lock_call("release", self, caller, partial(real_release, self))
         else:
             real_release(self)
-        if kind is _Lock or not self._is_owned():
-            table.released(self)
-            if (
-                use is _SWITCHING
-                and thread is not None
-                and (thread.is_preemptible or table.kernel.due_faults)
-            ):
+        if kind is _RLock and self._is_owned():  # the caller has acquired it more than once
+            return
+        table.released(self)
+        if use is _SWITCHING and thread is not None:
+            if thread.is_preemptible or kernel.due_faults:
                 table.switch_point(caller, "release")
 
     return {"acquire": acquire, "__enter__": __enter__, "release": release, "__exit__": release}
 
 
 def _release_save(self: Any) -> Any:
+    """Stand in for ``RLock._release_save``, with which ``Condition.wait`` releases the lock completely."""
     state = _REAL[_RLock]["_release_save"](self)
     if _use_by(sys._getframe(1)) is not _REAL_USE and _table is not None:
         _table.held.pop(self, None)
@@ -478,8 +649,11 @@ def _release_save(self: Any) -> Any:
 
 
 def _acquire_restore(self: Any, state: Any) -> None:
-    if _use_by(caller := sys._getframe(1)) is not _REAL_USE:
-        _acquire(self, caller, _RESTORING, None, True)
+    """Stand in for ``RLock._acquire_restore``, with which ``Condition.wait`` takes the lock back."""
+    caller = sys._getframe(1)
+    if _use_by(caller) is not _REAL_USE:
+        # Wait in virtual time until the lock is free. The real method then takes it without blocking.
+        _acquire(self, caller, _RESTORING, seconds=None, is_with=True)
         if not self._is_owned():  # the process is dead
             return
         _release_reentrant(self)
@@ -487,11 +661,15 @@ def _acquire_restore(self: Any, state: Any) -> None:
 
 
 def _queue_methods(kind: Any) -> dict[str, Any]:
-    real_put, real_get = kind.put, kind.get
+    """Return the methods that replace those of the built-in type ``SimpleQueue``, by name."""
+    real_put = kind.put
+    real_get = kind.get
 
     def put(self: Any, item: Any, block: bool = True, timeout: float | None = None) -> None:
+        """Add an item, and wake a waiter. The thread can be preempted both before and after that."""
         caller: Any = sys._getframe().f_back
-        if _use_by(caller) is _REAL_USE or (table := _table) is None:
+        table = _table
+        if _use_by(caller) is _REAL_USE or table is None:
             real_put(self, item)
             return
         table.switch_point(caller, "put")
@@ -500,8 +678,10 @@ def _queue_methods(kind: Any) -> dict[str, Any]:
         table.switch_point(caller, "put")
 
     def get(self: Any, block: bool = True, timeout: float | None = None) -> Any:
+        """Wait for an item in virtual time, and take it. The real method raises ``Empty`` after a timeout."""
         caller: Any = sys._getframe().f_back
-        if _use_by(caller) is _REAL_USE or (table := _table) is None:
+        table = _table
+        if _use_by(caller) is _REAL_USE or table is None:
             return real_get(self, block, timeout)
         if block and timeout is not None and timeout < 0:
             raise ValueError("'timeout' must be a non-negative number")
@@ -528,24 +708,41 @@ _METHODS: Final = {
 
 
 def set_methods(kind: type, methods: dict[str, Any]) -> None:
-    """Like ``setattr``, which built-in types reject. It updates no slot of an existing class."""
-    namespace = gc.get_referents(vars(kind))[0]
+    """Replace methods of a built-in type, which ``setattr`` would reject.
+
+    The type's C slots stay as they are, so this does not work for operators such as ``__add__``.
+    """
+    namespace = gc.get_referents(vars(kind))[0]  # the dictionary behind the read-only view
     namespace.update(methods)
-    ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))
+    ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))  # clears Python's method cache
 
 
-def _rebound(name: str, default: Any) -> property:
-    """Return an attribute for ``Condition``, whose instances from before the run have bound real methods."""
+def _rebinding_property(name: str, default: Any) -> property:
+    """Return a property for ``Condition`` that looks up the method ``name`` of its lock on every access.
 
-    def get(self: Any) -> Any:
-        value = vars(self).get(name)
-        if type(value) is BuiltinMethodType:
-            return getattr(value.__self__, name)
-        return default.__get__(self) if value is None else value
+    A condition stores bound methods of its lock when it is created. One from before the run would therefore
+    keep calling the real methods.
 
-    return property(get, lambda self, value: vars(self).update({name: value}))
+    Args:
+        default: ``Condition``'s own method of that name, for an instance that stores none; or None.
+    """
+
+    def get_method(self: Any) -> Any:
+        stored = vars(self).get(name)
+        if type(stored) is BuiltinMethodType:
+            lock = stored.__self__
+            return getattr(lock, name)
+        if stored is None:
+            return default.__get__(self)
+        return stored
+
+    def set_method(self: Any, method: Any) -> None:
+        vars(self).update({name: method})
+
+    return property(get_method, set_method)
 
 
+#: The lock methods that a ``Condition`` stores, each with the class's own method of that name, or None.
 _CONDITION: Final = {
     name: vars(threading.Condition).get(name)
     for name in ("acquire", "release", "_release_save", "_acquire_restore")
@@ -556,11 +753,12 @@ _CONDITION: Final = {
 def simulated_locks(kernel: Kernel) -> Iterator[None]:
     """Simulate all locks in the body. Afterward, release those that the run has acquired and still holds."""
     global _table
-    _table = table = LockTable(kernel)
+    table = LockTable(kernel)
+    _table = table
     for kind, methods in _METHODS.items():
         set_methods(kind, methods)
     for name, default in _CONDITION.items():
-        setattr(threading.Condition, name, _rebound(name, default))
+        setattr(threading.Condition, name, _rebinding_property(name, default))
     try:
         yield
     finally:
@@ -576,13 +774,16 @@ def simulated_locks(kernel: Kernel) -> Iterator[None]:
 
 
 def _record_creation(lock: Any) -> Any:
+    """Record the line of the code under test that is creating ``lock``, and return the lock."""
     if _table is not None and is_guarded_thread():
-        where = tested_frame(sys._getframe(2))
-        _table.created[lock] = where.f_code.co_filename, where.f_lineno
+        frame = tested_frame(sys._getframe(2))  # above this function and the lock's constructor
+        _table.created[lock] = (frame.f_code.co_filename, frame.f_lineno)
     return lock
 
 
 class _LockClass(type):
+    """Makes ``isinstance(lock, threading.Lock)`` true for real locks while ``Lock`` replaces that name."""
+
     def __instancecheck__(cls, instance: object) -> bool:
         return isinstance(instance, _Lock)
 
@@ -598,5 +799,5 @@ Lock.__module__ = threading.Lock.__module__
 
 
 def new_reentrant_lock(*_: object, **__: object) -> Any:
-    """Like ``Lock``, for the class that ``threading.RLock`` instantiates."""
+    """Stand in for the class that ``threading.RLock`` instantiates, and record where the lock is created."""
     return _record_creation(_RLock())

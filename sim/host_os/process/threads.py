@@ -36,28 +36,32 @@ _real_submit = ThreadPoolExecutor.submit
 
 
 async def run_in_thread(function: Callable[[], T], thread: threading.Thread) -> T:
-    """Call ``function`` in ``thread``, which has not been started. A cancellation abandons the thread.
+    """Call ``function`` in a simulated thread, and return its result. A cancellation abandons the thread.
 
-    Unless it is a daemon, it becomes the main thread of a program.
+    Args:
+        thread: It must not have been started. Unless it is a daemon, it becomes the main thread of a program.
     """
     results: list[outcome.Outcome[T]] = []
     thread.run = function  # type: ignore[method-assign, assignment]
-    started = HostThread(thread, results.append, main_thread() if thread.daemon else None)
-    await until(lambda: results, None, [started.exited])
+    main = main_thread() if thread.daemon else None
+    host_thread = HostThread(thread, results.append, main)
+    await until(lambda: results, None, [host_thread.exited])
     if isinstance(results[0], outcome.Error):
+        # The traceback refers to this frame, so an error that stayed in the list would form a cycle.
         raise results.pop().error  # type: ignore[attr-defined]
     return results[0].unwrap()
 
 
 def start(thread: threading.Thread) -> None:
     """Stand in for ``Thread.start``. An exception that ends the thread fails the test."""
-    kernel, host = current_kernel(), current_process().host.name
+    kernel = current_kernel()
+    host = current_process().host.name
 
     def on_exit(result: outcome.Outcome[Any]) -> None:
         if isinstance(result, outcome.Error) and not isinstance(result.error, SystemExit):
-            kernel.on_thread_error(f"{started.name} on {host}", result.error)
+            kernel.on_thread_error(f"{host_thread.name} on {host}", result.error)
 
-    started = HostThread(thread, on_exit, main_thread())
+    host_thread = HostThread(thread, on_exit, main_thread())
     system_call()  # the new thread may run before ``start`` returns
 
 
@@ -76,11 +80,17 @@ def _check_owner(thread: threading.Thread) -> None:
 
 
 def submit(executor: ThreadPoolExecutor, /, *args: Any, **options: Any) -> Future[Any]:
-    """Stand in for ``ThreadPoolExecutor.submit``. A worker would run the call as part of its own process."""
+    """Stand in for ``ThreadPoolExecutor.submit``.
+
+    Raises:
+        Escape: The executor's threads are real or belong to another process, so the call would run there.
+    """
     worker = next(iter(executor._threads), None)
-    if worker is not None and "_simulated_by" not in vars(worker):
-        refuse("ThreadPoolExecutor.submit", "its threads are real; create the executor inside the program")
     if worker is not None:
+        if "_simulated_by" not in vars(worker):
+            refuse(
+                "ThreadPoolExecutor.submit", "its threads are real; create the executor inside the program"
+            )
         _check_owner(worker)
     return _real_submit(executor, *args, **options)
 
@@ -93,10 +103,14 @@ def join(thread: threading.Thread, timeout: float | None = None) -> None:
     if thread is threading.current_thread():
         raise RuntimeError("cannot join current thread")
     _check_owner(thread)
-    threads, caller, locks = current_kernel().threads, current_kernel().thread, current_locks()
-    if (running := threads.get(id(thread))) is None:
+    kernel = current_kernel()
+    running = kernel.threads.get(id(thread))
+    if running is None:  # it has ended
         return
+    caller = kernel.thread  # None for a Trio task
+    locks = current_locks()
     assert locks is not None
+    # A join without a timeout can be part of a deadlock.
     if caller is not None and timeout is None and not _has_ended(thread):
         locks.begin_wait(caller, running)
     try:
@@ -107,14 +121,17 @@ def join(thread: threading.Thread, timeout: float | None = None) -> None:
 
 
 def _has_ended(thread: threading.Thread) -> bool:
-    """A main thread counts as ended while it waits for the other threads of its process."""
+    """Return whether a thread has ended. That includes a main thread that only waits for the others."""
     running = current_kernel().threads.get(id(thread))
-    return running is None or (thread is running.main and running.state.main_has_ended)
+    if running is None:
+        return True
+    return thread is running.main and running.state.main_has_ended
 
 
 def is_alive(thread: threading.Thread) -> bool:
     """Stand in for ``Thread.is_alive``. A loop that polls it lets the thread run."""
-    if (caller := current_kernel().thread) is not None and caller.can_be_preempted():
+    caller = current_kernel().thread
+    if caller is not None and caller.can_be_preempted():
         system_call()
     if id(thread) not in current_kernel().threads:
         return _real_is_alive(thread)
@@ -123,12 +140,20 @@ def is_alive(thread: threading.Thread) -> bool:
 
 
 def set_pending_error(ident: Any, error: Any, /) -> int:
-    """Stand in for ``PyThreadState_SetAsyncExc``. The thread raises when its current or next wait ends."""
+    """Stand in for ``PyThreadState_SetAsyncExc``. The thread raises when its current or next wait ends.
+
+    Args:
+        ident: The thread's ID. Both arguments may be wrapped in ``ctypes`` objects.
+        error: The exception's class. None or 0 clears a pending one.
+
+    Returns:
+        The number of threads with that ID, which is 1 or 0.
+    """
     process = system_call()
-    kind = getattr(error, "value", error) or None
+    error_class = getattr(error, "value", error) or None
     for thread in current_kernel().threads.values():
         if thread.process is process and thread.thread.ident == getattr(ident, "value", ident):
-            thread.pending_error = kind
+            thread.pending_error = error_class
             if thread is current_kernel().thread:
                 thread.raise_pending_error()
             return 1
@@ -148,9 +173,11 @@ def list_threads() -> list[threading.Thread]:
 
 def sleep(seconds: float) -> None:
     """Stand in for ``time.sleep``. With 0, the other threads and tasks get a turn."""
-    if not seconds >= 0:
+    if not seconds >= 0:  # also true for NaN
         raise ValueError("sleep length must be non-negative")
     system_call()
-    if seconds == 0 and (thread := current_kernel().thread) is not None:
-        thread.call(trio.lowlevel.checkpoint)
-    block("time.sleep", bool, with_slack(seconds))
+    if seconds == 0:
+        thread = current_kernel().thread
+        if thread is not None:
+            thread.call(trio.lowlevel.checkpoint)
+    block("time.sleep", bool, with_slack(seconds))  # ``bool()`` is False, so only the timeout ends the wait
