@@ -145,6 +145,7 @@ net/statemachine/base.py:
   StateMachine.__init_subclass__: The classes of the workloads are valid.
   StateMachine._standalone: Only unit tests create an instance outside a cluster.
   _declare_fields: The classes of the workloads are valid.
+  _empty_container: The classes of the workloads are valid.
   _annotations: The branch depends on the version of Python.
   StateMachine.__delattr__: These mistakes are two of many that machines draws.
 net/statemachine/codec.py:
@@ -158,14 +159,17 @@ net/statemachine/compatibility.py:
   merged_events: Only the model test of releases has classes that cannot read their events.
   _check_omitted_event: No release of a workload omits a class of event.
   _check_omitted_command: The only command that a release of a workload omits has no parameters.
+  _has_convertible_class: The only command that a release of a workload omits has no parameters.
   merged_commands: Only the model test of releases has classes that cannot read their timers.
   _merge_parameters: No release of a workload renames, moves, adds or removes a parameter.
+  _name_at_position: No release of a workload renames, moves, adds or removes a parameter.
 net/statemachine/conversion.py:
-  _pairs: No release has a TypedDict next to hidden attributes.
-  _complete: This mistake of a conversion is one of many that machine-lifecycle draws.
-  StampedCodec._restore: A release must write a new value that lacks a hidden field with a default, which is rare.
+  _typed_children: No release has a TypedDict next to hidden attributes.
+  _complete_dict_record: This mistake of a conversion is one of many that machine-lifecycle draws.
+  _copy_hidden_attributes: A release must write a new value that lacks a hidden field with a default, which is rare.
 net/statemachine/errors.py:
   error_of: Simulated clients share a process with the members, so they have every error class.
+  _find_error_class: Simulated clients share a process with the members, so they have every error class.
 net/statemachine/evaluator.py:
   Evaluator._fire_timer: A timer must end two leaders, or lack a thread right after an election, which few runs draw.
   Evaluator._run_single: A command must end two leaders before the faults heal, which few runs draw.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from math import inf
 from typing import Any, Final
 
@@ -27,67 +27,101 @@ _MOVE_FACTOR: Final = 4
 class Activation(Transaction):
     """Records what old values need, runs ``upgrade``, and stores the initial values of new fields."""
 
-    stored: Schema | None = None  # None: the state machine is new
-    plan: Plan | None = None
-    read_fields: tuple[str, ...] = ()  # with ``former_value``
+    stored: Schema | None = None  # the schema that is active so far; None: the state machine is new
+    plan: Plan | None = None  # what becomes of each stored field; set by ``execute``
+    read_fields: tuple[str, ...] = ()  # the fields that ``upgrade`` has read with ``former_value``
 
     def execute(self) -> Outcome:
         """Run the activation, and propagate its exception."""
-        definition, old = self.scope.definition, self.stored
-        name, version = definition.name, definition.schema.version
-        plan = self.plan = Plan(replace(definition.schema, fields=definition.shapes(defaults=True)), old)
-        stored, writes = dict(plan.after), list[Write]()
-        events = definition.schema.events
-        commands = definition.schema.commands
-        if old is not None:
-            contents = contents_of(self.scope.rows, name, old)
-            retained = {kind: shape for kind, shape in events.items() if kind in contents.events}
-            events = merged_events(definition.schema, old, contents)
-            commands = merged_commands(definition.schema, old, contents)
-            for target, parts in ((EVENTS, retained), (TIMERS, definition.schema.commands)):
-                steps = old.stored[target].steps if target in old.stored else ()
-                if needed := {
-                    key: one.after(old.version) for key, one in parts.items() if _converts(one, old)
-                }:
-                    steps = (*steps, Step(version, Shape("record", needed)))
-                if steps:
-                    stored[target] = Stored(target, Shape("any"), version, steps)
-            for row_key, _ in self.scope.rows[name + REWRITES].scan():
-                before, after = old.stored.get(row_key.decode()), stored.get(row_key.decode())
-                if before is None or after is None or (before.row, before.steps) != (after.row, after.steps):
-                    writes.append((name + REWRITES, row_key, None))  # the next pass starts at the first row
-        past = sorted({*old.conversions, *old.past_conversions}) if old else ()
-        schema = replace(
-            definition.schema,
-            stored=stored,
-            past_conversions=tuple(past),
-            stored_events=events,
-            stored_commands=commands,
-        )
+        definition = self.scope.definition
+        name = definition.name
+        schema_with_defaults = replace(definition.schema, fields=definition.shapes(defaults=True))
+        plan = Plan(schema_with_defaults, self.stored)
+        self.plan = plan
+
+        schema = self._new_active_schema(plan)
+        writes = self._restart_changed_rewrites(schema)
         writes.append((SCHEMAS, name.encode(), encode(schema)))
+
+        # From here on, this transaction reads and writes the fields as the new schema stores them.
         definition = definition.bind(schema)
-        limit = self.scope.writes_max * (_MOVE_FACTOR if plan.moved else 1)
-        self.scope = replace(self.scope, definition=definition, writes_max=limit)
+        writes_max = self.scope.writes_max
+        if plan.moved:
+            writes_max *= _MOVE_FACTOR
+        self.scope = replace(self.scope, definition=definition, writes_max=writes_max)
+
+        # Delete the old rows of the fields that are not carried over in place.
         for field in (*plan.unreadable, *plan.moved):
             row = plan.before[field].row
-            writes += [(name, row.encode(), None), (f"{name}.{row}", None, None)]
+            writes.append((name, row.encode(), None))  # if it was an ordinary field
+            writes.append((f"{name}.{row}", None, None))  # if it was a table
         outcome = self._upgrade(definition, plan)
         return replace(outcome, writes=[*writes, *outcome.writes])
 
+    def _new_active_schema(self, plan: Plan) -> Schema:
+        """Return the schema of the new class, extended by how the existing values are stored."""
+        declared = self.scope.definition.schema
+        old = self.stored
+        stored = dict(plan.after)
+        if old is None:
+            return replace(
+                declared,
+                stored=stored,
+                past_conversions=(),
+                stored_events=declared.events,
+                stored_commands=declared.commands,
+            )
+
+        contents = contents_of(self.scope.rows, self.scope.definition.name, old)
+        retained_events = {name: shape for name, shape in declared.events.items() if name in contents.events}
+        for target, shapes in ((EVENTS, retained_events), (TIMERS, declared.commands)):
+            steps = _steps_after_activation(old, target, shapes, declared.version)
+            if steps:
+                stored[target] = Stored(target, Shape("any"), declared.version, steps)
+        return replace(
+            declared,
+            stored=stored,
+            past_conversions=tuple(sorted({*old.conversions, *old.past_conversions})),
+            stored_events=merged_events(declared, old, contents),
+            stored_commands=merged_commands(declared, old, contents),
+        )
+
+    def _restart_changed_rewrites(self, schema: Schema) -> list[Write]:
+        """Return the writes that delete the position of each rewrite whose rows or steps ``schema`` changes.
+
+        The next pass of such a rewrite starts at the first row.
+        """
+        if self.stored is None:
+            return []
+        group = self.scope.definition.name + REWRITES
+        writes: list[Write] = []
+        for row_key, _ in self.scope.rows[group].scan():
+            target = row_key.decode()
+            before = self.stored.stored.get(target)
+            after = schema.stored.get(target)
+            if before is None or after is None or before.row != after.row or before.steps != after.steps:
+                writes.append((group, row_key, None))
+        return writes
+
     def _upgrade(self, definition: Definition, plan: Plan) -> Outcome:
+        """Run ``upgrade`` for each new version, and return the writes of all new and changed fields."""
         machine = self._instance()
         fields = vars(machine)
-        fields |= {name: self._moved(name, plan.before[name], steps) for name, steps in plan.moved.items()}
-        # A field with another type fails the check of its type unless ``upgrade`` assigns it.
-        fields |= {
-            name: self.former_value(name) for name in plan.unreadable if name in definition.schema.fields
-        }
-        for version in range(self.stored.version + 1, definition.schema.version + 1) if self.stored else ():
-            machine.upgrade(version)
+        for name, steps in plan.moved.items():
+            fields[name] = self._moved(name, plan.before[name], steps)
+        for name in plan.unreadable:
+            if name in definition.schema.fields:
+                # The old value has another type, so ``finish`` rejects it unless ``upgrade`` replaces it.
+                fields[name] = self.former_value(name)
+
+        if self.stored is not None:
+            for version in range(self.stored.version + 1, definition.schema.version + 1):
+                machine.upgrade(version)
+
         for name in definition.schema.fields:
             if name not in plan.before and name not in fields:
                 self._check_not_renamed(name, plan)
-                # A later class may have other initial values, which must not change the state.
+                # Store the initial value, so that a later class with another one does not change the state.
                 fields[name] = self.load(name)
         return self.finish(b"", fields, plan.unreadable)
 
@@ -98,7 +132,8 @@ class Activation(Transaction):
         """
         for name in plan.unreadable:
             kinds = {plan.before[name].shape.kind, plan.after[added].shape.kind}
-            if name not in self.read_fields and (len(kinds) == 1 or kinds == {"dict", TABLE}):
+            is_similar = len(kinds) == 1 or kinds == {"dict", TABLE}
+            if is_similar and name not in self.read_fields:
                 raise TypeError(
                     f"the field {name} would be deleted, and {added} is new. For a rename, write "
                     f'tercet.field(formerly="{name}"). Otherwise assign or clear self.{added} in upgrade'
@@ -110,25 +145,35 @@ class Activation(Transaction):
         Raises:
             ValueError: No command could write the dict. A far larger table is not even read.
         """
-        definition, limit = self.scope.definition, self.scope.writes_max or inf
-        if self.scope.rows[f"{definition.name}.{stored.row}"].size <= limit:
-            data = encode(self._plain(stored, steps))
-            if name in definition.tables or len(data) <= limit / _MOVE_FACTOR:
-                decode = Codec(definition.dict_type(name), name).decode
-                self.stored_models.add(decode, data)
-                return decode(data)
-        raise ValueError(f"the table {name} is too large for a dict: keep it a tercet.Table")
+        definition = self.scope.definition
+        moved_bytes_max = self.scope.writes_max or inf  # ``execute`` has multiplied it by _MOVE_FACTOR
+        too_large = f"the table {name} is too large for a dict: keep it a tercet.Table"
+        if self.scope.rows[f"{definition.name}.{stored.row}"].size > moved_bytes_max:
+            raise ValueError(too_large)
+
+        data = encode(self._read_plain(stored, steps))
+        becomes_dict = name not in definition.tables
+        if becomes_dict and len(data) > moved_bytes_max / _MOVE_FACTOR:
+            raise ValueError(too_large)
+
+        decode = Codec(definition.dict_type(name), name).decode
+        self.stored_models.add(decode, data)
+        return decode(data)
 
     def former_value(self, name: str) -> Any:
         """Implement ``StateMachine.former_value``."""
         assert self.plan is not None
         if name not in self.plan.before:
-            raise KeyError(f"no field {name!r} is stored; available: {', '.join(self.plan.before) or 'none'}")
+            available = ", ".join(self.plan.before) or "none"
+            raise KeyError(f"no field {name!r} is stored; available: {available}")
         self.read_fields += (name,)
-        return self._plain(self.plan.before[name], self.plan.before[name].steps)
+        stored = self.plan.before[name]
+        return self._read_plain(stored, stored.steps)
 
-    def _plain(self, stored: Stored, steps: Sequence[Step]) -> Any:
-        machine, rows = self.scope.definition.name, self.scope.rows
+    def _read_plain(self, stored: Stored, steps: Sequence[Step]) -> Any:
+        """Return a stored field as plain data, with ``steps`` applied. A table becomes a dict."""
+        machine = self.scope.definition.name
+        rows = self.scope.rows
         converter = Converter(steps, self.scope.definition.conversions)
 
         def read(row: bytes) -> Any:
@@ -137,8 +182,25 @@ class Activation(Transaction):
 
         if stored.shape.kind != TABLE:
             return read(rows[machine][stored.row.encode()])
-        return {decode_key(key): read(row) for key, row in rows[f"{machine}.{stored.row}"].scan()}
+        table = rows[f"{machine}.{stored.row}"]
+        return {decode_key(key): read(row) for key, row in table.scan()}
 
 
-def _converts(shape: Shape, old: Schema) -> bool:
-    return any(version > old.version for one in shape.nested() for version in one.conversions)
+def _steps_after_activation(
+    old: Schema, target: str, shapes: Mapping[str, Shape], version: int
+) -> tuple[Step, ...]:
+    """Return the unfinished steps of the events or the timers, plus one for the new class's conversions.
+
+    Args:
+        target: ``EVENTS`` or ``TIMERS``.
+        shapes: The new shape of each class of event, or of the arguments of each command.
+        version: The version of the new class.
+    """
+    steps = old.stored[target].steps if target in old.stored else ()
+    to_convert = {}
+    for name, shape in shapes.items():
+        if any(to_version > old.version for to_version in shape.conversion_versions()):
+            to_convert[name] = shape.after(old.version)
+    if not to_convert:
+        return steps
+    return (*steps, Step(version, Shape("record", to_convert)))

@@ -41,6 +41,7 @@ def _with_sorted_sets(value: Any) -> Any:
     if not names:
         return value
     record = copy(value)
+    # These setters also work on frozen classes.
     assign: Any = msgspec.structs.force_setattr if isinstance(value, msgspec.Struct) else object.__setattr__
     for name in names:
         if hasattr(value, name):
@@ -53,13 +54,18 @@ def json_reader(
     function: Callable[..., Any], name: str, *, validate: bool = False
 ) -> Callable[[str | bytes], Any]:
     """Return a JSON decoder for the declared type of a parameter, or of the result (``"return"``)."""
-    return reader(msgspec.json.Decoder, get_type_hints(function).get(name, Any), validate=validate)
+    declared_type = get_type_hints(function).get(name, Any)
+    return reader(msgspec.json.Decoder, declared_type, validate=validate)
 
 
 def encode_arguments(
-    function: Callable[..., Any], args: Sequence[Any], named: Mapping[str, Any], *, is_stored: bool = False,
+    function: Callable[..., Any],
+    args: Sequence[Any],
+    named: Mapping[str, Any],
+    *,
+    is_stored: bool = False,
     is_stable: bool = False,
-) -> str:  # fmt: skip
+) -> str:
     """Return the arguments of a method as JSON. Arguments of the wrong type are left to the member.
 
     A built-in value is converted to the declared type of its parameter, such as a tuple to ``list[int]``.
@@ -72,37 +78,55 @@ def encode_arguments(
     Raises:
         TypeError: the names do not match the signature, or the method would receive another value.
     """
-    is_exact = not named
-    for value in args:  # faster than ``all`` for the usual few
-        is_exact = is_exact and type(value) in EXACT_IN_JSON
-    if is_exact:
-        return arguments_to_json(args).decode()
-    encode: Callable[[Any], bytes] = to_json if is_stored else arguments_to_json
-    given = dict(zip(_parameters(function), args, strict=False))
+    if not named:
+        # Fast path: JSON represents each argument exactly. The loop is faster than ``all``.
+        for value in args:
+            if type(value) not in EXACT_IN_JSON:
+                break
+        else:
+            return arguments_to_json(args).decode()
+
     if named:
+        by_name = _bind(function, args, named)
+    else:
+        by_name = dict(zip(_parameters(function), args, strict=False))
+
+    # Check that the method would receive each value unchanged.
+    encode: Callable[[Any], bytes] = to_json if is_stored else arguments_to_json
+    for name, value in by_name.items():
+        if type(value) in EXACT_IN_JSON:
+            continue
         try:
-            given = dict(list(signature(function).bind(None, *args, **named).arguments.items())[1:])
-        except TypeError as error:
-            raise TypeError(f"{function.__qualname__}: {error}") from None
-    for name, value in given.items():
-        if type(value) not in EXACT_IN_JSON:
-            try:
-                decoded = json_reader(function, name, validate=not is_stored)(encode(value))
-            except msgspec.ValidationError:
-                continue
-            what = f"the argument {name} of {function.__qualname__}"
-            check_round_trip(value, decoded, what, convert=_is_fully_typed(function, name))
+            decode = json_reader(function, name, validate=not is_stored)
+            decoded = decode(encode(value))
+        except msgspec.ValidationError:
+            continue  # the member reports the wrong type
+        what = f"the argument {name} of {function.__qualname__}"
+        check_round_trip(value, decoded, what, convert=_is_fully_typed(function, name))
+
     if is_stable:
         encode = arguments_to_stable_json
-    return encode(given if named else args).decode()
+    return encode(by_name if named else args).decode()
+
+
+def _bind(function: Callable[..., Any], args: Sequence[Any], named: Mapping[str, Any]) -> dict[str, Any]:
+    """Return all arguments of a method by name. Raises ``TypeError`` if they do not match its signature."""
+    try:
+        bound = signature(function).bind(None, *args, **named)  # None stands for ``self``
+    except TypeError as error:
+        raise TypeError(f"{function.__qualname__}: {error}") from None
+    _self, *arguments = bound.arguments.items()
+    return dict(arguments)
 
 
 @cache
 def _parameters(function: Callable[..., Any]) -> list[str]:
+    """Return the names of the parameters of a method, without ``self``."""
     return list(signature(function).parameters)[1:]
 
 
 @cache
 def _is_fully_typed(function: Callable[..., Any], name: str) -> bool:
-    parts = type_parts(get_type_hints(function).get(name, Any))
-    return not any(isinstance(one, msgspec.inspect.AnyType) for one in parts)
+    """Return whether the type of the parameter ``name`` is declared and contains no ``Any``."""
+    declared_type = get_type_hints(function).get(name, Any)
+    return not any(isinstance(part, msgspec.inspect.AnyType) for part in type_parts(declared_type))

@@ -23,6 +23,7 @@ from hashlib import blake2b
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from .layout import ATTEMPTS, PendingRows
 
@@ -44,8 +45,12 @@ FAILURES_MAX: Final = 2
 ATTEMPTS_MAX: Final = 8
 #: Follows the name of such a call in a message.
 GIVEN_UP: Final = "was not run again, because members stopped or were blocked during its earlier attempts"
-_KEPT_SECONDS: Final = 600.0  # an attempt whose caller has not come back
+_KEPT_SECONDS: Final = 600.0  # the row of an attempt expires after this long if its caller does not retry
 _REJECTED_SECONDS: Final = 60.0  # retries of equal calls share a rejection for this long
+#: ``Attempt.member`` of a suspect that was given up.
+_NO_MEMBER: Final = 0
+#: ``Attempt.request`` if the attempt counts against all requests with an equal call.
+_ALL_REQUESTS: Final = b""
 
 
 class Decision(Enum):
@@ -59,10 +64,10 @@ class Decision(Enum):
 
 
 class Suspect(msgspec.Struct, frozen=True):
-    """The place of the row of a suspect."""
+    """Identifies a call that may have stopped an earlier leader, and the row that counts its attempts."""
 
-    group: str
-    key: bytes
+    group: str  # of the row
+    key: bytes  # of the row
     is_upgrade: bool  # every attempt is counted, and a rejection lasts
     request: bytes = b""  # distinguishes the requests with equal calls; b"": this is not a call
 
@@ -70,24 +75,28 @@ class Suspect(msgspec.Struct, frozen=True):
 class Attempt(msgspec.Struct, frozen=True, array_like=True):
     """The last attempt of a suspect."""
 
-    count: int  # of the attempts in the log
-    failures: int  # earlier attempts that have stopped a member
-    member: int  # 0: the suspect was given up
+    count: int  # how many attempts the log has recorded
+    failures: int  # how many earlier attempts have stopped a member
+    member: int  # the ID of the member that makes the attempt, or ``_NO_MEMBER``
     time: float  # a value of ``Time.elapsed``
-    is_upgrade: bool
-    request: bytes  # the only request that is blamed if the member does not respond; b"": all are
+    is_upgrade: bool  # see ``Suspect``; such a row never expires
+    request: bytes  # the only request that is blamed if the member does not respond, or ``_ALL_REQUESTS``
+
+    @property
+    def is_given_up(self) -> bool:
+        """Whether the suspect gets no further attempt."""
+        return self.member == _NO_MEMBER
 
 
 def suspect(machine: str, *identity: object, is_upgrade: bool = False, request: object = None) -> Suspect:
-    """Return the suspect that ``identity`` distinguishes in a state machine.
+    """Return the ``Suspect`` for a call, a timer, an upgrade or a batch of a rewrite.
 
     Args:
-        identity: Values that msgpack can encode.
-        request: For a call, such a value that only the attempts of one request have in common.
+        identity: Values that distinguish it from all others in ``machine``. msgpack must support them.
+        request: For a call, a value that the retries of one request share, such as its idempotency key.
     """
-    return Suspect(
-        machine + ATTEMPTS, _hash(identity), is_upgrade, b"" if request is None else _hash(request)
-    )
+    request_hash = b"" if request is None else _hash(request)
+    return Suspect(machine + ATTEMPTS, _hash(identity), is_upgrade, request_hash)
 
 
 def _hash(value: object) -> bytes:
@@ -99,7 +108,7 @@ def code_identity(function: object) -> tuple[object, ...]:
     code = getattr(function, "__code__", None)
     if code is None:
         return ()
-    constants = [repr(one) for one in code.co_consts if isinstance(one, str | bytes | int | float)]
+    constants = [repr(value) for value in code.co_consts if isinstance(value, str | bytes | int | float)]
     return code.co_code, code.co_names, constants
 
 
@@ -116,51 +125,71 @@ class Attempts:
         #: The tokens whose members have not responded to the last question.
         self.unanswered: set[str] = set()
         self._rows = rows
-        self._member = member
-        self._has_written = False
-        self._own: set[tuple[str, bytes]] = set()  # the rows of the attempts that this leader has written
+        self._member = member  # the ID of this leader
+        self._has_written = False  # an attempt was written since the last ``take_written``
+        self._own: set[tuple[str, bytes]] = set()  # group and key of the attempts that this leader wrote
 
-    def has(self, one: Suspect) -> bool:
+    def has(self, suspected: Suspect) -> bool:
         """Return whether a suspect has an attempt without an outcome."""
-        return one.key in self._rows[one.group]
+        return suspected.key in self._rows[suspected.group]
 
-    def token(self, one: Suspect) -> str:
+    def token(self, suspected: Suspect) -> str:
         """Return the name of the stored attempt of a suspect, in hexadecimal digits."""
-        return blake2b(one.key + self._rows[one.group][one.key], digest_size=16).hexdigest()
+        row = self._rows[suspected.group][suspected.key]
+        return blake2b(suspected.key + row, digest_size=16).hexdigest()
 
-    def decide(self, one: Suspect, now: float) -> Decision:
+    def decide(self, suspected: Suspect, now: float) -> Decision:
         """Return what to do with a suspect, and write its next attempt if it is its turn."""
-        if (one.group, one.key) in self._own and self.has(one):
-            return Decision.AWAIT_ENTRY if self.token(one) == self.replicating else Decision.RUN
-        count = 0
-        # The first attempt of a call or a timer is not in the log, and is what makes it a suspect.
-        failures = 0 if one.is_upgrade else 1
-        request = one.request
-        blamed = b""  # the request that a rejection applies to; b"": all
-        last = self._load(one, now)
-        if last is not None:
-            token = self.token(one)
-            count = last.count
-            is_unproven = not last.member or token in self.unanswered
-            if is_unproven and last.request not in (b"", one.request):
-                # A leader has crashed for good during another request, which may have been harmless.
-                request = b""
-            elif not last.member:
-                return Decision.GIVE_UP
-            elif token not in self.answers:
-                self.questions[token] = last.member
-                return Decision.AWAIT_MEMBER
-            else:
-                failures = last.failures + self.answers[token]
-                blamed = last.request if is_unproven else b""
+        if (suspected.group, suspected.key) in self._own and self.has(suspected):
+            # This leader has written the attempt. It may run once that entry has taken effect.
+            if self.token(suspected) == self.replicating:
+                return Decision.AWAIT_ENTRY
+            return Decision.RUN
+
+        # The first attempt of a call or a timer is not in the log. Its failure is what makes it a suspect.
+        unlogged_failures = 0 if suspected.is_upgrade else 1
+        last = self._load(suspected, now)
+        if last is None:
+            return self._try_again(suspected, now, count=0, failures=unlogged_failures)
+
+        token = self.token(suspected)
+        is_unproven = last.is_given_up or token in self.unanswered
+        if is_unproven and last.request not in (_ALL_REQUESTS, suspected.request):
+            # A leader has crashed for good during another request, which may have been harmless. This
+            # request gets its own attempt, which then counts against all equal calls.
+            for_all_requests = replace(suspected, request=_ALL_REQUESTS)
+            return self._try_again(for_all_requests, now, last.count, unlogged_failures)
+        if last.is_given_up:
+            return Decision.GIVE_UP
+        if token not in self.answers:
+            self.questions[token] = last.member
+            return Decision.AWAIT_MEMBER
+
+        failures = last.failures
+        has_stopped_member = self.answers[token]
+        if has_stopped_member:
+            failures += 1
+        blamed = last.request if is_unproven else _ALL_REQUESTS
+        return self._try_again(suspected, now, last.count, failures, blamed)
+
+    def _try_again(
+        self, suspected: Suspect, now: float, count: int, failures: int, blamed: bytes = _ALL_REQUESTS
+    ) -> Decision:
+        """Write the next attempt of a suspect, unless it has had too many or must wait for its turn.
+
+        Args:
+            count, failures: The attempts so far, as in ``Attempt``.
+            blamed: The request that is rejected if the suspect is given up.
+        """
         if failures >= FAILURES_MAX or count >= ATTEMPTS_MAX:
-            self._store(one, Attempt(count, failures, 0, now, one.is_upgrade, blamed))
+            self._store(suspected, Attempt(count, failures, _NO_MEMBER, now, suspected.is_upgrade, blamed))
             return Decision.GIVE_UP
         if self.replicating:
             return Decision.AWAIT_TURN
-        self._store(one, Attempt(count + 1, failures, self._member, now, one.is_upgrade, request))
-        self._own.add((one.group, one.key))
-        self.replicating = self.token(one)
+        attempt = Attempt(count + 1, failures, self._member, now, suspected.is_upgrade, suspected.request)
+        self._store(suspected, attempt)
+        self._own.add((suspected.group, suspected.key))
+        self.replicating = self.token(suspected)
         self._has_written = True
         return Decision.AWAIT_ENTRY
 
@@ -169,29 +198,39 @@ class Attempts:
 
         The leader clears ``replicating`` when the entry with that attempt has taken effect.
         """
-        has_written, self._has_written = self._has_written, False
+        has_written = self._has_written
+        self._has_written = False
         return has_written
 
-    def forget(self, one: Suspect) -> None:
+    def forget(self, suspected: Suspect) -> None:
         """Delete the row of a suspect, in the entry that has its outcome."""
-        self._own.discard((one.group, one.key))
-        self._rows.write(one.group, one.key, None)
+        self._own.discard((suspected.group, suspected.key))
+        self._rows.write(suspected.group, suspected.key, None)
 
-    def _load(self, one: Suspect, now: float) -> Attempt | None:
-        data = self._rows[one.group].get(one.key)
-        last = None if data is None else _decode(data)
-        return None if last is None or (not last.member and _has_expired(last, now)) else last
+    def _load(self, suspected: Suspect, now: float) -> Attempt | None:
+        """Return the last attempt of a suspect; None if it has none, or if its rejection has expired."""
+        data = self._rows[suspected.group].get(suspected.key)
+        if data is None:
+            return None
+        last = _decode(data)
+        if last.is_given_up and _has_expired(last, now):
+            return None
+        return last
 
-    def _store(self, one: Suspect, attempt: Attempt) -> None:
-        for key, data in list(self._rows[one.group].items()):
-            if key != one.key and _has_expired(_decode(data), attempt.time):
-                self.forget(Suspect(one.group, key, False))
-        self._rows.write(one.group, one.key, msgspec.msgpack.encode(attempt))
+    def _store(self, suspected: Suspect, attempt: Attempt) -> None:
+        """Write the row of a suspect, and delete the expired rows of the others in its state machine."""
+        for key, data in list(self._rows[suspected.group].items()):
+            if key != suspected.key and _has_expired(_decode(data), attempt.time):
+                self.forget(Suspect(suspected.group, key, is_upgrade=False))
+        self._rows.write(suspected.group, suspected.key, msgspec.msgpack.encode(attempt))
 
 
 _decode: Final = msgspec.msgpack.Decoder(Attempt).decode
 
 
 def _has_expired(attempt: Attempt, now: float) -> bool:
-    seconds = _KEPT_SECONDS if attempt.member else _REJECTED_SECONDS
-    return not attempt.is_upgrade and now >= attempt.time + seconds
+    """Return whether the row of an attempt is old enough to be deleted."""
+    if attempt.is_upgrade:
+        return False
+    seconds = _REJECTED_SECONDS if attempt.is_given_up else _KEPT_SECONDS
+    return now >= attempt.time + seconds

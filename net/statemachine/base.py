@@ -20,6 +20,7 @@ from .class_checks import members_of
 from .declare import Field, FieldOptions, Method, is_in_call
 from .definition import Definition, UnresolvedType, definition_of
 from .layout import MACHINE_NAME
+from .shape import VERSION_MAX
 from .standalone import Standalone
 from .transaction import Transaction
 
@@ -28,7 +29,9 @@ __all__ = ["StateMachine"]
 P = ParamSpec("P")
 E = TypeVar("E")
 
+#: Creates the initial value of a container that has no default. None stands for an empty ``Table``.
 _EMPTY: dict[str, Callable[[], Any]] = {"dict": dict, "list": list, "set": set, "Table": lambda: None}
+# These match ``str(annotation)``, because an annotation may be a string that cannot be evaluated yet.
 _CONTAINER = re.compile(r"(?:<class ')?(?:[\w.]+\.(?=Table))?(dict|list|set|Table)\b")
 _CLASS_VARIABLE = re.compile(r"(?:ForwardRef\()?'?(?:\w+\.)?ClassVar\b")
 
@@ -38,7 +41,8 @@ class _MachineClass(ABCMeta):
 
     def __setattr__(cls, name: str, value: Any) -> None:
         # Python and its libraries keep caches in special attributes, such as ``__annotations__``.
-        if not name.startswith("__") and name != "_abc_impl" and is_in_call():
+        is_special = name.startswith("__") or name == "_abc_impl"
+        if not is_special and is_in_call():
             raise TypeError(
                 f"{cls.__name__}.{name} = ... would change the class on one member only: declare a field, "
                 f"{name}: ... = ..., and assign self.{name}"
@@ -93,20 +97,22 @@ class StateMachine(metaclass=_MachineClass):
 
     def __new__(cls) -> Self:
         """Create a standalone instance, for tests."""
-        definition_of(cls)
+        definition_of(cls)  # raises TypeError if the class is invalid
         machine = super().__new__(cls)
-        machine._transaction = machine._alone = None
+        machine._transaction = None
+        machine._alone = None
         return machine
 
     def __init_subclass__(cls, *, name: str = "", version: int = 1, **rest: Any) -> None:
+        """Name the subclass, turn its annotations into fields, and validate it."""
         super().__init_subclass__(**rest)
-        cls.machine_name = name or re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "_", cls.__name__).strip("_").lower()
+        cls.machine_name = name or _snake_case(cls.__name__)
         cls.machine_version = version
         cls.__decimal_context__ = getcontext().copy()
         cls.__decimal_context__.clear_flags()
         if not MACHINE_NAME.fullmatch(cls.machine_name):
             raise ValueError(f"{cls.machine_name!r} is not a valid state machine name: use a-z, 0-9, - and _")
-        if not 1 <= version < 1 << 31:
+        if not 1 <= version <= VERSION_MAX:
             raise ValueError(f"{cls.__name__}: version must be a positive integer, got {version!r}")
         for value in vars(cls).values():
             if isinstance(value, Method):
@@ -191,14 +197,24 @@ class StateMachine(metaclass=_MachineClass):
         return self._standalone().emitted(self, (kind, *others))
 
     def _current(self) -> Transaction:
-        return self._transaction or self._standalone().outside_calls()
+        """Return the transaction of the running call, or in a unit test the one for code between calls."""
+        if self._transaction is not None:
+            return self._transaction
+        return self._standalone().outside_calls()
 
     def _standalone(self) -> Standalone:
+        """Return the rows and the time of this instance. Raises ``TypeError`` inside a call."""
         if self._transaction is not None:
             raise TypeError("this method is for unit tests: a command or query cannot call it")
         if self._alone is None:
             self._alone = Standalone(type(self))
         return self._alone
+
+
+def _snake_case(class_name: str) -> str:
+    """Return ``job_queue`` for ``JobQueue``."""
+    separated = re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "_", class_name)
+    return separated.strip("_").lower()
 
 
 def _declare_fields(cls: type) -> None:
@@ -215,16 +231,24 @@ def _declare_fields(cls: type) -> None:
             raise TypeError(
                 f"{cls.__name__}.{field} would hide an attribute of StateMachine: rename the field"
             )
-        container = _CONTAINER.match(str(kind))
-        given = members.get(field, ...)
-        formerly, default = given if isinstance(given, FieldOptions) else ("", given)
+        declared = members.get(field, ...)
+        options = declared if isinstance(declared, FieldOptions) else FieldOptions("", default=declared)
+        default = options.default
         if default is ...:
-            if container is None:
-                raise TypeError(f"{cls.__name__}.{field} needs an initial value: {field}: {kind} = ...")
-            default = _EMPTY[container[1]]()
-        # A mixin may annotate a property or a method that another class provides.
-        if field in _annotations(cls) or not hasattr(type(default), "__get__"):
-            setattr(cls, field, Field(field, default, formerly))
+            default = _empty_container(cls, field, kind)
+        # A mixin may annotate a property or a method that another class provides. That is not a field.
+        is_descriptor = hasattr(type(default), "__get__")
+        if field in _annotations(cls) or not is_descriptor:
+            setattr(cls, field, Field(field, default, options.formerly))
+
+
+def _empty_container(cls: type, field: str, kind: Any) -> Any:
+    """Return the initial value of a field without a default. Raises ``TypeError`` for a non-container."""
+    match = _CONTAINER.match(str(kind))
+    if match is None:
+        raise TypeError(f"{cls.__name__}.{field} needs an initial value: {field}: {kind} = ...")
+    container_name = match[1]
+    return _EMPTY[container_name]()
 
 
 def _annotations(cls: type) -> dict[str, Any]:

@@ -30,8 +30,9 @@ class CallLog:
     """Collects the metrics and failures of a job, which cannot use the probe from its thread."""
 
     def __init__(self) -> None:
+        #: The arguments of each ``count``: state machine, method, calls, errors and seconds.
         self._counts: list[tuple[str, str, int, int, float]] = []
-        self._failures: list[dict[str, Any]] = []
+        self._failures: list[dict[str, Any]] = []  # the fields of each log line
         #: Ordinary fields that have become large, as ``shop.orders``, with their sizes in bytes.
         self.large_fields: list[tuple[str, int]] = []
 

@@ -42,16 +42,19 @@ _INSTRUCTIONS_MAX: Final = 16
 
 def members_of(machine: type) -> dict[str, Any]:
     """Return the attributes of a class, including inherited ones, without invoking descriptors."""
-    return {name: value for base in reversed(machine.__mro__) for name, value in vars(base).items()}
+    members: dict[str, Any] = {}
+    for base in reversed(machine.__mro__):
+        members.update(vars(base))
+    return members
 
 
 def check_class(machine: type) -> None:
     """Raise ``TypeError`` if the class or a base class has state that would not be replicated."""
     members = members_of(machine)
-    # ``StateMachine`` is the last class that has the slot for the transaction.
-    root = [base for base in machine.__mro__ if "_transaction" in vars(base)][-1]
+    # ``base`` imports this module, so ``StateMachine`` is recognized by its slot for the transaction.
+    state_machine_class = next(base for base in reversed(machine.__mro__) if "_transaction" in vars(base))
     for base in machine.__mro__:
-        if base in (root, object):
+        if base in (state_machine_class, object):
             continue
         _check_construction(base)
         for name, value in vars(base).items():
@@ -66,6 +69,7 @@ def check_class(machine: type) -> None:
 
 
 def _check_construction(base: type) -> None:
+    """Raise ``TypeError`` if a class has a constructor or slots."""
     for name in ("__init__", "__new__"):
         if name in vars(base):
             raise TypeError(
@@ -80,32 +84,46 @@ def _check_construction(base: type) -> None:
 
 
 def _check_attribute(value: Any, where: str) -> None:
+    """Raise ``TypeError`` if a class attribute that is not a field could hold state."""
     if isinstance(value, cached_property):
         raise TypeError(f"{where} is a cached_property, whose value would not be replicated: use @property")
-    if not hasattr(type(value), "__get__") and not _is_constant(value):
-        kind = type(value).__name__ + "[...]" * isinstance(value, dict | list | set)
+    is_descriptor = hasattr(type(value), "__get__")
+    if not is_descriptor and not _is_constant(value):
+        _, _, name = where.partition(".")
+        annotation = type(value).__name__
+        if isinstance(value, dict | list | set):
+            annotation += "[...]"
         raise TypeError(
             f"{where} is a mutable class variable and would not be replicated: annotate it without ClassVar, "
-            f"e.g. {where.partition('.')[2]}: {kind}, to make it part of the state. If it never changes, "
+            f"e.g. {name}: {annotation}, to make it part of the state. If it never changes, "
             "use a tuple, a frozenset or a MappingProxyType, or move it out of the class"
         )
 
 
 def _is_constant(value: Any) -> bool:
-    if isinstance(value, _CONSTANTS) or type(value) is object or get_origin(value) is not None:
+    """Return whether a value is immutable at every level."""
+    is_sentinel = type(value) is object
+    is_type_alias = get_origin(value) is not None  # such as ``list[int]``
+    if isinstance(value, _CONSTANTS) or is_sentinel or is_type_alias:
         return True
     if isinstance(value, tuple | frozenset):
         return all(map(_is_constant, value))
     if isinstance(value, MappingProxyType):
         return all(map(_is_constant, value.values()))
-    return _is_frozen(type(value)) and all(
-        _is_constant(getattr(value, one)) for one in field_names(value) or ()
-    )
+    if not _is_frozen(type(value)):
+        return False
+    names = field_names(value) or ()
+    return all(_is_constant(getattr(value, name)) for name in names)
 
 
 def _is_frozen(kind: Any) -> bool:
-    options = getattr(kind, "__struct_config__", None) or getattr(kind, "__dataclass_params__", None)
-    return bool(options.frozen if options else getattr(kind, "model_config", {}).get("frozen"))
+    """Return whether a class is a frozen Struct, dataclass or Pydantic model."""
+    for attribute in ("__struct_config__", "__dataclass_params__"):
+        options = getattr(kind, attribute, None)
+        if options:
+            return bool(options.frozen)
+    pydantic_config = getattr(kind, "model_config", {})
+    return bool(pydantic_config.get("frozen"))
 
 
 def _functions_of(value: Any) -> Iterator[Any]:
@@ -121,17 +139,25 @@ def _functions_of(value: Any) -> Iterator[Any]:
         yield value
 
 
+def _has_cache(function: Any) -> bool:
+    return hasattr(function, "cache_info")
+
+
 def _check_function(function: Any, where: str) -> None:
-    if hasattr(unwrap(function, stop=lambda one: hasattr(one, "cache_info")), "cache_info"):
+    """Raise ``TypeError`` if a function keeps state between calls, in a cache or in a mutable default."""
+    # The cache may be beneath other decorators.
+    if _has_cache(unwrap(function, stop=_has_cache)):
         raise TypeError(
             f"{where} has a cache, which would not be replicated and would outlive changes of the state: "
             "remove it, or cache a function outside the class that does not take self"
         )
-    for one in signature(function).parameters.values() if isinstance(function, FunctionType) else ():
-        if one.default is not one.empty and not _is_constant(one.default):
+    if not isinstance(function, FunctionType):
+        return
+    for parameter in signature(function).parameters.values():
+        if parameter.default is not parameter.empty and not _is_constant(parameter.default):
             raise TypeError(
-                f"{where}: the default of {one.name} is mutable, so the calls on one member would share it: "
-                f"write {one.name}: ... | None = None"
+                f"{where}: the default of {parameter.name} is mutable, so the calls on one member would "
+                f"share it: write {parameter.name}: ... | None = None"
             )
 
 
@@ -139,24 +165,38 @@ def _uses_of_self(function: Any) -> Iterator[Sequence[dis.Instruction]]:
     """Yield the next 2 or more instructions after each one that loads the first argument of a function."""
     function = unwrap(function)
     if isinstance(function, FunctionType) and function.__code__.co_argcount:
-        yield from _uses_of(function.__code__.co_varnames[0], function.__code__)
+        self_name = function.__code__.co_varnames[0]
+        yield from _uses_of(self_name, function.__code__)
 
 
 def _uses_of(variable: str, code: CodeType) -> Iterator[Sequence[dis.Instruction]]:
-    steps = [one for one in dis.get_instructions(code) if one.opname not in ("EXTENDED_ARG", "PUSH_NULL")]
-    for index, load in enumerate(steps[:-2]):
-        # Since Python 3.13, one instruction can load two variables.
-        loaded = load.argval[-1:] if isinstance(load.argval, tuple) else (load.argval,)
-        if ("LOAD_FAST" in load.opname or load.opname == "LOAD_DEREF") and loaded == (variable,):
-            yield steps[index + 1 : index + 1 + _INSTRUCTIONS_MAX]
+    """Yield the next 2 or more instructions after each one that loads ``variable``, also in nested code."""
+    instructions = [
+        instruction
+        for instruction in dis.get_instructions(code)
+        if instruction.opname not in ("EXTENDED_ARG", "PUSH_NULL")
+    ]
+    for index, instruction in enumerate(instructions[:-2]):
+        if _loaded_variable(instruction) == variable:
+            start = index + 1
+            yield instructions[start : start + _INSTRUCTIONS_MAX]
     # A comprehension has its own code only in Python 3.11, and all versions must derive the same schema.
     for nested in code.co_consts:
         if isinstance(nested, CodeType) and variable in nested.co_freevars:
             yield from _uses_of(variable, nested)
 
 
+def _loaded_variable(instruction: dis.Instruction) -> object:
+    """Return the name of the local variable that an instruction leaves on top of the stack, or None."""
+    if "LOAD_FAST" not in instruction.opname and instruction.opname != "LOAD_DEREF":
+        return None
+    if isinstance(instruction.argval, tuple):  # since Python 3.13, one instruction can load two variables
+        return instruction.argval[-1]
+    return instruction.argval
+
+
 def _check_body(function: Any, where: str, members: Mapping[str, Any]) -> None:
-    """Check ``self.name = ...``. What this misses fails the command later."""
+    """Check each ``self.name = ...`` in the bytecode. An assignment that this misses fails its command."""
     for first, second, *_ in _uses_of_self(function):
         if first.opname == "STORE_ATTR":
             _check_assignment(first.argval, where, members)
@@ -165,6 +205,7 @@ def _check_body(function: Any, where: str, members: Mapping[str, Any]) -> None:
 
 
 def _check_assignment(name: str, where: str, members: Mapping[str, Any]) -> None:
+    """Raise ``TypeError`` if a method assigns a private attribute or a class variable of ``self``."""
     is_descriptor = hasattr(type(members.get(name)), "__get__")  # such as a field or a property
     if not is_descriptor and (name.startswith("_") or name in members):
         raise TypeError(
@@ -209,6 +250,7 @@ def event_classes(machine: type) -> dict[str, type]:
 
 
 def _emitted_classes(members: Mapping[str, Any]) -> Iterator[type]:
+    """Yield each class ``Name`` for which a method contains ``self.emit(Name(...))``."""
     for value in members.values():
         if isinstance(value, staticmethod | classmethod):
             continue
@@ -221,18 +263,20 @@ def _emitted_classes(members: Mapping[str, Any]) -> Iterator[type]:
                     yield kind
 
 
-def _loaded_value(function: FunctionType, steps: Sequence[dis.Instruction]) -> Any:
+def _loaded_value(function: FunctionType, instructions: Sequence[dis.Instruction]) -> Any:
     """Return the value of the name, or of ``module.name``, that the instructions start with; else None."""
+    first, *following = instructions
     value = None
-    name = steps[0].argval
-    if steps[0].opname == "LOAD_GLOBAL":
-        value = function.__globals__.get(name)
-    elif steps[0].opname == "LOAD_DEREF" and name in function.__code__.co_freevars:
+    if first.opname == "LOAD_GLOBAL":
+        value = function.__globals__.get(first.argval)
+    elif first.opname == "LOAD_DEREF" and first.argval in function.__code__.co_freevars:
         assert function.__closure__ is not None
+        cell = function.__closure__[function.__code__.co_freevars.index(first.argval)]
         with suppress(ValueError):  # the enclosing function has not assigned the variable yet
-            value = function.__closure__[function.__code__.co_freevars.index(name)].cell_contents
-    for step in steps[1:]:
-        if not isinstance(value, ModuleType) or step.opname not in ("LOAD_ATTR", "LOAD_METHOD"):
+            value = cell.cell_contents
+    # Follow a dotted name through its modules.
+    for instruction in following:
+        if not isinstance(value, ModuleType) or instruction.opname not in ("LOAD_ATTR", "LOAD_METHOD"):
             break
-        value = getattr(value, step.argval, None)
+        value = getattr(value, instruction.argval, None)
     return value

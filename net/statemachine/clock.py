@@ -22,7 +22,10 @@ _SLEW_RATE: Final = 0.99
 
 
 def agreed_offset(own: float, offsets: Collection[float], quorum: int) -> float:
-    """Return the latest clock that ``quorum`` of ``offsets`` have reached, or ``own`` if it agrees."""
+    """Return the latest clock that ``quorum`` voters have reached, or the leader's own if that is close.
+
+    Each clock is given as an offset: a wall clock minus the monotonic clock of the leader.
+    """
     reached = sorted(offsets)[-quorum]
     return own if abs(own - reached) <= TOLERANCE_SECONDS else reached
 
@@ -33,13 +36,21 @@ class LeaderClock:
     def __init__(self) -> None:
         #: The agreed wall clock minus the monotonic clock; None: not known in this term.
         self.offset: float | None = None
+        #: At the monotonic time t, the replicated time is at least ``_floor + _SLEW_RATE * t``.
         self._floor = -inf
 
     def observe(self, elapsed: float, monotonic: float) -> None:
-        """Record that the replicated time has been reached. Followers do this too, to be ready to lead."""
+        """Record that the replicated time was ``elapsed`` at the local time ``monotonic``.
+
+        Followers do this too, so that they can continue from it when they become the leader.
+        """
         self._floor = max(self._floor, elapsed - _SLEW_RATE * monotonic)
 
     def after(self, last: Time, monotonic: float) -> Time:
         """Return the time of an entry that follows one with the time ``last``."""
-        wall = -inf if self.offset is None else self.offset + monotonic
-        return Time(max(last.elapsed, wall + last.shift, self._floor + _SLEW_RATE * monotonic), last.shift)
+        by_monotonic_clock = self._floor + _SLEW_RATE * monotonic
+        if self.offset is None:
+            by_wall_clock = -inf
+        else:
+            by_wall_clock = self.offset + monotonic + last.shift
+        return Time(max(last.elapsed, by_wall_clock, by_monotonic_clock), last.shift)

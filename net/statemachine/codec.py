@@ -11,7 +11,7 @@ from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from functools import cached_property, lru_cache
-from typing import Any, Final, get_origin
+from typing import Any, Final, NamedTuple, get_origin
 
 import msgspec
 from msgspec import inspect as types
@@ -23,11 +23,15 @@ __all__ = [
     "field_names", "fill_defaults", "is_record_class", "to_json", "type_parts",
 ]  # fmt: skip
 
+#: The types whose values are always read back from JSON unchanged.
 EXACT_IN_JSON: Final = frozenset({type(None), bool, int, str})
 #: Nesting levels of a stored value. Deeper ones could be written but fail to be read from a deeper stack.
 NESTING_MAX: Final = 128
+#: The built-in types that ``check_round_trip(convert=True)`` allows to become a declared type.
 _CONVERTIBLE: Final = frozenset({list, tuple, set, frozenset, dict, str, int})
+#: What msgspec raises for a value that it cannot encode or decode.
 _ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
+_SHOWN_CHARACTERS_MAX: Final = 80  # of a value in an error message
 
 encode: Final = msgspec.msgpack.Encoder(enc_hook=model_as_dict).encode
 to_json: Final = msgspec.json.Encoder(enc_hook=model_as_dict).encode
@@ -53,12 +57,13 @@ class StoredModels(msgspec.Struct):
         return bool(self.reads or self.index)
 
     def __contains__(self, model: object) -> bool:
+        """Return whether a stored value that the call has read contains a model equal to ``model``."""
         if self.index is None:
             self.index = set()
         while self.reads:
             decode, data = self.reads.pop()
-            _content(decode(data), self.index)
-        return _content(model, set()) in self.index
+            _content(decode(data), models=self.index)  # adds the models in this value to the index
+        return _content(model, models=set()) in self.index
 
 
 def _content(value: Any, models: set[Hashable]) -> Hashable:
@@ -68,7 +73,11 @@ def _content(value: Any, models: set[Hashable]) -> Hashable:
         return repr(value)
     keys = [_content(part, models) for part in parts]
     kind: Any = type(value)
-    content = (kind, frozenset(keys) if isinstance(value, set | frozenset) else tuple(keys))
+    content: Hashable
+    if isinstance(value, set | frozenset):
+        content = (kind, frozenset(keys))
+    else:
+        content = (kind, tuple(keys))
     if is_model(kind):
         models.add(content)
     return content
@@ -85,15 +94,14 @@ class Codec:
 
     def __init__(self, kind: Any, name: str) -> None:
         self.name = name
+        #: Decodes a stored value without running validators.
         self.decode: Callable[[bytes], Any] = reader(msgspec.msgpack.Decoder, kind)
+        #: Whether the type contains a Pydantic model.
         self.has_models = has_models(kind)
+        #: Like ``decode``, but runs the validators of the models; None if the type has no model.
         self._validate = reader(msgspec.msgpack.Decoder, kind, validate=True) if self.has_models else None
         #: Whether the type has a class whose instances accept attributes that are not fields.
-        self._has_open_records = any(
-            isinstance(one, types.DataclassType | types.StructType)
-            and (get_origin(one.cls) or one.cls).__dictoffset__
-            for one in type_parts(kind)
-        )
+        self._has_open_records = any(_is_open_record(part) for part in type_parts(kind))
         #: The type itself if it is a primitive that needs no check; otherwise None.
         self.plain = kind if kind in (int, str, bytes, bool, float) else None
 
@@ -125,12 +133,21 @@ class Codec:
         return data
 
     def _check_round_trip(self, value: Any, data: bytes) -> None:
+        """Raise ``TypeError`` unless ``data`` decodes to ``value``. A primitive of its exact type passes."""
         if type(value) is not self.plain:
             try:
                 decoded = self.decode(data)
             except _ERRORS as problem:
                 raise TypeError(f"{self.name} does not have its declared type: {problem}") from None
             check_round_trip(value, decoded, self.name)
+
+
+def _is_open_record(info: types.Type) -> bool:
+    """Return whether a type is a dataclass or a Struct whose instances have a ``__dict__``."""
+    if not isinstance(info, types.DataclassType | types.StructType):
+        return False
+    cls = get_origin(info.cls) or info.cls  # ``Box`` for ``Box[int]``
+    return bool(cls.__dictoffset__)
 
 
 def check_models(
@@ -144,15 +161,19 @@ def check_models(
         stored: The models that are not validated; None: all are.
     """
     if stored:
+        # Try without exemptions first, because a lookup in ``stored`` decodes all stored values again.
         with suppress(Exception):  # a validator may raise anything for a value of an earlier release
-            if _difference(value, validate(data), False, NESTING_MAX) is None:
+            if _difference(value, validate(data), convert=False, levels=NESTING_MAX) is None:
                 return
+    exempt = stored if stored else None
     try:
-        validated = validate(data, stored or None)
+        validated = validate(data, exempt)
     except msgspec.ValidationError as problem:
         raise TypeError(f"{what} is invalid: {problem}") from None
-    if found := _difference(value, validated, False, NESTING_MAX):
-        before, after = (repr(one)[:80] for one in found)
+    difference = _difference(value, validated, convert=False, levels=NESTING_MAX)
+    if difference is not None:
+        before = _abbreviated(difference.original)
+        after = _abbreviated(difference.decoded)
         raise TypeError(
             f"{what} holds {before}, which a validator changes to {after}: assign the validated value. "
             "A validator must return its own result unchanged"
@@ -167,77 +188,130 @@ def check_round_trip(value: Any, decoded: Any, what: str, *, convert: bool = Fal
         convert: Allow a value of a built-in type to become another type, which must then be a declared one.
     """
     try:
-        found = _difference(value, decoded, convert, NESTING_MAX)
+        difference = _difference(value, decoded, convert, NESTING_MAX)
     except RecursionError:
         raise TypeError(f"{what} is nested more than {NESTING_MAX} levels deep") from None
-    if found is not None:
-        if type(found[0]) is type(found[1]) and (lost := _lost_attribute(*found)):
-            kind = type(found[0]).__name__
-            raise TypeError(f"{what} would lose the attribute {lost}: declare it as a field of {kind}")
-        before, after = (f"{repr(one)[:80]} ({type(one).__name__})" for one in found)
-        raise TypeError(
-            f"{what} holds {before}, which would be read back as {after}: declare its exact type, "
-            "or convert it to the declared type"
-        )
+    if difference is None:
+        return
+    kind = type(difference.original)
+    decoded_kind = type(difference.decoded)
+    if kind is decoded_kind:
+        lost = _lost_attribute(difference.original, difference.decoded)
+        if lost:
+            raise TypeError(
+                f"{what} would lose the attribute {lost}: declare it as a field of {kind.__name__}"
+            )
+    before = f"{_abbreviated(difference.original)} ({kind.__name__})"
+    after = f"{_abbreviated(difference.decoded)} ({decoded_kind.__name__})"
+    raise TypeError(
+        f"{what} holds {before}, which would be read back as {after}: declare its exact type, "
+        "or convert it to the declared type"
+    )
 
 
-def _difference(value: Any, decoded: Any, convert: bool, levels: int) -> tuple[Any, Any] | None:
-    """Return the first pair of corresponding parts that differ."""
+def _abbreviated(value: object) -> str:
+    return repr(value)[:_SHOWN_CHARACTERS_MAX]
+
+
+class _Difference(NamedTuple):
+    """A part of a value, and the different value that it was decoded as."""
+
+    original: Any
+    decoded: Any
+
+
+def _difference(value: Any, decoded: Any, convert: bool, levels: int) -> _Difference | None:
+    """Return the first pair of corresponding parts that differ in type or value; None if there is none.
+
+    Args:
+        convert: See ``check_round_trip``.
+        levels: How deep the value may be nested. A deeper one raises ``RecursionError``.
+    """
     kind = type(value)
     if kind is not type(decoded):
         is_widened = kind is int and type(decoded) is float and value == decoded
-        return None if is_widened or (convert and kind in _CONVERTIBLE) else (value, decoded)
+        is_converted = convert and kind in _CONVERTIBLE
+        return None if is_widened or is_converted else _Difference(value, decoded)
     if kind in EXACT_IN_JSON:
-        return None if value == decoded else (value, decoded)
-    ours, theirs = _parts(value), _parts(decoded)
-    if ours is None or theirs is None:
+        return None if value == decoded else _Difference(value, decoded)
+
+    parts = _parts(value)
+    decoded_parts = _parts(decoded)
+    if parts is None or decoded_parts is None:  # a single value, such as a float or a datetime
         if hasattr(value, "utcoffset") and value.utcoffset() != decoded.utcoffset():
-            return value, decoded  # the same instant in another time zone
-        return None if value == decoded or (value != value and decoded != decoded) else (value, decoded)
-    if not levels:
+            return _Difference(value, decoded)  # the same instant in another time zone
+        if value == decoded:
+            return None
+        are_both_nan = value != value and decoded != decoded
+        return None if are_both_nan else _Difference(value, decoded)
+
+    # The value is a collection or a record: compare it part by part.
+    if levels == 0:
         raise RecursionError
-    if len(ours) != len(theirs) or (kind not in _CONVERTIBLE and _lost_attribute(value, decoded)):
-        return value, decoded
-    if isinstance(value, set | frozenset):  # pair each element with its equal
-        equal = dict(zip(theirs, theirs, strict=True))
-        if not all(map(equal.__contains__, ours)):
-            return None if convert else (value, decoded)
-        theirs = [equal[one] for one in ours]
-    for one, other in zip(ours, theirs, strict=True):
-        if found := _difference(one, other, convert, levels - 1):
-            return found
+    if len(parts) != len(decoded_parts):
+        return _Difference(value, decoded)
+    if kind not in _CONVERTIBLE and _lost_attribute(value, decoded):
+        return _Difference(value, decoded)
+    if isinstance(value, set | frozenset):
+        # Two equal sets may iterate in different orders, so look up the counterpart of each element.
+        counterparts = dict(zip(decoded_parts, decoded_parts, strict=True))
+        if not counterparts.keys() >= value:
+            return None if convert else _Difference(value, decoded)
+        decoded_parts = [counterparts[element] for element in parts]
+    for part, decoded_part in zip(parts, decoded_parts, strict=True):
+        difference = _difference(part, decoded_part, convert, levels - 1)
+        if difference is not None:
+            return difference
     return None
 
 
 def _other_attributes(value: Any) -> list[str]:
     """Return the attributes of a record that are neither fields nor values of a ``cached_property``."""
     attributes = getattr(value, "__dict__", None)
-    names = field_names(value) if attributes else None
-    if attributes is None or names is None or tuple(attributes) == names:
+    if not attributes:
         return []
-    others = [one for one in attributes if one not in names and not one.startswith("__")]
-    return [one for one in others if not isinstance(getattr(type(value), one, None), cached_property)]
+    declared = field_names(value)
+    if declared is None or tuple(attributes) == declared:
+        return []
+    others = []
+    for name in attributes:
+        if name in declared or name.startswith("__"):
+            continue
+        if not isinstance(getattr(type(value), name, None), cached_property):
+            others.append(name)
+    return others
 
 
 def _has_other_attributes(value: Any) -> bool:
+    """Return whether ``value`` or any record in it has ``_other_attributes``."""
     if _other_attributes(value):
         return True
-    return any(_has_other_attributes(one) for one in _parts(value) or () if type(one) not in EXACT_IN_JSON)
+    parts = _parts(value) or ()
+    return any(_has_other_attributes(part) for part in parts if type(part) not in EXACT_IN_JSON)
 
 
 def _lost_attribute(value: Any, decoded: Any) -> str:
-    """Return an attribute that is not a field, unless ``__post_init__`` has derived it again; else ""."""
+    """Return the name of an attribute of a record that its decoded copy has lost; "" if there is none.
+
+    Only fields are encoded. Any other attribute is lost unless ``__post_init__`` derives it again.
+    """
     for name in _other_attributes(value):
         if name not in vars(decoded):
             return name
-        ours, theirs = vars(value)[name], vars(decoded)[name]
+        original = vars(value)[name]
+        derived = vars(decoded)[name]
         # An instance of a class without ``__eq__``, such as a lock, equals only itself.
-        if any("__eq__" in vars(one) for one in type(ours).__mro__[:-1]) and ours != theirs:
+        is_comparable = any("__eq__" in vars(base) for base in type(original).__mro__ if base is not object)
+        if is_comparable and original != derived:
             return name
     return ""
 
 
 def _parts(value: Any) -> Sequence[Any] | None:
+    """Return the elements of a collection or the field values of a record; None for any other value.
+
+    The parts of a dict are its keys, followed by its values.
+    """
     if isinstance(value, list | tuple):
         return value
     if isinstance(value, dict):
@@ -245,28 +319,39 @@ def _parts(value: Any) -> Sequence[Any] | None:
     if isinstance(value, set | frozenset):
         return list(value)
     names = field_names(value)
-    return None if names is None else [getattr(value, name, None) for name in names]
+    if names is None:
+        return None
+    return [getattr(value, name, None) for name in names]
 
 
 def field_names(value: object) -> tuple[str, ...] | None:
     """Return the fields of a Struct, dataclass, model or attrs instance; None for any other value."""
     kind: Any = type(value)
-    return value.__struct_fields__ if isinstance(value, msgspec.Struct) else _declared_names(kind)
+    if isinstance(value, msgspec.Struct):
+        return value.__struct_fields__
+    return _declared_names(kind)
 
 
 def is_record_class(kind: Any) -> bool:
     """Return whether ``kind`` is a class, or one like ``Box[int]``, whose instances have ``field_names``."""
     kind = get_origin(kind) or kind
     is_class = isinstance(kind, type)
-    return is_class and (issubclass(kind, msgspec.Struct) or _declared_names(kind) is not None)
+    if not is_class:
+        return False
+    return issubclass(kind, msgspec.Struct) or _declared_names(kind) is not None
 
 
 @lru_cache(1024)
 def _declared_names(kind: Any) -> tuple[str, ...] | None:
+    """Return the field names of a Pydantic model, a dataclass or an attrs class; None for another class."""
     if is_model(kind):
         return tuple(kind.__pydantic_fields__)
-    declared = fields(kind) if is_dataclass(kind) else getattr(kind, "__attrs_attrs__", None)
-    return None if declared is None else tuple(one.name for one in declared)
+    if is_dataclass(kind):
+        return tuple(field.name for field in fields(kind))
+    attrs_fields = getattr(kind, "__attrs_attrs__", None)
+    if attrs_fields is None:
+        return None
+    return tuple(field.name for field in attrs_fields)
 
 
 def fill_defaults(value: Any) -> None:
@@ -275,10 +360,15 @@ def fill_defaults(value: Any) -> None:
     msgspec leaves a plain default out of a decoded instance, and then out of its encoding. An item that was
     stored before the attribute was added would otherwise lack it in a result.
     """
-    parts = _parts(value) or ()
-    if parts and is_dataclass(value) and len(getattr(value, "__dict__", parts)) < len(parts):
-        for name, part in zip(field_names(value) or (), parts, strict=True):
-            object.__setattr__(value, name, part)
+    parts = _parts(value)
+    if not parts:
+        return
+    if is_dataclass(value):
+        attributes = getattr(value, "__dict__", None)  # None for a class with slots, which lacks nothing
+        if attributes is not None and len(attributes) < len(parts):
+            names = field_names(value) or ()
+            for name, part in zip(names, parts, strict=True):
+                object.__setattr__(value, name, part)  # also works on a frozen class
     for part in parts:
         if type(part) not in EXACT_IN_JSON:
             fill_defaults(part)

@@ -20,7 +20,7 @@ from tercet.core.group import Group
 from .codec import encode
 from .conversion import split_stamp
 from .layout import EVENTS, NEWEST_EVENTS, EventLog, Rows, short_key
-from .schema import Contents, Merger, Mismatch, Plan, Schema
+from .schema import Contents, Merger, Mismatch, Plan, Schema, Stored
 from .shape import TABLE, Shape
 from .table_keys import decode_key
 from .timers import has_timers
@@ -53,12 +53,13 @@ def why_unreadable(candidate: Candidate, machine: str, active: Schema, contents:
     schema = candidate.schema
     if schema == active:
         return ""
-    reason = (
-        _check_version(schema, active)
-        or _check_declarations(schema, active)
-        or _check_fields(candidate, active, contents)
-        or _check_events_and_timers(schema, active, contents)
-    )
+    reason = _check_version(schema, active)
+    if not reason:
+        reason = _check_declarations(schema, active)
+    if not reason:
+        reason = _check_fields(candidate, active, contents)
+    if not reason:
+        reason = _check_events_and_timers(schema, active, contents)
     if not reason:
         return ""
     return (
@@ -69,12 +70,12 @@ def why_unreadable(candidate: Candidate, machine: str, active: Schema, contents:
 
 def contents_of(rows: Rows, machine: str, active: Schema) -> Contents:
     """Summarize the rows of a state machine. The work does not depend on their number."""
-    oldest = EventLog(rows.get(machine + EVENTS, _EMPTY)).first
-    newest = rows.get(machine + NEWEST_EVENTS, _EMPTY)
+    oldest_retained = EventLog(rows.get(machine + EVENTS, _EMPTY)).first
+    newest_by_class = rows.get(machine + NEWEST_EVENTS, _EMPTY)
     contents = Contents()
     for name in active.stored_events:
-        number = newest.get(short_key(name.encode()))
-        if number is not None and msgspec.msgpack.decode(number) >= oldest:
+        newest = newest_by_class.get(short_key(name.encode()))
+        if newest is not None and msgspec.msgpack.decode(newest) >= oldest_retained:
             contents.events.append(name)
     for command in active.stored_commands:
         if has_timers(rows, machine, command, by_name=False):
@@ -83,16 +84,19 @@ def contents_of(rows: Rows, machine: str, active: Schema) -> Contents:
             contents.timers_by_name.append(command)
     for stored in active.stored.values():
         if stored.shape.kind == TABLE:
-            contents.table_bytes[stored.row] = _bytes_as_dict(rows.get(f"{machine}.{stored.row}", _EMPTY))
+            table = rows.get(f"{machine}.{stored.row}", _EMPTY)
+            contents.table_bytes[stored.row] = _bytes_as_dict(table)
     return contents
 
 
 def _bytes_as_dict(table: Group) -> int:
+    """Estimate from its first items how many bytes a table would take as one encoded dict."""
     row_bytes = 0
     dict_bytes = 0
     for key, value in islice(table.items(), _SAMPLED_ITEMS):
         row_bytes += len(key) + len(value)
-        dict_bytes += len(encode(decode_key(key))) + len(split_stamp(value)[1])
+        _stamp, data = split_stamp(value)
+        dict_bytes += len(encode(decode_key(key))) + len(data)
     return table.size * dict_bytes // max(row_bytes, 1)
 
 
@@ -100,6 +104,7 @@ def _bytes_as_dict(table: Group) -> int:
 
 
 def _check_version(schema: Schema, active: Schema) -> str:
+    """Return the reason to reject a class that is older than the active one; "" if it is not."""
     if schema.version >= active.version:
         return ""
     return (
@@ -109,23 +114,30 @@ def _check_version(schema: Schema, active: Schema) -> str:
 
 
 def _check_declarations(schema: Schema, active: Schema) -> str:
-    """Describe a conversion that is missing, or a conversion or ``formerly`` that would be ignored."""
+    """Describe a missing conversion, or a conversion or ``formerly`` that would be ignored; else ""."""
+    declared = set(schema.conversions)
     for name, stored in active.stored.items():
-        needed = (part.conversions.items() for step in stored.steps for part in step.shape.nested())
-        for version, function in sorted({mark for marks in needed for mark in marks} - {*schema.conversions}):
+        missing = _needed_conversions(stored) - declared
+        if missing:
+            version, function = min(missing)
             return (
                 f"stored values of {name.lstrip('/')} still need the conversion {function} to version "
                 f"{version}. Keep it until 'tercetctl machine show' lists no rewrite"
             )
-    for version, function in sorted({*schema.conversions} - {*active.conversions, *active.past_conversions}):
+
+    added = declared - {*active.conversions, *active.past_conversions}
+    for version, function in sorted(added):
         if version <= active.version:
             return (
                 f"the conversion {function} would never run, because version {version} became active "
                 f"without it. Remove it, or declare it and the class with version {active.version + 1}"
             )
+
     for name, former in schema.formerly.items():
-        is_taken = name in active.stored and active.stored[name].row == name != former
-        if is_taken and former in active.stored and active.formerly.get(name) != former:
+        if name == former or active.formerly.get(name) == former:
+            continue  # the class asks for no new rename
+        is_name_taken = name in active.stored and active.stored[name].row == name
+        if is_name_taken and former in active.stored:
             return (
                 f"the fields {name} and {former} are both stored, so formerly={former!r} would have no "
                 f"effect. First deploy a class that renames or removes {name}"
@@ -133,7 +145,17 @@ def _check_declarations(schema: Schema, active: Schema) -> str:
     return ""
 
 
+def _needed_conversions(stored: Stored) -> set[tuple[int, str]]:
+    """Return the version and the name of each conversion that some stored values may still need."""
+    needed: set[tuple[int, str]] = set()
+    for step in stored.steps:
+        for part in step.shape.nested():
+            needed.update(part.conversions.items())
+    return needed
+
+
 def _check_fields(candidate: Candidate, active: Schema, contents: Contents) -> str:
+    """Return why a class can neither read nor convert the stored fields; "" if it can."""
     schema = candidate.schema
     plan = Plan(schema, active)
     for name in plan.moved:
@@ -144,7 +166,7 @@ def _check_fields(candidate: Candidate, active: Schema, contents: Contents) -> s
                 f"{candidate.writes_max:,} bytes (--max-request-bytes): keep it a tercet.Table"
             )
     if candidate.has_upgrade and schema.version > active.version:
-        return ""
+        return ""  # ``upgrade`` can convert anything
     if plan.unreadable:
         reasons = "; ".join(f"the field {reason}" for reason in plan.unreadable.values())
         return (
@@ -152,9 +174,9 @@ def _check_fields(candidate: Candidate, active: Schema, contents: Contents) -> s
             "and convert them: with @tercet.convert for the values of a class, with "
             "tercet.field(formerly=...) for a renamed field, or else in upgrade"
         )
-    converted = dict(schema.conversions)
+    versions_with_conversions = {version for version, _ in schema.conversions}
     for skipped in range(active.version + 1, schema.version):
-        if skipped not in converted:
+        if skipped not in versions_with_conversions:
             return f"it has no conversion to version {skipped} and no upgrade. Deploy version {skipped} first"
     return ""
 
@@ -163,6 +185,7 @@ def _check_fields(candidate: Candidate, active: Schema, contents: Contents) -> s
 
 
 def _check_events_and_timers(schema: Schema, active: Schema, contents: Contents) -> str:
+    """Return why a class cannot read the retained events or the pending timers; "" if it can."""
     try:
         merged_events(schema, active, contents)
         merged_commands(schema, active, contents)
@@ -172,7 +195,10 @@ def _check_events_and_timers(schema: Schema, active: Schema, contents: Contents)
 
 
 def merged_events(schema: Schema, active: Schema, contents: Contents) -> dict[str, Shape]:
-    """Return ``Schema.stored_events`` for when ``schema`` replaces ``active``. Raises ``Mismatch``."""
+    """Return the shape of each class of event that may be stored once ``schema`` replaces ``active``.
+
+    The result becomes ``Schema.stored_events``. Raises ``Mismatch`` if retained events would be unreadable.
+    """
     merger = Merger(is_same_version=schema.version == active.version)
     shapes = dict(schema.events)
     for name, stored in active.stored_events.items():
@@ -210,7 +236,10 @@ def _check_omitted_event(name: str, schema: Schema, active: Schema) -> None:
 
 
 def merged_commands(schema: Schema, active: Schema, contents: Contents) -> dict[str, Shape]:
-    """Return ``Schema.stored_commands`` for when ``schema`` replaces ``active``. Raises ``Mismatch``."""
+    """Return the shape of the arguments that timers may hold once ``schema`` replaces ``active``, by command.
+
+    The result becomes ``Schema.stored_commands``. Raises ``Mismatch`` if a timer would be unreadable.
+    """
     merger = Merger(is_same_version=schema.version == active.version)
     shapes = dict(schema.commands)
     for command, stored in active.stored_commands.items():
@@ -234,14 +263,19 @@ def merged_commands(schema: Schema, active: Schema, contents: Contents) -> dict[
 
 def _check_omitted_command(command: str, schema: Schema, active: Schema) -> None:
     """Allow a class to lack the command of a timer, unless its arguments could miss a conversion."""
-    parts = (
-        part for parameter in active.stored_commands[command].parts.values() for part in parameter.nested()
-    )
-    if _has_new_conversion(schema, active) and any(part.is_record or part.kind == "enum" for part in parts):
+    if not _has_new_conversion(schema, active):
+        return
+    parameters = active.stored_commands[command].parts.values()
+    if any(_has_convertible_class(parameter) for parameter in parameters):
         raise Mismatch(
             f"{command} has pending timers, whose arguments cannot be converted without that command. Keep "
             "it until those timers have fired or are cancelled"
         )
+
+
+def _has_convertible_class(shape: Shape) -> bool:
+    """Return whether a type contains a record or an enum, the only types that can have conversions."""
+    return any(part.is_record or part.kind == "enum" for part in shape.nested())
 
 
 def _has_new_conversion(schema: Schema, active: Schema) -> bool:
@@ -249,33 +283,56 @@ def _has_new_conversion(schema: Schema, active: Schema) -> bool:
 
 
 def _merge_parameters(merger: Merger, command: str, old: Shape, new: Shape, contents: Contents) -> Shape:
-    """Return ``new``, followed by the optional parameters that only ``old`` has. Raises ``Mismatch``."""
+    """Return ``new``, followed by the optional parameters that only ``old`` has.
+
+    Raises:
+        Mismatch: The new parameters cannot receive the arguments of the pending timers of ``command``.
+    """
     parameters = _by_name(new)
-    order = list(parameters)
-    always_given = set()
+    new_names = list(parameters)
+    always_given = set()  # the new parameters for which every timer has an argument
     for position, (name, stored) in enumerate(_by_name(old).items()):
-        target = name
-        if command in contents.timers_by_position and name in order:
-            if order.index(name) != position:
-                raise Mismatch(f"{name} has moved from position {position + 1} to {order.index(name) + 1}")
-        elif command in contents.timers_by_position and position < len(order):
-            target = order[position]
-            if command in contents.timers_by_name or stored.is_hidden:
-                raise Mismatch(f"{name} is stored, but the class has {target} in its place")
-        if target in order:
-            parameters[target] = merger.merge(target, stored, parameters[target])
+        new_name = name
+        if command in contents.timers_by_position:
+            can_rename = command not in contents.timers_by_name and not stored.is_hidden
+            new_name = _name_at_position(new_names, name, position, can_rename)
+        if new_name in new_names:
+            parameters[new_name] = merger.merge(new_name, stored, parameters[new_name])
         elif stored.is_optional:
             parameters[name] = replace(stored, is_hidden=True)  # only the timers that pass it will fail
         else:
             raise Mismatch(f"{name} is stored, but the class does not have it")
         if not stored.is_optional:
-            always_given.add(target)
-    for name, parameter in parameters.items():
+            always_given.add(new_name)
+
+    parts = {}
+    for position, (name, parameter) in enumerate(parameters.items()):
         if not parameter.is_optional and name not in always_given:
             raise Mismatch(f"{name} is required, but stored values may lack it")
-    numbered = enumerate(parameters.items())
-    return replace(new, parts={f"{number}:{name}": part for number, (name, part) in numbered})
+        parts[f"{position}:{name}"] = parameter
+    return replace(new, parts=parts)
+
+
+def _name_at_position(new_names: list[str], name: str, position: int, can_rename: bool) -> str:
+    """Return the new name of the parameter ``name``, whose argument timers pass at ``position``.
+
+    A parameter that was removed from the end keeps its name.
+
+    Raises:
+        Mismatch: The parameter has moved, or has another name although ``can_rename`` is false.
+    """
+    if name in new_names:
+        new_position = new_names.index(name)
+        if new_position != position:
+            raise Mismatch(f"{name} has moved from position {position + 1} to {new_position + 1}")
+        return name
+    if position >= len(new_names):
+        return name
+    if not can_rename:
+        raise Mismatch(f"{name} is stored, but the class has {new_names[position]} in its place")
+    return new_names[position]
 
 
 def _by_name(arguments: Shape) -> dict[str, Shape]:
-    return {key.partition(":")[2]: part for key, part in arguments.parts.items()}
+    """Return the shape of each parameter of a command by its name, in order."""
+    return {arguments.part_name(key): part for key, part in arguments.parts.items()}

@@ -7,7 +7,8 @@ needs. The stamp 0 takes no bytes, so a field whose type has never changed is pl
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, TypeAlias
+from contextlib import suppress
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -26,8 +27,9 @@ __all__ = [
     "stamp_prefix",
 ]
 
-_STAMP: Final = b"\xc1"  # msgpack never uses this byte
-_STAMP_BYTES: Final = 5
+_STAMP_MARKER: Final = b"\xc1"  # precedes a stamp; msgpack never uses this byte
+_STAMP_BYTES: Final = 4
+_PREFIX_BYTES: Final = len(_STAMP_MARKER) + _STAMP_BYTES
 
 #: The conversions of a class, by name.
 Functions: TypeAlias = Mapping[str, Callable[[Any], Any]]
@@ -37,12 +39,17 @@ Origins: TypeAlias = dict[int, tuple[Any, dict[str, Any]]]
 
 def stamp_prefix(stamp: int) -> bytes:
     """Return what precedes the msgpack of a value with this stamp, which is 0 to 2**32 - 1."""
-    return _STAMP + stamp.to_bytes(_STAMP_BYTES - 1) if stamp else b""
+    if stamp == 0:
+        return b""
+    return _STAMP_MARKER + stamp.to_bytes(_STAMP_BYTES)
 
 
 def split_stamp(data: bytes) -> tuple[int, bytes]:
     """Return the stamp of a stored value, and its msgpack."""
-    return (int.from_bytes(data[1:_STAMP_BYTES]), data[_STAMP_BYTES:]) if data[:1] == _STAMP else (0, data)
+    if not data.startswith(_STAMP_MARKER):
+        return 0, data
+    stamp = int.from_bytes(data[len(_STAMP_MARKER) : _PREFIX_BYTES])
+    return stamp, data[_PREFIX_BYTES:]
 
 
 class Converter:
@@ -56,10 +63,8 @@ class Converter:
         self._functions = functions
         self._encode = to_json if is_json else encode
         self._decode: Callable[[bytes], Any] = msgspec.json.decode if is_json else as_plain
-        self._steps = [
-            (step, sorted({version for one in step.shape.nested() for version in one.conversions}))
-            for step in steps
-        ]
+        #: Each step, with the versions to which it converts in ascending order.
+        self._steps = [(step, step.shape.conversion_versions()) for step in steps]
         self._is_json = is_json
 
     def apply(self, stamp: int, data: Any) -> Any:
@@ -75,33 +80,45 @@ class Converter:
     def _convert(self, shape: Shape, data: Any, version: int, outer: Outer) -> Any:
         """Convert a value to ``version``, and then the values in it."""
         shape, outer = resolve(shape, data, outer)
-        if name := shape.conversions.get(version):
-            before = data.copy() if isinstance(data, dict) else {}  # the function may change its argument
-            try:
-                # The next conversion must receive the same, whether or not the result was stored in between.
-                converted = self._decode(self._encode(self._functions[name](data)))
-            except Exception as problem:
-                text = (
-                    f"the conversion {name} to version {version} raised {type(problem).__name__}: {problem}"
-                )
-                if self._is_json and isinstance(problem, KeyError):
-                    text += f". If it was added after this was written, use old.get({problem}, DEFAULT)"
-                raise TypeError(text) from problem
-            if converted is None:
-                raise TypeError(f"the conversion {name} to version {version} returned None")
-            if loss := _lost_data(shape, before, converted, version):
-                raise TypeError(f"the conversion {name} to version {version} {loss}")
-            data = converted
-            if shape.tag and isinstance(data, dict):
-                data.setdefault(*shape.tag)
-        inner = (*outer, shape) if shape.is_record else outer
+        function_name = shape.conversions.get(version)
+        if function_name:
+            data = self._run_conversion(function_name, shape, data, version)
+        if shape.is_record:
+            outer = (*outer, shape)
         for key, part in children(shape, data):
-            data[key] = self._convert(part, data[key], version, inner)
+            data[key] = self._convert(part, data[key], version, outer)
         return data
+
+    def _run_conversion(self, function_name: str, shape: Shape, data: Any, version: int) -> Any:
+        """Call a user's conversion on one value. Raises ``TypeError`` if it fails or would lose data."""
+        what = f"the conversion {function_name} to version {version}"
+        before = data.copy() if isinstance(data, dict) else {}  # the function may change its argument
+        try:
+            result = self._functions[function_name](data)
+            # The next conversion must receive the same, whether or not the result was stored in between.
+            converted = self._decode(self._encode(result))
+        except Exception as problem:
+            text = f"{what} raised {type(problem).__name__}: {problem}"
+            if self._is_json and isinstance(problem, KeyError):
+                text += f". If it was added after this was written, use old.get({problem}, DEFAULT)"
+            raise TypeError(text) from problem
+        if converted is None:
+            raise TypeError(f"{what} returned None")
+        loss = _lost_data(shape, before, converted, version)
+        if loss:
+            raise TypeError(f"{what} {loss}")
+        if shape.tag and isinstance(converted, dict):
+            tag_attribute, tag_value = shape.tag
+            converted.setdefault(tag_attribute, tag_value)
+        return converted
 
 
 def _lost_data(shape: Shape, old: dict[str, Any], new: Any, version: int) -> str:
-    """Describe how a default would replace data in the result of a conversion; "" if none would."""
+    """Describe how the conversion of a record from ``old`` to ``new`` loses data; "" if it does not.
+
+    An attribute that ``new`` lacks would silently get its default. That is a loss if ``old`` had another
+    value for it, or if the conversion seems to have misspelled its name.
+    """
     if not shape.is_record or shape.is_array or not isinstance(new, dict):
         return ""
     missing = [name for name in shape.parts if name not in new]
@@ -115,8 +132,13 @@ def _lost_data(shape: Shape, old: dict[str, Any], new: Any, version: int) -> str
     return ""
 
 
-def _unknown_attributes(shape: Shape, data: dict[str, Any]) -> list[str]:
-    return [one for one in data if one not in shape.parts and (one,) != (shape.tag or ())[:1]]
+def _unknown_attributes(shape: Shape, record: dict[str, Any]) -> list[str]:
+    """Return the keys of a record that are neither attributes of its shape nor its tag."""
+    expected = set(shape.parts)
+    if shape.tag:
+        tag_attribute, _ = shape.tag
+        expected.add(tag_attribute)
+    return [name for name in record if name not in expected]
 
 
 def _complete(shape: Shape, data: Any, outer: Outer) -> None:
@@ -124,30 +146,47 @@ def _complete(shape: Shape, data: Any, outer: Outer) -> None:
     shape, outer = resolve(shape, data, outer)
     if shape.is_record:
         outer = (*outer, shape)
-        if isinstance(data, dict) and not shape.is_array and data.keys() != shape.parts.keys():
-            for name in _unknown_attributes(shape, data):
-                # A deployment cannot check the records inside one that has a conversion.
-                if not shape.conversions and (missing := shape.parts.keys() - data.keys()):
-                    raise TypeError(
-                        f"a nested record has the attribute {name}, but not {min(missing)}: rename or remove "
-                        "it in the conversion of the enclosing class"
-                    )
-                del data[name]
-            for name, part in shape.parts.items():
-                if part.default is not None and name not in data:
-                    data[name] = as_plain(part.default)
+        if isinstance(data, dict) and not shape.is_array:
+            _complete_dict_record(shape, data)
         elif isinstance(data, list) and shape.is_array:
-            for part in list(shape.parts.values())[len(data) - bool(shape.tag) :]:
-                if part.default is None:
-                    break
-                data.append(as_plain(part.default))
+            _complete_array_record(shape, data)
     for key, part in children(shape, data):
         _complete(part, data[key], outer)
 
 
+def _complete_dict_record(shape: Shape, record: dict[str, Any]) -> None:
+    """Delete the unknown attributes of a record, and add the defaults of those that it lacks."""
+    if record.keys() == shape.parts.keys():
+        return
+    missing = shape.parts.keys() - record.keys()
+    for name in _unknown_attributes(shape, record):
+        if missing and not shape.conversions:
+            # This looks like a rename. A deployment cannot detect it inside a record that has a conversion.
+            raise TypeError(
+                f"a nested record has the attribute {name}, but not {min(missing)}: rename or remove "
+                "it in the conversion of the enclosing class"
+            )
+        del record[name]
+    for name, part in shape.parts.items():
+        if part.default is not None and name not in record:
+            record[name] = as_plain(part.default)
+
+
+def _complete_array_record(shape: Shape, record: list[Any]) -> None:
+    """Append the defaults of the trailing attributes that a record, stored as an array, lacks."""
+    present = len(record)
+    if shape.tag:
+        present -= 1  # the first element is the tag
+    missing = list(shape.parts.values())[present:]
+    for part in missing:
+        if part.default is None:
+            break
+        record.append(as_plain(part.default))
+
+
 def needs_conversion(steps: Sequence[Step], part: str, version: int) -> bool:
-    """Return whether ``convert_json`` has a step to apply."""
-    return any(version < one.stamp and part in one.shape.parts for one in steps)
+    """Return whether an event or a timer that ``version`` wrote needs a step. See ``convert_json``."""
+    return any(version < step.stamp and part in step.shape.parts for step in steps)
 
 
 def convert_json(steps: Sequence[Step], functions: Functions, part: str, version: int, text: str) -> str:
@@ -157,42 +196,52 @@ def convert_json(steps: Sequence[Step], functions: Functions, part: str, version
         part: The name of the event's class, or of the timer's command.
         version: The version of the class that wrote ``text``.
     """
-    needed = [Step(one.stamp, one.shape.parts[part]) for one in steps if part in one.shape.parts]
-    data = Converter(needed, functions, is_json=True).apply(version, msgspec.json.decode(text or "[]"))
-    return to_json(data).decode()
+    steps_of_part = [Step(step.stamp, step.shape.parts[part]) for step in steps if part in step.shape.parts]
+    converter = Converter(steps_of_part, functions, is_json=True)
+    old = msgspec.json.decode(text or "[]")
+    new = converter.apply(version, old)
+    return to_json(new).decode()
 
 
 class StampedCodec(Codec):
-    """The codec of a field whose type has changed."""
+    """The codec of a field whose type has changed.
 
-    __slots__ = ("_base", "_converter", "_has_hidden", "_origins", "_prefix", "_shape", "_stamp")
+    It converts old values when it decodes them, and stamps the values that it encodes. It also carries
+    hidden attributes, which the active class lacks, from a decoded value over to its next encoding.
+    """
+
+    __slots__ = ("_base", "_converter", "_has_hidden", "_origins", "_prefix", "_shape")
 
     def __init__(self, base: Codec, stored: Stored, functions: Functions, origins: Origins) -> None:
-        self.name, self.plain, self.decode = base.name, None, self._decode
+        self.name = base.name
+        self.plain = None
+        self.decode = self._decode
         self.has_models = base.has_models
-        self._base = base
+        self._base = base  # the codec of the declared type
+        #: The shape of one row: the value of an item, or a whole ordinary field.
         self._shape = stored.shape.parts["value"] if stored.shape.kind == TABLE else stored.shape
-        self._has_hidden = any(one.is_hidden for one in self._shape.nested())
-        self._stamp = stored.stamp
-        self._prefix = stamp_prefix(stored.stamp)
+        self._has_hidden = any(part.is_hidden for part in self._shape.nested())
+        self._prefix = stamp_prefix(stored.stamp)  # starts each row that needs no step
         self._converter = Converter(stored.steps, functions)
-        self._origins = origins
+        self._origins = origins  # shared by all fields, because a call may move a record between them
 
     def is_current(self, data: bytes) -> bool:
         """Return whether a stored value needs no step."""
         return data.startswith(self._prefix)
 
     def _plain(self, data: bytes) -> Any:
+        """Return a stored value as plain data in its current form, with its hidden attributes."""
         stamp, body = split_stamp(data)
         return self._converter.apply(stamp, as_plain(body))
 
     def _decode(self, data: bytes) -> Any:
+        """Return a stored value as the declared type, and remember its hidden attributes for ``encode``."""
         if not self._has_hidden:
             if data.startswith(self._prefix):
                 return self._base.decode(data[len(self._prefix) :])
             return self._base.decode(encode(self._plain(data)))
         complete = self._plain(data)
-        visible = as_plain(encode(complete))
+        visible = as_plain(encode(complete))  # a deep copy
         _strip(self._shape, visible, ())
         value = self._base.decode(encode(visible))
         self._remember(self._shape, complete, value, ())
@@ -201,70 +250,120 @@ class StampedCodec(Codec):
     def encode(self, value: Any, previous: bytes | None = None) -> bytes:
         """Encode a value with its hidden attributes. ``previous`` is the stored value that it replaces."""
         data = self._base.encode(value)
-        if self._has_hidden:
-            visible = as_plain(data)
-            try:
-                replaced = None if previous is None else self._plain(previous)
-            except TypeError:  # overwriting is the way to repair a value that cannot be converted
-                replaced = None
-            self._restore(self._shape, visible, value, replaced, ())
-            data = encode(visible)
-        return self._prefix + data
+        if not self._has_hidden:
+            return self._prefix + data
+        plain = as_plain(data)
+        replaced = None
+        if previous is not None:
+            with suppress(TypeError):  # overwriting is the way to repair a value that cannot be converted
+                replaced = self._plain(previous)
+        self._restore(self._shape, plain, value, replaced, ())
+        return self._prefix + encode(plain)
 
     def check(self, value: Any, data: bytes, stored: StoredModels | None = None) -> bytes:
         """See ``Codec.check``."""
-        visible = self._base.encode(value) if self._has_hidden else data[len(self._prefix) :]
+        if self._has_hidden:
+            visible = self._base.encode(value)
+        else:
+            visible = data[len(self._prefix) :]
         self._base.check(value, visible, stored)
         return data
 
     def _remember(self, shape: Shape, data: Any, value: Any, outer: Outer) -> None:
+        """Note for each record in the decoded ``value`` from which part of the plain ``data`` it came."""
         shape, outer = resolve(shape, data, outer)
         if shape.is_record:
             outer = (*outer, shape)
-            self._origins[id(value)] = value, data
-        for key, part, child in _pairs(shape, data, value):
-            self._remember(part, data[key], child, outer)
+            self._origins[id(value)] = value, data  # the reference keeps the ``id`` from being reused
+        for child in _typed_children(shape, data, value):
+            self._remember(child.shape, data[child.key], child.value, outer)
+
+    def _origin_of(self, value: Any, default: Any) -> Any:
+        """Return the plain data that a record was decoded from; ``default`` if the call has created it."""
+        if id(value) not in self._origins:
+            return default
+        _, data = self._origins[id(value)]
+        return data
 
     def _restore(self, shape: Shape, data: Any, value: Any, replaced: Any, outer: Outer) -> None:
-        """Add the hidden attributes: a record's own if it was read, or else those of the one it replaces."""
+        """Add the hidden attributes to each record in ``data``.
+
+        A record that the call has read gets its own back. A new record inherits those of the stored record
+        in the same position.
+
+        Args:
+            data: The plain form of ``value``, which is changed in place.
+            replaced: The plain data that is stored in this position; None if there is none.
+        """
         shape, outer = resolve(shape, data, outer)
         if type(replaced) is not type(data):
             replaced = None
         if shape.is_record:
             outer = (*outer, shape)
-            _, replaced = self._origins.get(id(value), (None, replaced))
-            for name, part in shape.parts.items() if isinstance(data, dict) else ():
-                if part.is_hidden and replaced and name in replaced:
-                    data[name] = replaced[name]
-                elif part.is_hidden and part.default is not None:
-                    data[name] = as_plain(part.default)
-        pairs = _pairs(shape, data, value)
+            replaced = self._origin_of(value, default=replaced)
+            if isinstance(data, dict):
+                _copy_hidden_attributes(shape, source=replaced, target=data)
+
+        typed_children = _typed_children(shape, data, value)
         if isinstance(replaced, list):
             # An index identifies an element only if none was added, removed or moved.
-            is_aligned = len(replaced) == len(data) and all(
-                self._origins.get(id(child), (None, replaced[key]))[1] == replaced[key]
-                for key, _, child in pairs
-            )
+            is_aligned = len(replaced) == len(data) and not self._has_moved(typed_children, replaced)
             replaced = dict(enumerate(replaced)) if is_aligned else None
-        for key, part, child in pairs:
-            self._restore(part, data[key], child, replaced.get(key) if replaced else None, outer)
+        for child in typed_children:
+            replaced_child = replaced.get(child.key) if replaced else None
+            self._restore(child.shape, data[child.key], child.value, replaced_child, outer)
+
+    def _has_moved(self, elements: list[_Child], stored_list: list[Any]) -> bool:
+        """Return whether a record that the call has read is now at another index than in ``stored_list``."""
+        for element in elements:
+            stored_here = stored_list[element.key]
+            if self._origin_of(element.value, default=stored_here) != stored_here:
+                return True
+        return False
 
 
-def _pairs(shape: Shape, data: Any, value: Any) -> list[tuple[Any, Shape, Any]]:
-    """Return the visible ``children`` of plain data, each with the corresponding part of a typed value."""
-    found = [(key, part) for key, part in children(shape, data) if not part.is_hidden]
-    if not found or isinstance(value, set | frozenset):
+def _copy_hidden_attributes(shape: Shape, source: dict[str, Any] | None, target: dict[str, Any]) -> None:
+    """Set each hidden attribute of a record to its value in ``source``, or else to its default."""
+    for name, part in shape.parts.items():
+        if not part.is_hidden:
+            continue
+        if source and name in source:
+            target[name] = source[name]
+        elif part.default is not None:
+            target[name] = as_plain(part.default)
+
+
+class _Child(NamedTuple):
+    """A part of a value that exists both as plain data and as its declared type."""
+
+    key: Any  # its key or index in the plain data
+    shape: Shape
+    value: Any  # the part as its declared type
+
+
+def _typed_children(shape: Shape, data: Any, value: Any) -> list[_Child]:
+    """Return the visible ``children`` of plain ``data``, each with its counterpart in ``value``."""
+    visible = [(key, part) for key, part in children(shape, data) if not part.is_hidden]
+    if not visible or isinstance(value, set | frozenset):
         return []
-    if shape.is_record and not isinstance(value, dict | list | tuple):
-        names = {
-            id(part): name.partition(":")[2] if shape.is_array else name for name, part in shape.parts.items()
-        }
-        return [(key, part, getattr(value, part.attribute or names[id(part)], None)) for key, part in found]
-    if shape.is_record and isinstance(value, dict):
-        return [(key, part, value.get(key)) for key, part in found]
-    # The keys of a dict differ between the two, for example if they are dates, but their order does not.
-    elements = dict(zip(data, value.values(), strict=False)) if isinstance(value, dict) else value
-    return [(key, part, elements[key]) for key, part in found]
+
+    if shape.is_record and isinstance(value, dict):  # a TypedDict
+        return [_Child(key, part, value.get(key)) for key, part in visible]
+
+    if shape.is_record and not isinstance(value, list | tuple):  # an object with attributes
+        # The key is an index if the record is stored as an array, so find the name through the shape.
+        stored_names = {id(part): shape.part_name(name) for name, part in shape.parts.items()}
+        typed_children = []
+        for key, part in visible:
+            attribute = part.attribute or stored_names[id(part)]
+            typed_children.append(_Child(key, part, getattr(value, attribute, None)))
+        return typed_children
+
+    elements = value
+    if isinstance(value, dict):
+        # Keys such as dates differ between the two forms of a dict, but their order does not.
+        elements = dict(zip(data, value.values(), strict=False))
+    return [_Child(key, part, elements[key]) for key, part in visible]
 
 
 def _strip(shape: Shape, data: Any, outer: Outer) -> None:

@@ -69,14 +69,14 @@ class Method(Generic[P, R]):
                 )
         self.function = function
         self.name = function.__name__
-        self.machine = ""
+        self.machine = ""  # the name of the state machine; its class sets this
         self.__doc__ = function.__doc__
 
         @wraps(function)
         def alone(machine: Any, /, *args: Any, **named: Any) -> Any:
             return machine._standalone().call(machine, self, args, named)
 
-        self._alone = alone
+        self._alone = alone  # replaces ``function`` on an instance outside a cluster
 
     def __set_name__(self, owner: type[Any], name: str) -> None:
         self.name = name
@@ -86,10 +86,13 @@ class Method(Generic[P, R]):
     @overload
     def __get__(self, instance: object, owner: type[Any]) -> Callable[P, R]: ...
     def __get__(self, instance: Any, owner: type[Any]) -> Any:
+        """Return a bound method for an instance, and for a class a ``Method`` that names that class."""
         if instance is not None:
-            return MethodType(self._alone if instance._transaction is None else self.function, instance)
+            is_in_cluster = instance._transaction is not None
+            return MethodType(self.function if is_in_cluster else self._alone, instance)
         if owner.machine_name == self.machine:
             return self
+        # ``db.call(Subclass.method)`` must reach the state machine of the subclass.
         inherited = copy(self)
         inherited.machine = owner.machine_name
         return inherited
@@ -150,10 +153,13 @@ def is_in_call() -> bool:
 
     This searches the stack, so that an ordinary call does not pay for setting a flag.
     """
+    transaction_module = f"{__package__}.transaction"
     frame: FrameType | None = sys._getframe()
-    while frame is not None and frame.f_globals.get("__name__") != f"{__package__}.transaction":
+    while frame is not None:
+        if frame.f_globals.get("__name__") == transaction_module:
+            return True
         frame = frame.f_back
-    return frame is not None
+    return False
 
 
 def convert(kind: type, /, *, to_version: int) -> Callable[[F], F]:
@@ -190,12 +196,13 @@ def convert(kind: type, /, *, to_version: int) -> Callable[[F], F]:
         assert Order(**Shop.to_cents({"price": 1.5})) == Order(150)
     """
 
-    def mark(method: F) -> F:
-        function = getattr(method, "__func__", method)
-        setattr(function, CONVERTS, (*getattr(function, CONVERTS, ()), (kind, to_version)))
+    def declare(method: F) -> F:
+        function = getattr(method, "__func__", method)  # look inside ``staticmethod``
+        earlier = getattr(function, CONVERTS, ())  # the decorator may be applied several times
+        setattr(function, CONVERTS, (*earlier, (kind, to_version)))
         return method
 
-    return mark
+    return declare
 
 
 class FieldOptions(NamedTuple):
@@ -228,8 +235,8 @@ class Field:
 
     def __init__(self, name: str, default: Any, formerly: str = "") -> None:
         self.name = name
-        self.default = default
-        self.formerly = formerly
+        self.default = default  # None for a ``Table``
+        self.formerly = formerly  # its previous name; "": it was not renamed
 
     def __get__(self, machine: Any, owner: type) -> Any:
         """Decode the value on first access and cache it in the instance."""

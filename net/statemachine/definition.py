@@ -41,6 +41,7 @@ __all__ = ["RESULT_BYTES_MAX", "Definition", "Function", "Scalar", "UnresolvedTy
 #: The size of a result as JSON.
 RESULT_BYTES_MAX: Final = 16 << 20
 _FIELD_NAME_BYTES_MAX: Final = 100
+#: Types that JSON cannot represent as the keys of an object.
 _NO_JSON_KEYS: Final = (
     types.TupleType, types.VarTupleType, types.NamedTupleType, types.FrozenSetType, types.StructType,
     types.DataclassType, types.BoolType,
@@ -55,59 +56,67 @@ class Function:
     """A method that is called with JSON: a list of positional arguments or an object of named ones."""
 
     def __init__(self, method: Method[..., Any]) -> None:
-        self.function = function = method.function
+        function = method.function
+        self.function = function
         self.name = method.name
         self.is_query = method.is_query
         self.description = cleandoc(method.__doc__ or "")
         hints = get_type_hints(function, include_extras=True)
-        names = list(signature(function).parameters.values())[1:]
-        fields: list[Any] = []
-        for one in names:
-            if one.kind not in (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY):
-                raise TypeError(
-                    f"{function.__qualname__}: the parameter {one} is not supported: name each argument"
-                )
-            kind = hints.get(one.name, Any)
-            fields.append((one.name, kind) if one.default is one.empty else (one.name, kind, one.default))
-        self.parameters = [one.name for one in names]
-        self.parameter_types = {one.name: hints.get(one.name, Any) for one in names}
-        self.optional_parameters = {one.name for one in names if one.default is not one.empty}
-        self._by_position = all(one.kind is not Parameter.KEYWORD_ONLY for one in names)
-        in_order, by_name = (
-            msgspec.defstruct(
-                "Arguments", fields, array_like=is_array, forbid_unknown_fields=True, kw_only=True
-            )
-            for is_array in (True, False)
-        )
-        self._in_order = _reader(function, "arguments", in_order, validate=True)
-        self._by_name = _reader(function, "arguments", by_name, validate=True)
-        #: Whether a parameter has a Pydantic model. Only then do the readers of timers differ.
-        self.has_models = has_models(by_name)
-        self._stored_in_order = (
-            _reader(function, "arguments", in_order) if self.has_models else self._in_order
-        )
-        self._stored_by_name = _reader(function, "arguments", by_name) if self.has_models else self._by_name
-        result = hints.get("return", Any)
-        self._read_result = _reader(function, "result", result)
-        self._validate_result = (
-            _reader(function, "result", result, validate=True) if has_models(result) else None
-        )
-        #: The types of results that need no round-trip check.
-        self._exact = EXACT_IN_JSON if result is Any else EXACT_IN_JSON & {result}
-        self._has_defaults = any(
-            isinstance(one, types.DataclassType) and not all(field.required for field in one.fields)
-            for one in type_parts(result)
-        )
-        shown = ", ".join(str(one.replace(annotation=_TypeRepr(hints.get(one.name, Any)))) for one in names)
-        self.signature = f"({shown})" + (f" -> {_TypeRepr(result)!r}" if "return" in hints else "")
+        parameters = _parameters_of(function)
+        #: The names of the parameters in order, without ``self``.
+        self.parameters = [parameter.name for parameter in parameters]
+        self.parameter_types = {name: hints.get(name, Any) for name in self.parameters}
+        #: The names of the parameters that have a default.
+        self.optional_parameters = {
+            parameter.name for parameter in parameters if parameter.default is not Parameter.empty
+        }
+        #: Whether all arguments can be passed by position, which is faster.
+        self._by_position = all(parameter.kind is not Parameter.KEYWORD_ONLY for parameter in parameters)
+        self._create_argument_readers(parameters)
+        self._create_result_readers(hints.get("return", Any))
+        #: The signature as in source code, such as ``(n: int) -> int``.
+        self.signature = _format_signature(parameters, hints)
 
-    def call(self, machine: Any, given: msgspec.Struct, stored: StoredModels) -> bytes:
+    def _create_argument_readers(self, parameters: list[Parameter]) -> None:
+        """Create the decoders for the JSON arguments of callers and of timers."""
+        in_order = _arguments_struct(parameters, self.parameter_types, is_array=True)
+        by_name = _arguments_struct(parameters, self.parameter_types, is_array=False)
+        # These decode and validate the arguments of a caller, from a JSON array and from a JSON object.
+        self._in_order = _reader(self.function, "arguments", in_order, validate=True)
+        self._by_name = _reader(self.function, "arguments", by_name, validate=True)
+        #: Whether a parameter has a Pydantic model.
+        self.has_models = has_models(by_name)
+        # These decode the stored arguments of a timer, without running the validators of models.
+        if self.has_models:
+            self._stored_in_order = _reader(self.function, "arguments", in_order)
+            self._stored_by_name = _reader(self.function, "arguments", by_name)
+        else:
+            self._stored_in_order = self._in_order
+            self._stored_by_name = self._by_name
+
+    def _create_result_readers(self, result_type: Any) -> None:
+        """Create the decoders that check whether a caller would receive a result unchanged."""
+        self._read_result = _reader(self.function, "result", result_type)
+        #: Like ``_read_result``, but runs validators; None if the result has no Pydantic model.
+        self._validate_result: Callable[..., Any] | None = None
+        if has_models(result_type):
+            self._validate_result = _reader(self.function, "result", result_type, validate=True)
+        #: The types of results that need no round-trip check.
+        self._exact = EXACT_IN_JSON if result_type is Any else EXACT_IN_JSON & {result_type}
+        #: Whether a result needs ``fill_defaults``.
+        self._has_defaults = any(_is_dataclass_with_default(part) for part in type_parts(result_type))
+
+    def call(self, machine: Any, arguments: msgspec.Struct, stored: StoredModels) -> bytes:
         """Call the method with decoded arguments, and return its result as JSON. It may raise anything."""
         function = self.function
-        result = (
-            function(machine, *astuple(given)) if self._by_position else function(machine, **asdict(given))
-        )
-        data = to_json(result) if type(result) in self._exact else self._encode_result(result, stored)
+        if self._by_position:
+            result = function(machine, *astuple(arguments))
+        else:
+            result = function(machine, **asdict(arguments))
+        if type(result) in self._exact:
+            data = to_json(result)
+        else:
+            data = self._encode_result(result, stored)
         if len(data) > RESULT_BYTES_MAX:
             size = f"{len(data):,} bytes, more than {RESULT_BYTES_MAX:,}"
             text = f"the result of {function.__qualname__} has {size}: return it in pages"
@@ -115,12 +124,13 @@ class Function:
         return data
 
     def _encode_result(self, result: Any, stored: StoredModels) -> bytes:
-        """Raise ``TypeError`` if the caller would decode another value."""
+        """Return a result as JSON. Raises ``TypeError`` if the caller would decode another value."""
         if type(result) is Table:
             result = dict(result.items())
         if self._has_defaults:
             fill_defaults(result)
-        data, what = to_json(result), f"the result of {self.function.__qualname__}"
+        data = to_json(result)
+        what = f"the result of {self.function.__qualname__}"
         try:
             decoded = self._read_result(data)
         except msgspec.ValidationError as problem:
@@ -148,37 +158,84 @@ class Function:
             InvalidCall: They do not have the declared types.
             TypeError: A validator rejects or changes them.
         """
-        given = self.read_stored(arguments)
+        decoded = self.read_stored(arguments)
         if self.has_models:
             validate = self._by_name if _is_object(arguments) else self._in_order
-            check_models(given, arguments, validate, f"an argument of the timer {name!r}", stored)
+            check_models(decoded, arguments, validate, f"an argument of the timer {name!r}", stored)
 
     def _read(
         self, arguments: str, read_list: Callable[[str], Any], read_object: Callable[[str], Any]
     ) -> msgspec.Struct:
-        by_name = _is_object(arguments)
+        """Decode a JSON array or object with the matching reader. Raises ``InvalidCall``."""
+        is_by_name = _is_object(arguments)
+        read = read_object if is_by_name else read_list
+        arguments = arguments or "[]"
         try:
-            found: msgspec.Struct = (read_object if by_name else read_list)(arguments or "[]")
+            decoded: msgspec.Struct = read(arguments)
         except (msgspec.DecodeError, RecursionError) as problem:
-            wrong = (
-                str(problem) if by_name else self._describe_error(arguments or "[]", read_object) or problem
-            )
-            text = f"{self.function.__qualname__}{self.signature}: {wrong}"
+            reason = "" if is_by_name else self._describe_error(arguments, read_object)
+            if not reason:
+                reason = str(problem)
+            text = f"{self.function.__qualname__}{self.signature}: {reason}"
             raise InvalidCall(Status.INVALID_ARGUMENT, text) from None
-        return found
+        return decoded
 
     def _describe_error(self, arguments: str, read_object: Callable[[Any], Any]) -> str:
-        """Describe the error in an argument list by parameter name; return "" if it is not a list."""
+        """Describe the error in a list of arguments with the name of the parameter; "" if it is not JSON.
+
+        msgspec would name only an index, so this decodes the same values again as an object.
+        """
         try:
-            given = msgspec.json.decode(arguments, type=list[msgspec.Raw])
-            if len(given) > len(self.parameters):
-                return f"got {len(given)} arguments, at most {len(self.parameters)} expected"
-            read_object(to_json(dict(zip(self.parameters, given, strict=False))))
+            values = msgspec.json.decode(arguments, type=list[msgspec.Raw])
+            if len(values) > len(self.parameters):
+                return f"got {len(values)} arguments, at most {len(self.parameters)} expected"
+            by_name = dict(zip(self.parameters, values, strict=False))
+            read_object(to_json(by_name))
         except msgspec.ValidationError as problem:
             return str(problem)
         except (msgspec.DecodeError, RecursionError):
             pass
         return ""
+
+
+def _parameters_of(function: Callable[..., Any]) -> list[Parameter]:
+    """Return the parameters of a method without ``self``. Raises ``TypeError`` for one like ``*args``."""
+    parameters = list(signature(function).parameters.values())[1:]
+    for parameter in parameters:
+        if parameter.kind not in (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY):
+            raise TypeError(
+                f"{function.__qualname__}: the parameter {parameter} is not supported: name each argument"
+            )
+    return parameters
+
+
+def _arguments_struct(parameters: list[Parameter], kinds: dict[str, Any], *, is_array: bool) -> Any:
+    """Define a Struct with a field for each parameter, which is decoded from a JSON array or object."""
+    fields: list[Any] = []
+    for parameter in parameters:
+        if parameter.default is Parameter.empty:
+            fields.append((parameter.name, kinds[parameter.name]))
+        else:
+            fields.append((parameter.name, kinds[parameter.name], parameter.default))
+    return msgspec.defstruct(
+        "Arguments", fields, array_like=is_array, forbid_unknown_fields=True, kw_only=True
+    )
+
+
+def _is_dataclass_with_default(info: types.Type) -> bool:
+    return isinstance(info, types.DataclassType) and any(not field.required for field in info.fields)
+
+
+def _format_signature(parameters: list[Parameter], hints: dict[str, Any]) -> str:
+    """Return a signature as in source code, such as ``(n: int = 1) -> int``."""
+    formatted = []
+    for parameter in parameters:
+        annotation = _TypeRepr(hints.get(parameter.name, Any))
+        formatted.append(str(parameter.replace(annotation=annotation)))
+    text = f"({', '.join(formatted)})"
+    if "return" in hints:
+        text += f" -> {_TypeRepr(hints['return'])!r}"
+    return text
 
 
 class Scalar(msgspec.Struct, frozen=True):
@@ -197,8 +254,8 @@ class Definition:
 
     # Without slots, Python reads the attributes of a copy from ``bind`` more slowly.
     __slots__ = (
-        "_fields", "_hints", "active", "conversions", "description", "events", "has_upgrade",
-        "machine", "marks", "methods", "name", "origins", "scalars", "schema", "tables",
+        "_conversions_by_class", "_fields", "_hints", "active", "conversions", "description", "events",
+        "has_upgrade", "machine", "methods", "name", "origins", "scalars", "schema", "tables",
     )  # fmt: skip
 
     def __init__(self, machine: type[Any]) -> None:
@@ -210,47 +267,63 @@ class Definition:
             raise UnresolvedType(f"{machine.__name__}: {text}") from None
 
     def _inspect(self, machine: type[Any]) -> None:
+        """Set all attributes from the class. Raises ``TypeError`` or ``NameError`` if it is invalid."""
         self.machine = machine
         self.name: str = machine.machine_name
         self.description = cleandoc(machine.__doc__ or "")
-        self.has_upgrade = sum("upgrade" in vars(base) for base in machine.__mro__) > 1
+        self.has_upgrade = _overrides_upgrade(machine)
+        #: The ordinary fields, the fields that are tables, and the commands and queries, each by name.
         self.scalars: dict[str, Scalar] = {}
         self.tables: dict[str, ItemCodec] = {}
         self.methods: dict[str, Function] = {}
+        #: The functions with ``@tercet.convert``, by name.
         self.conversions: dict[str, Callable[[Any], Any]] = {}
-        self.marks: dict[Any, dict[int, str]] = {}  # see ``shape.Marks``
+        self._conversions_by_class: dict[Any, dict[int, str]] = {}  # see ``shape.ConversionsByClass``
+        #: The records with hidden attributes that the running call has read.
         self.origins: Origins = {}
-        self._hints = get_type_hints(machine, include_extras=True)
-        formerly: dict[str, str] = {}
-        self._fields: list[str] = []
+        self._hints = get_type_hints(machine, include_extras=True)  # the type of each field
+        self._fields: list[str] = []  # the names of all fields, in the order of declaration
+
+        former_names: dict[str, str] = {}
         for name, value in members_of(machine).items():
             if isinstance(value, Method):
                 self.methods[name] = Function(value)
             elif isinstance(value, Field):
                 self._add_field(name, self._hints[name], value.default)
-                self._fields.append(name)
-                if value.formerly in formerly.values():
+                if value.formerly in former_names.values():
                     raise TypeError(f"{machine.__name__}: two fields have formerly={value.formerly!r}")
-                formerly |= {name: value.formerly} if value.formerly else {}
+                if value.formerly:
+                    former_names[name] = value.formerly
             elif isinstance(value, staticmethod | classmethod | FunctionType):
-                for kind, version in getattr(getattr(value, "__func__", value), CONVERTS, ()):
+                function = getattr(value, "__func__", value)
+                for kind, version in getattr(function, CONVERTS, ()):
                     self._add_conversion(name, value, kind, version)
+
         #: The classes that a command may emit, by name.
         self.events: dict[str, Any] = event_classes(machine)
-        conversions = sorted({one for marks in self.marks.values() for one in marks.items()})
-        self.schema = Schema(
-            machine.machine_version,
-            self.shapes(),
-            tuple(conversions),
-            formerly,
-            events={name: shape_of(kind, self.marks) for name, kind in self.events.items()},
-            commands=self._argument_shapes(),
-        )
+        #: The version and the types that the class declares.
+        self.schema = self._declared_schema(former_names)
         #: The active schema, with its stored fields.
         self.active = self.schema
 
+    def _declared_schema(self, former_names: dict[str, str]) -> Schema:
+        """Return the schema of the class. ``former_names`` has the old name of each renamed field."""
+        conversions: set[tuple[int, str]] = set()
+        for names_by_version in self._conversions_by_class.values():
+            conversions.update(names_by_version.items())
+        return Schema(
+            version=self.machine.machine_version,
+            fields=self.shapes(),
+            conversions=tuple(sorted(conversions)),
+            formerly=former_names,
+            events={name: shape_of(kind, self._conversions_by_class) for name, kind in self.events.items()},
+            commands=self._argument_shapes(),
+        )
+
     def _add_conversion(self, name: str, method: Any, kind: Any, version: int) -> None:
-        where, latest = f"{self.machine.__name__}.{name}", self.machine.machine_version
+        """Register ``method`` as the conversion of ``kind`` to ``version``. Raises ``TypeError``."""
+        where = f"{self.machine.__name__}.{name}"
+        latest = self.machine.machine_version
         if not isinstance(method, staticmethod):
             raise TypeError(f"{where} receives only the old value: write @staticmethod below @tercet.convert")
         if type(version) is not int or not 2 <= version <= latest:
@@ -264,26 +337,37 @@ class Definition:
                 f"{where} cannot convert {kind!r}: name a dataclass, a Struct, a Pydantic model or an enum, "
                 "or change the field in upgrade"
             )
-        if (other := self.marks.setdefault(kind, {}).setdefault(version, name)) != name:
+        names_by_version = self._conversions_by_class.setdefault(kind, {})
+        other = names_by_version.setdefault(version, name)
+        if other != name:
             raise TypeError(f"{where} and {other} both convert {kind.__name__} to version {version}")
         self.conversions[name] = method.__func__
 
     def shapes(self, *, defaults: bool = False) -> dict[str, Shape]:
-        """Return the shape of each field. With ``defaults``, this runs user code: their factories."""
-        found = {}
+        """Return the shape of each field.
+
+        Args:
+            defaults: Include the defaults of attributes. This runs user code: their factories.
+        """
+        shapes = {}
         for name in self._fields:
-            key, kind = get_args(self._hints[name]) if name in self.tables else (None, self._hints[name])
-            shape = shape_of(kind, self.marks, defaults=defaults)
-            found[name] = shape if key is None else table_shape(key, shape)
-        return found
+            if name in self.tables:
+                key_type, value_type = get_args(self._hints[name])
+                value_shape = shape_of(value_type, self._conversions_by_class, defaults=defaults)
+                shapes[name] = table_shape(key_type, value_shape)
+            else:
+                shapes[name] = shape_of(self._hints[name], self._conversions_by_class, defaults=defaults)
+        return shapes
 
     def _argument_shapes(self) -> dict[str, Shape]:
         """Return the shape of the arguments of each command, which a timer may hold."""
-        commands = (one for one in self.methods.values() if not one.is_query)
-        return {
-            one.name: arguments_shape(one.parameter_types, one.optional_parameters, self.marks)
-            for one in commands
-        }
+        shapes = {}
+        for method in self.methods.values():
+            if not method.is_query:
+                shapes[method.name] = arguments_shape(
+                    method.parameter_types, method.optional_parameters, self._conversions_by_class
+                )
+        return shapes
 
     def dict_type(self, field: str) -> Any:
         """Return the type of a dict with the items of a table or a dict field."""
@@ -291,50 +375,60 @@ class Definition:
         return GenericAlias(dict, get_args(kind)) if field in self.tables else kind
 
     def bind(self, active: Schema) -> Definition:
-        """Return a copy that reads and writes the fields as ``active``, which equals ``schema``, stores them.
+        """Return a copy of this definition that reads and writes the rows of a cluster.
 
         Only one call at a time may use the copy.
+
+        Args:
+            active: The active schema, which must equal ``schema``. It tells how each field is stored.
         """
         bound = copy(self)
-        bound.active, bound.origins, bound.scalars, bound.tables = active, {}, {}, {}
+        bound.active = active
+        bound.origins = {}
 
         def stamped(name: str, codec: Codec) -> Codec:
+            """Wrap the codec of a field if its type has ever changed."""
             stored = active.stored[name]
-            is_changed = stored.stamp or any(one.is_hidden for one in stored.shape.nested())
-            return StampedCodec(codec, stored, self.conversions, bound.origins) if is_changed else codec
+            if stored.stamp or any(part.is_hidden for part in stored.shape.nested()):
+                return StampedCodec(codec, stored, self.conversions, bound.origins)
+            return codec
 
+        bound.scalars = {}
         for name, field in self.scalars.items():
             row = active.stored[name].row.encode()
             bound.scalars[name] = Scalar(row, stamped(name, field.codec), field.default)
-        for name, items in self.tables.items():
-            table = bound.tables[name] = copy(items)
-            table.group, table.value = f"{self.name}.{active.stored[name].row}", stamped(name, items.value)
+
+        bound.tables = {}
+        for name, unbound_table in self.tables.items():
+            table = copy(unbound_table)
+            table.group = f"{self.name}.{active.stored[name].row}"
+            table.value = stamped(name, unbound_table.value)
+            bound.tables[name] = table
         return bound
 
     def _add_field(self, name: str, kind: Any, default: Any) -> None:
+        """Register a field. Raises ``TypeError`` if its name, type or initial value cannot be stored."""
         where = f"{self.machine.__name__}.{name}"
         try:
             if len(name.encode()) > _FIELD_NAME_BYTES_MAX:
                 raise TypeError(f"its name has more than {_FIELD_NAME_BYTES_MAX} bytes")
-            if (get_origin(kind) or kind) is Table:
+            if kind is Table or get_origin(kind) is Table:
                 if default is not None:
                     raise TypeError("a Table has no initial value; fill it in a command")
                 if not get_args(kind):
                     raise TypeError("declare its key and value, as in tercet.Table[str, int]")
-                key, value = get_args(kind)
-                self.tables[name] = ItemCodec(key, value, where, f"{self.name}.{name}")
-                kind = value
+                key_type, value_type = get_args(kind)
+                self.tables[name] = ItemCodec(key_type, value_type, where, f"{self.name}.{name}")
+                _reject_omitted_defaults(value_type)
             else:
                 codec = Codec(kind, where)
-                self.scalars[name] = Scalar(name.encode(), codec, codec.encode(default))
-                codec.decode(self.scalars[name].default)
-            for one in type_parts(kind):
-                cls = getattr(one, "cls", None)
-                config = getattr(get_origin(cls) or cls, "__struct_config__", None)
-                if config is not None and config.omit_defaults:
-                    raise TypeError("with omit_defaults=True, a new default would change the stored values")
+                encoded_default = codec.encode(default)
+                codec.decode(encoded_default)  # raises if the initial value has another type
+                self.scalars[name] = Scalar(name.encode(), codec, encoded_default)
+                _reject_omitted_defaults(kind)
         except (TypeError, ValueError) as problem:
             raise TypeError(f"{where} cannot be replicated: {problem}") from None
+        self._fields.append(name)
 
     def candidate(self, writes_max: int) -> Candidate:
         """Describe this class on a member where one call may write ``writes_max`` bytes."""
@@ -354,16 +448,38 @@ def definition_of(machine: Any) -> Definition:
 _cached: Final[Callable[[Any], Definition]] = lru_cache(Definition)  # simulations need it for every world
 
 
+def _overrides_upgrade(machine: type) -> bool:
+    """Return whether a class has another ``upgrade`` than the empty one of ``StateMachine``."""
+    defining_classes = [base for base in machine.__mro__ if "upgrade" in vars(base)]
+    return len(defining_classes) > 1
+
+
+def _reject_omitted_defaults(kind: Any) -> None:
+    """Raise ``TypeError`` if a type contains a Struct with ``omit_defaults=True``."""
+    for part in type_parts(kind):
+        cls = getattr(part, "cls", None)
+        cls = get_origin(cls) or cls  # ``Box`` for ``Box[int]``
+        config = getattr(cls, "__struct_config__", None)
+        if config is not None and config.omit_defaults:
+            raise TypeError("with omit_defaults=True, a new default would change the stored values")
+
+
 def _is_object(arguments: str) -> bool:
+    """Return whether JSON arguments are an object. The first test is a shortcut for most arrays."""
     return "{" in arguments and arguments.lstrip()[0] == "{"
 
 
 def _reader(
     function: Callable[..., Any], what: str, kind: Any, *, validate: bool = False
 ) -> Callable[..., Any]:
+    """Return a JSON decoder for ``kind``, or raise a ``TypeError`` that names the method.
+
+    Args:
+        what: "arguments" or "result", for the message.
+    """
     try:
-        for one in type_parts(kind):
-            if isinstance(one, types.DictType) and isinstance(one.key_type, _NO_JSON_KEYS):
+        for part in type_parts(kind):
+            if isinstance(part, types.DictType) and isinstance(part.key_type, _NO_JSON_KEYS):
                 raise TypeError("dict keys must be strings or numbers in JSON: use a list of pairs")
         return reader(msgspec.json.Decoder, kind, validate=validate)
     except (TypeError, ValueError) as problem:
@@ -374,7 +490,12 @@ class _TypeRepr:
     """Formats a type as it is written in source code."""
 
     def __init__(self, kind: Any) -> None:
-        self._text = str(kind) if get_args(kind) else getattr(kind, "__name__", str(kind))
+        if get_args(kind):
+            self._text = str(kind)  # the name of ``list[int]`` would be only "list"
+        else:
+            self._text = getattr(kind, "__name__", str(kind))
 
     def __repr__(self) -> str:
-        return "None" if self._text == "NoneType" else re.sub(r"(?:\w+\.)+(?=\w)", "", self._text)
+        if self._text == "NoneType":
+            return "None"
+        return re.sub(r"(?:\w+\.)+(?=\w)", "", self._text)  # remove the names of modules

@@ -96,7 +96,7 @@ class Failure(msgspec.Struct, frozen=True, array_like=True):
         return self.code == Status.FAILED_PRECONDITION and self.cause == rpc.CallFailure.REJECTED
 
     def to_message(self, position: int = 0) -> rpc.CallFailure:
-        """Return the wire form."""
+        """Return this failure as a protobuf message, for the call at ``position`` in its group."""
         cause: Any = self.cause
         return rpc.CallFailure(
             position=position, code=self.code, message=self.message, cause=cause, exception=self.exception
@@ -119,7 +119,7 @@ def size_of(outcome: bytes | Failure) -> int:
 def unexpected(message: str, summary: str = "") -> Failure:
     """Return the failure that the caller raises as ``StateMachineError``. See ``Failure.summary``."""
     cause = rpc.CallFailure.UNEXPECTED
-    return Failure(Status.FAILED_PRECONDITION, _plain(message), cause, summary=_plain(summary))
+    return Failure(Status.FAILED_PRECONDITION, _sanitized(message), cause, summary=_sanitized(summary))
 
 
 def withhold_details(summary: str, machine: str) -> str:
@@ -139,27 +139,46 @@ def describe(problem: BaseException, function: Callable[..., Any]) -> tuple[Fail
     This runs user code, such as ``__str__``, and may raise anything. The result holds only built-in values.
     """
     if type(problem) is InvalidCall and not _has_passed_user_code(problem):
-        return Failure(int(problem.code), _plain(problem.message)), ""
+        return Failure(int(problem.code), _sanitized(problem.message)), ""
     kind = type(problem).__name__
     try:
-        text = _plain(str(problem)) or kind
+        text = _sanitized(str(problem)) or kind
     except Exception as reason:
         text = f"(its text cannot be formatted: {type(reason).__name__})"
     if is_declared(problem):
         try:
-            return Failure(Status.FAILED_PRECONDITION, _plain(text), exception=_declared(problem)), ""
+            return Failure(
+                Status.FAILED_PRECONDITION, _sanitized(text), exception=_encode_declared(problem)
+            ), ""
         except (TypeError, ValueError, RecursionError) as reason:
             text += f" (its arguments and attributes must be JSON values: {reason})"
-    frames = [(frame.f_code, line) for frame, line in walk_tb(problem.__traceback__)]
-    own = getattr(function, "__code__", describe.__code__).co_filename
-    places = [f" ({own.rpartition('/')[2]}, line {line})" for code, line in frames if code.co_filename == own]
-    lines = [f'  File "{code.co_filename}", line {line}, in {code.co_name}' for code, line in frames]
-    trace = "\n".join(("Traceback (most recent call last):", *lines[-_FRAMES_MAX:], f"{kind}: {text}"))
-    place = places[-1] if places else ""
+
+    # The exception is a bug in the method.
+    location = _location_in_file_of(function, problem)
     cause = f"{function.__qualname__}: {kind}"
-    return unexpected(f"{cause}: {text}{place}", summary=cause + place), trace.encode(
-        errors="replace"
-    ).decode()
+    failure = unexpected(f"{cause}: {text}{location}", summary=cause + location)
+    return failure, _format_traceback(problem, last_line=f"{kind}: {text}")
+
+
+def _location_in_file_of(function: Callable[..., Any], problem: BaseException) -> str:
+    """Return " (shop.py, line 7)" for the innermost frame in the file of ``function``, or ""."""
+    path = getattr(function, "__code__", describe.__code__).co_filename
+    _, _, file_name = path.rpartition("/")
+    location = ""
+    for frame, line in walk_tb(problem.__traceback__):
+        if frame.f_code.co_filename == path:
+            location = f" ({file_name}, line {line})"
+    return location
+
+
+def _format_traceback(problem: BaseException, last_line: str) -> str:
+    """Format the innermost frames of an exception, without reading source files."""
+    frames = [
+        f'  File "{frame.f_code.co_filename}", line {line}, in {frame.f_code.co_name}'
+        for frame, line in walk_tb(problem.__traceback__)
+    ]
+    text = "\n".join(["Traceback (most recent call last):", *frames[-_FRAMES_MAX:], last_line])
+    return text.encode(errors="replace").decode()  # replaces surrogates
 
 
 def _has_passed_user_code(problem: BaseException) -> bool:
@@ -172,17 +191,17 @@ def _has_passed_user_code(problem: BaseException) -> bool:
     return any(frame.f_globals.get("__package__") != __package__ for frame, _ in frames)
 
 
-def _plain(text: str) -> str:
+def _sanitized(text: str) -> str:
     """Return an exact ``str`` of bounded length without surrogates, which protobuf would reject."""
     return str.encode(text, errors="replace").decode()[:MESSAGE_CHARACTERS_MAX]
 
 
-def _declared(problem: Rejected) -> str:
+def _encode_declared(problem: Rejected) -> str:
     """Return the JSON form of a declared error; "" for ``Rejected`` itself."""
     if type(problem) is Rejected:
         return ""
-    classes = [one for one in type(problem).__mro__ if issubclass(one, Rejected) and one is not Rejected]
-    names = [(one.__module__, one.__qualname__) for one in classes]
+    classes = [base for base in type(problem).__mro__ if issubclass(base, Rejected) and base is not Rejected]
+    names = [(base.__module__, base.__qualname__) for base in classes]
     data = to_json(_Exception(names, list(problem.args), vars(problem)))
     if len(data) > EXCEPTION_BYTES_MAX:
         raise ValueError(f"they have {len(data):,} bytes, more than {EXCEPTION_BYTES_MAX:,}")
@@ -202,18 +221,32 @@ def error_of(failure: rpc.CallFailure, module: str) -> Rejected | None:
     if not failure.exception:
         return None
     sent = msgspec.json.decode(failure.exception, type=_Exception)
-    for origin, name in sent.classes:
-        named = {one.__module__: one for one in _subclasses(Rejected) if one.__qualname__ == name}
-        own = [one for where, one in named.items() if not where.startswith("tercet.")]
-        if kind := named.get(origin) or named.get(module) or (own[0] if len(own) == 1 else None):
+    for sent_module, name in sent.classes:  # the most specific class first
+        kind = _find_error_class(name, modules=(sent_module, module))
+        if kind is not None:
             return _rebuilt(kind, sent)
     return None
 
 
+def _find_error_class(name: str, modules: tuple[str, ...]) -> type[Rejected] | None:
+    """Return the imported subclass of ``Rejected`` with a qualified name; None if there is no clear match.
+
+    Args:
+        modules: Where to look first. A class in another module matches if no other user class has the name.
+    """
+    by_module = {kind.__module__: kind for kind in _subclasses(Rejected) if kind.__qualname__ == name}
+    for module in modules:
+        if module in by_module:
+            return by_module[module]
+    user_classes = [kind for module, kind in by_module.items() if not module.startswith("tercet.")]
+    return user_classes[0] if len(user_classes) == 1 else None
+
+
 def _subclasses(kind: type[Rejected]) -> Iterator[type[Rejected]]:
-    for one in kind.__subclasses__():
-        yield one
-        yield from _subclasses(one)
+    """Yield the direct and indirect subclasses of a class."""
+    for subclass in kind.__subclasses__():
+        yield subclass
+        yield from _subclasses(subclass)
 
 
 def _rebuilt(kind: type[Rejected], sent: _Exception) -> Rejected:
@@ -226,6 +259,7 @@ def _rebuilt(kind: type[Rejected], sent: _Exception) -> Rejected:
     for name, value in sent.attributes.items():
         # A parameter may have another type than its attribute, even one that has no JSON form.
         with suppress(msgspec.ValidationError, TypeError):
-            value = _json_reader(hints.get(name, Any))(to_json(value))
+            decode = _json_reader(hints.get(name, Any))
+            value = decode(to_json(value))
         vars(error)[name] = value
     return error

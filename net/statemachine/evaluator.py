@@ -7,9 +7,9 @@ outcome. The job may run in another thread while the member goes on, so it touch
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Container, Generator, Mapping, Sequence
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -25,7 +25,7 @@ from .clock import TOLERANCE_SECONDS
 from .codec import encode
 from .compatibility import contents_of, why_unreadable
 from .definition import RESULT_BYTES_MAX, Definition, Function
-from .errors import NOT_HELD, RESPONSE_FULL, Failure, size_of, unexpected
+from .errors import NOT_HELD, RESPONSE_FULL, Failure, Outcomes, size_of, unexpected
 from .idempotency import IdempotencyKeys, KeyedCall
 from .layout import ATTEMPTS, EVENTS, NEWEST_EVENTS, TIME, PendingRows, Time, Timer, Write, stored_time
 from .lifecycle import Lifecycle
@@ -50,6 +50,7 @@ TIMERS_PER_ENTRY: Final = 256
 #: A timer that needs space in a full database, or a thread, is retried after this many seconds.
 _BLOCKED_SECONDS: Final = 1.0
 _ANSWER_POLL_SECONDS: Final = 0.05  # while a timer waits for the member that made its last attempt
+_KEY_EXPIRY_INTERVAL_SECONDS: Final = 1
 _TIMER_ACTIONS: Final = (Action.RETRY_TIMERS, Action.CANCEL_TIMERS)
 _NO_SPACE: Final = Failure(NO_SPACE.code, NO_SPACE.message)
 _RESPONSE_FULL: Final = Failure(Status.RESOURCE_EXHAUSTED, RESPONSE_FULL)
@@ -63,8 +64,8 @@ class Progress:
     def __init__(self, request: Request) -> None:
         self.request = request
         self.outcomes: list[list[bytes | Failure]] = []  # for each group that has been started
-        self.result_bytes = 0
-        self.is_complete = False
+        self.result_bytes = 0  # the total size of ``outcomes``
+        self.is_complete = False  # every call has an outcome
         self.is_full = False  # there is no memory for more results, so the remaining calls are not run
         self.has_lost_lock = False  # ``Options.held`` does not hold in the applied state
         self.waits: Decision | None = None  # why the last evaluation has not run its call, which is a retry
@@ -73,15 +74,15 @@ class Progress:
 class Batch(msgspec.Struct):
     """The input and the output of one evaluation."""
 
-    time: Time
+    time: Time  # the replicated time of the entry
     wall: float  # the agreed wall clock, in Unix seconds
     room: float  # bytes by which the database may grow
     requests: Sequence[Progress]  # authorized, and only for state machines that the evaluator ``serves``
-    activations: Sequence[Definition]
+    activations: Sequence[Definition]  # the classes to make active
     started: int = 0  # how many of the requests the evaluation has reached
-    size: int = 0
+    size: int = 0  # bytes of writes and results so far
     is_closed: bool = False  # the entry takes no further call
-    exceeds_quota: bool = False
+    exceeds_quota: bool = False  # a call has failed because the database is full
     problems: dict[str, str] = {}  # why an activation has failed, by state machine
     postponed: list[str] = []  # the state machines whose activations wait for their attempts
     log: CallLog = msgspec.field(default_factory=CallLog)
@@ -89,6 +90,19 @@ class Batch(msgspec.Struct):
     def close(self) -> None:
         """End the evaluation after the current call. Any thread may call this."""
         self.is_closed = True
+
+    def add_bytes(self, size: int) -> None:
+        """Count writes or results, and close the batch if the entry is full."""
+        self.size += size
+        if self.size >= ENTRY_BYTES:
+            self.is_closed = True
+
+
+class _OverdueTimers(NamedTuple):
+    """Bounds the timers of a state machine that an earlier leader may have run in entries that were lost."""
+
+    latest_due: float  # a value of ``Time.elapsed``
+    remaining: int  # how many more timers may be among them
 
 
 class Evaluator:
@@ -104,38 +118,49 @@ class Evaluator:
     """
 
     def __init__(
-        self, definitions: Mapping[str, Definition], applied: MachineRows, writes_max: int,
-        clock: Callable[[], float], member: int,
-    ) -> None:  # fmt: skip
+        self,
+        definitions: Mapping[str, Definition],
+        applied: MachineRows,
+        writes_max: int,
+        clock: Callable[[], float],
+        member: int,
+    ) -> None:
+        #: The active schema of each state machine.
         self.schemas = stored_schemas(applied.groups)
+        #: The replicated time of the latest entry.
         self.time = stored_time(applied.groups)
+        #: The term and the number of the latest entry, which the next entry names as its predecessor.
         self.last = applied.last
         self._writes_max = writes_max
         self._clock = clock
         self._rows = PendingRows(applied.groups)
         self._large_fields: set[tuple[str, bytes]] = set()  # for which the log has a warning
         self.lifecycle = Lifecycle(self._rows)
-        self._sessions: Sessions | None = None
-        self._fences: list[Fence] = []  # of the next entry
-        self._keys_expire_at = 0.0
+        self._sessions: Sessions | None = None  # the first evaluation builds this index
+        self._fences: list[Fence] = []  # the locks that must still be held when the next entry is applied
+        self._keys_expire_at = 0.0  # when to look for expired idempotency keys, as ``Time.elapsed``
         self.attempts = Attempts(self._rows, member)
         #: The state machines with a timer or a rewrite that is due once ``attempts.replicating`` is cleared.
         self.waiting_timers: set[str] = set()
-        #: By state machine: the latest due time and the number of timers that an earlier leader may have run.
-        self._overdue: dict[str, tuple[float, int]] = {}
-        self._have_timers_changed = False
-        self._blocked_until: dict[str, float] = {}  # the first timer of a state machine cannot run now
+        self._overdue: dict[str, _OverdueTimers] = {}  # by state machine
+        self._have_timers_changed = False  # ``next_timer`` must be computed again
+        #: By state machine: until when its first timer cannot run, as ``Time.elapsed``.
+        self._blocked_until: dict[str, float] = {}
+        #: By state machine: this member's class, if it has the active schema, and the rewriter of its values.
         self._served: dict[str, Definition] = {}
         self._rewriters: dict[str, Rewriter] = {}
-        for name, one in definitions.items():
-            if one.schema == self.schemas.get(name):
-                self._start_serving(one)
+        for name, definition in definitions.items():
+            if definition.schema == self.schemas.get(name):
+                self._start_serving(definition)
         #: When a timer or a rewrite is due, as ``Time.elapsed``; None: there is none. 0: not known yet.
         self.next_timer: float | None = 0.0 if self._served else None
 
     def _start_serving(self, definition: Definition) -> None:
-        bound = self._served[definition.name] = definition.bind(self.schemas[definition.name])
-        self._rewriters[definition.name] = Rewriter(bound, self._rows, self.schemas)
+        """Accept calls and rewrite old values for a class whose schema is the active one."""
+        name = definition.name
+        bound = definition.bind(self.schemas[name])
+        self._served[name] = bound
+        self._rewriters[name] = Rewriter(bound, self._rows, self.schemas)
 
     def serves(self, machine: str) -> bool:
         """Return whether this member has the class of a state machine, with the active schema."""
@@ -144,19 +169,27 @@ class Evaluator:
     def evaluate(self, batch: Batch) -> Job:
         """Evaluate the activations, the due timers and the requests, until the entry is full or closed."""
         self.time = batch.time
-        self._sessions = sessions = self._sessions or Sessions(self._rows)
-        sessions.expire(batch.time.elapsed)
-        if batch.time.elapsed >= self._keys_expire_at:
-            self._expire_keys(batch.time.elapsed)
+        now = batch.time.elapsed
+        if self._sessions is None:
+            self._sessions = Sessions(self._rows)
+        sessions = self._sessions
+        sessions.expire(now)
+        if now >= self._keys_expire_at:
+            self._expire_keys(now)
+
         for definition in batch.activations:
             yield from self._activate(batch, definition)
-        if self.waiting_timers or (self.next_timer is not None and self.next_timer <= batch.time.elapsed):
-            self.waiting_timers, self._have_timers_changed = set(), True
+
+        is_timer_due = self.next_timer is not None and self.next_timer <= now
+        if is_timer_due or self.waiting_timers:
+            self.waiting_timers = set()
+            self._have_timers_changed = True
             for name in sorted(self._served):
                 yield from self._fire_timers(batch, name)
                 yield from self._rewrite(batch, name)
         if self.lifecycle.has_work:
             self.lifecycle.advance()
+
         for progress in batch.requests:
             batch.started += 1
             yield from self._serve(batch, progress, sessions)
@@ -166,20 +199,27 @@ class Evaluator:
             self._find_next_timer()
 
     def _find_next_timer(self) -> None:
-        self.next_timer, self._have_timers_changed = None, False
+        """Set ``next_timer`` to when the earliest timer or batch of a rewrite can run."""
+        due_times = []
         for name in self._served:
-            due = TimerQueue(self._rows, name).next_due()
-            if due is not None and name not in self.waiting_timers:
-                due = max(due, self._blocked_until.get(name, 0.0))
-                self.next_timer = due if self.next_timer is None else min(due, self.next_timer)
-            if (due := self._rewriters[name].next_due()) is not None and name not in self.waiting_timers:
-                self.next_timer = due if self.next_timer is None else min(due, self.next_timer)
+            timer_due = TimerQueue(self._rows, name).next_due()
+            rewrite_due = self._rewriters[name].next_due()
+            if name in self.waiting_timers:
+                continue  # it waits for an entry, not for a time
+            if timer_due is not None:
+                due_times.append(max(timer_due, self._blocked_until.get(name, 0.0)))
+            if rewrite_due is not None:
+                due_times.append(rewrite_due)
+        self.next_timer = min(due_times, default=None)
+        self._have_timers_changed = False
 
     def take_entry(self, term: int, number: int, auth_revision: int) -> Writes:
         """Return the writes since the last entry. ``number`` must exceed all that this term has used."""
         self._rows.write(TIME, b"", encode(self.time))
-        previous, self.last = self.last, (term, number)
-        fences, self._fences = self._fences, []
+        previous = self.last
+        self.last = (term, number)
+        fences = self._fences
+        self._fences = []
         return Writes(self.last, previous, auth_revision, self._rows.take_writes(), fences)
 
     @property
@@ -188,9 +228,13 @@ class Evaluator:
         return self._rows.has_writes
 
     def _expire_keys(self, now: float) -> None:
-        """Take one step. While expired keys remain, every entry takes another."""
-        has_more = any(IdempotencyKeys(self._rows, name).expire(now) for name in sorted(self._served))
-        self._keys_expire_at = now if has_more else now + 1
+        """Delete a bounded number of expired idempotency keys, and schedule the next deletion."""
+        for name in sorted(self._served):
+            has_more = IdempotencyKeys(self._rows, name).expire(now)
+            if has_more:
+                self._keys_expire_at = now  # the next entry continues
+                return
+        self._keys_expire_at = now + _KEY_EXPIRY_INTERVAL_SECONDS
 
     def _scope(self, machine: str) -> Scope:
         return Scope(self._served[machine], self._rows, self.time, self._writes_max)
@@ -214,55 +258,75 @@ class Evaluator:
         return outcome
 
     def _activate(self, batch: Batch, definition: Definition) -> Job:
-        stored = self.schemas.get(definition.name)
+        """Make a class the active one, or note in ``batch`` why that has failed or must wait."""
+        name = definition.name
+        stored = self.schemas.get(name)
+        suspected = None
         if stored is not None:
             # The vote was on the applied rows. A command may have set a timer or emitted an event since.
-            contents = contents_of(self._rows, definition.name, stored)
+            contents = contents_of(self._rows, name, stored)
             candidate = definition.candidate(self._writes_max)
-            if reason := why_unreadable(candidate, definition.name, stored, contents):
-                batch.problems[definition.name] = reason
+            reason = why_unreadable(candidate, name, stored, contents)
+            if reason:
+                batch.problems[name] = reason
                 return
+            if definition.has_upgrade:
+                suspected = _upgrade_suspect(definition)
+
         call = Activation(Scope(definition, self._rows, self.time, self._writes_max), stored=stored)
-        upgrade = _upgrade_suspect(definition) if stored is not None and definition.has_upgrade else None
-        outcome = yield from self._attempt(call, upgrade)
+        outcome = yield from self._attempt(call, suspected)
         if outcome is Decision.GIVE_UP:
-            batch.problems[definition.name] = f"{call.name} {GIVEN_UP}: change it, or raise the version"
+            batch.problems[name] = f"{call.name} {GIVEN_UP}: change it, or raise the version"
             return
         if isinstance(outcome, Decision):
-            batch.postponed.append(definition.name)
+            batch.postponed.append(name)
             return
+
         # Exempt from the quota: in a full database, only the new class can run the commands that free space.
-        if failure := self._commit(batch, call, outcome, freed=inf):
-            batch.problems[definition.name] = failure.message
-        else:
-            self.schemas[definition.name] = call.scope.definition.active
-            self._start_serving(definition)
-            if stored is None:
-                self.lifecycle.record_initial_state(definition.name)
-            self.next_timer = 0.0
+        failure = self._commit(batch, call, outcome, freed=inf)
+        if failure is not None:
+            batch.problems[name] = failure.message
+            return
+        self.schemas[name] = call.scope.definition.active
+        self._start_serving(definition)
+        if stored is None:
+            self.lifecycle.record_initial_state(name)
+        self.next_timer = 0.0  # the new class may have timers or values to rewrite
 
     def _rewrite(self, batch: Batch, machine: str) -> Job:
-        """Convert one batch of old values, if it is due."""
-        rewriter, now = self._rewriters[machine], self.time.elapsed
-        if (due := rewriter.next_due()) is None or due > now or batch.is_closed:
+        """Convert the next old values of a state machine, if its rewrite is due."""
+        rewriter = self._rewriters[machine]
+        now = self.time.elapsed
+        due = rewriter.next_due()
+        if due is None or due > now or batch.is_closed:
             return
+
         call, suspected = rewriter.next_batch(self._scope(machine), self.attempts)
         began = self._clock()
         outcome = yield from self._attempt(call, suspected)
-        if isinstance(outcome, Decision):
-            if outcome is Decision.GIVE_UP:
-                batch.log.log(call.name, rewriter.give_up(call))
-            elif outcome is Decision.AWAIT_MEMBER:
-                rewriter.paused_until = now + _ANSWER_POLL_SECONDS
-            else:
-                self.waiting_timers.add(machine)
+        if outcome is Decision.GIVE_UP:
+            error = rewriter.give_up(call)
+            batch.log.log(call.name, error)
             return
-        has_failed = outcome.has_run if isinstance(outcome, Interrupted) else outcome.failure is not None
-        if has_failed and call.values == 1 and (failure := batch.log.failure_in(call, outcome)):
+        if outcome is Decision.AWAIT_MEMBER:
+            rewriter.paused_until = now + _ANSWER_POLL_SECONDS
+            return
+        if isinstance(outcome, Decision):
+            self.waiting_timers.add(machine)
+            return
+
+        if call.values == 1 and _has_run_and_failed(outcome):
+            # This very value makes its conversion fail or hang. Record that, and move past it.
+            failure = batch.log.failure_in(call, outcome)
+            assert failure is not None
             outcome = call.skip(failure.message)
-        if self._commit(batch, call, outcome) is not None or not isinstance(outcome, Outcome):
+        failure = self._commit(batch, call, outcome)
+        if failure is not None:
             rewriter.slow_down(now + _BLOCKED_SECONDS)
-        elif error := rewriter.record(call, outcome, self._clock() - began):
+            return
+        assert isinstance(outcome, Outcome)
+        error = rewriter.record(call, outcome, seconds=self._clock() - began)
+        if error:
             batch.log.log(call.name, error)
 
     def _fire_timers(self, batch: Batch, machine: str) -> Job:
@@ -283,8 +347,8 @@ class Evaluator:
             if not is_handled:
                 return
             if suspected is not None:
-                until, left = self._overdue[machine]
-                self._overdue[machine] = until, left - 1
+                overdue = self._overdue[machine]
+                self._overdue[machine] = _OverdueTimers(overdue.latest_due, overdue.remaining - 1)
             if batch.is_closed:
                 return
 
@@ -319,8 +383,11 @@ class Evaluator:
         timers = TimerQueue(self._rows, machine)
         freed = timers.remove(timer)
         failure = self._commit(batch, call, outcome, freed)
-        batch.log.count(machine, function.name, 1, failure is not None, self._clock() - began)
-        if failure is _NO_SPACE or (isinstance(outcome, Interrupted) and not outcome.has_run):
+        errors = 0 if failure is None else 1
+        batch.log.count(machine, function.name, calls=1, errors=errors, seconds=self._clock() - began)
+        had_no_thread = isinstance(outcome, Interrupted) and not outcome.has_run
+        if failure is _NO_SPACE or had_no_thread:
+            # The command is not at fault, so the timer is put back without counting a failure.
             timers.put(timer)
             self._blocked_until[machine] = self.time.elapsed + _BLOCKED_SECONDS
             return False
@@ -329,59 +396,74 @@ class Evaluator:
         return True
 
     def _suspect_timers(self, machine: str) -> None:
-        """Count the attempts of the next timers, which an earlier leader may have run in lost entries."""
-        self._overdue[machine] = self.time.elapsed + TOLERANCE_SECONDS, ENTRIES_IN_FLIGHT * TIMERS_PER_ENTRY
+        """Treat the timers that are due about now as suspects: an earlier leader may have stopped in one."""
+        self._overdue[machine] = _OverdueTimers(
+            latest_due=self.time.elapsed + TOLERANCE_SECONDS,
+            remaining=ENTRIES_IN_FLIGHT * TIMERS_PER_ENTRY,
+        )
 
     def _as_suspect(self, machine: str, timer: Timer) -> Suspect | None:
-        """Return None if no earlier leader can have run this timer."""
-        until, left = self._overdue[machine]
-        is_overdue = left > 0 and timer.due <= until
-        if not (is_overdue or self._rows[machine + ATTEMPTS]):
-            return None
-        one = suspect(machine, "timer", timer.name, timer.method, timer.arguments)
-        return one if is_overdue or self.attempts.has(one) else None
+        """Return the suspect for a due timer; None if no earlier leader can have run it."""
+        overdue = self._overdue[machine]
+        is_overdue = overdue.remaining > 0 and timer.due <= overdue.latest_due
+        if not is_overdue and not self._rows[machine + ATTEMPTS]:
+            return None  # the usual case needs no hash
+        suspected = suspect(machine, "timer", timer.name, timer.method, timer.arguments)
+        if is_overdue or self.attempts.has(suspected):
+            return suspected
+        return None
 
     def _handle_failed_timer(
         self, batch: Batch, machine: str, timer: Timer, failure: Failure, *, is_given_up: bool = False
     ) -> None:
+        """Log the failure of a timer. Unless it raised ``Rejected``, store it for a retry or as suspended."""
         if failure.is_declared:
-            result = "has ended"
+            consequence = "has ended"
         else:
-            timers, now = TimerQueue(self._rows, machine), self.time.elapsed
+            now = self.time.elapsed
+            timers = TimerQueue(self._rows, machine)
             failed = timers.put_failed(timer, now, failure.message, suspend=is_given_up)
-            result = "is suspended" if failed.is_suspended else f"is retried in {failed.due - now:.1f} s"
-            batch.size += len(timer.name) + len(timer.arguments)
-            batch.is_closed |= batch.size >= ENTRY_BYTES
-        text = f"the timer {timer.name!r} failed and {result}: {failure.message}"
+            consequence = "is suspended" if failed.is_suspended else f"is retried in {failed.due - now:.1f} s"
+            batch.add_bytes(len(timer.name) + len(timer.arguments))
+        text = f"the timer {timer.name!r} failed and {consequence}: {failure.message}"
         batch.log.log(f"{machine}.{timer.method}", text)
 
-    def _change_timers(self, batch: Batch, progress: Progress) -> bool:
-        """Retry or cancel timers for an operator, until the entry is full. Return whether all are done."""
-        calls, outcomes = progress.request.groups[0], progress.outcomes
-        if not outcomes:
-            outcomes.append([])
-        timers, self._have_timers_changed = TimerQueue(self._rows, calls.machine), True
-        for name in calls.arguments[len(outcomes[0]) :]:
-            found: bytes | Failure = b"null"
-            if (timer := timers.get(name)) is None:
-                found = Failure(Status.NOT_FOUND, f"{calls.machine} has no timer {name[:100]!r}")
-            elif progress.request.action == Action.CANCEL_TIMERS:
-                timers.remove(timer)
-            elif timer.failures:
-                timers.retry(timer, self.time.elapsed)
-                batch.size += len(timer.name) + len(timer.arguments)
-            else:
-                text = f"the timer {name[:100]!r} has not failed, and must not fire early"
-                found = Failure(Status.FAILED_PRECONDITION, text)
-            outcomes[0].append(found)
+    def _change_timers(self, batch: Batch, progress: Progress) -> None:
+        """Retry or cancel timers for an operator until the entry is full, and update ``progress``."""
+        calls = progress.request.groups[0]
+        names = calls.arguments
+        if not progress.outcomes:
+            progress.outcomes.append([])
+        outcomes = progress.outcomes[0]
+        self._have_timers_changed = True
+        for name in names[len(outcomes) :]:
+            outcome = self._change_timer(batch, progress.request.action, calls.machine, name)
+            outcomes.append(outcome)
             if batch.size >= ENTRY_BYTES:
                 batch.is_closed = True
                 break
-        return len(outcomes[0]) == len(calls.arguments)
+        progress.is_complete = len(outcomes) == len(names)
+
+    def _change_timer(self, batch: Batch, action: Action, machine: str, name: str) -> bytes | Failure:
+        """Cancel one timer, or retry it if it has failed. Return the outcome for the operator."""
+        timers = TimerQueue(self._rows, machine)
+        timer = timers.get(name)
+        if timer is None:
+            return Failure(Status.NOT_FOUND, f"{machine} has no timer {name[:100]!r}")
+        if action == Action.CANCEL_TIMERS:
+            timers.remove(timer)
+        elif timer.failures:
+            timers.retry(timer, self.time.elapsed)
+            batch.size += len(timer.name) + len(timer.arguments)
+        else:
+            text = f"the timer {name[:100]!r} has not failed, and must not fire early"
+            return Failure(Status.FAILED_PRECONDITION, text)
+        return b"null"
 
     def _serve(self, batch: Batch, progress: Progress, sessions: Sessions) -> Job:
-        """Continue a request with at least one call."""
-        request, outcomes = progress.request, progress.outcomes
+        """Start or continue a request. It stays incomplete if the entry fills up or a call must wait."""
+        request = progress.request
+        outcomes = progress.outcomes
         if request.action == Action.OPEN_SESSION:
             sessions.open(request.user.name, request.groups[0].session, self.time.elapsed)
         elif request.action == Action.MANAGE:
@@ -389,86 +471,104 @@ class Evaluator:
         elif request.options is not None and request.options.subscription is not None:
             outcomes.append([self._change_subscription(batch, progress, request.options)])
         elif request.action == Action.RESET_TIME:
-            self.time = Time(self.time.elapsed, max(0.0, self.time.elapsed - batch.wall))
+            ahead_of_wall_clock = max(0.0, self.time.elapsed - batch.wall)
+            self.time = Time(self.time.elapsed, shift=ahead_of_wall_clock)
         elif request.action in _TIMER_ACTIONS:
-            if not self._change_timers(batch, progress):
-                return
+            self._change_timers(batch, progress)
+            return
         else:
-            for number in range(max(0, len(outcomes) - 1), len(request.groups)):
-                calls = request.groups[number]
-                if number == len(outcomes):
+            # An earlier entry may have ended inside the last group that has outcomes, so resume there.
+            first_group = max(0, len(outcomes) - 1)
+            for index in range(first_group, len(request.groups)):
+                calls = request.groups[index]
+                if index == len(outcomes):
                     outcomes.append([])
-                if len(outcomes[number]) < len(calls.arguments):
-                    yield from self._run_calls(batch, progress, calls, sessions)
-                    if progress.waits:
-                        return
-                    if batch.is_closed and (
-                        len(outcomes[number]) < len(calls.arguments) or request.groups[number + 1 :]
-                    ):
+                if len(outcomes[index]) == len(calls.arguments):
+                    continue
+                yield from self._run_calls(batch, progress, calls, sessions)
+                if progress.waits:
+                    return
+                if batch.is_closed:
+                    has_more_calls = len(outcomes[index]) < len(calls.arguments)
+                    has_more_groups = index + 1 < len(request.groups)
+                    if has_more_calls or has_more_groups:
                         return
         progress.is_complete = True
 
     def _manage(self, batch: Batch, request: Request) -> bytes | Failure:
-        # The later requests were admitted while their state machine, which may now be gone, was served.
+        """Start or continue an import, a renaming or a deletion. Return the encoded ``ManageResponse``."""
+        # End the entry: the later requests were admitted for a state machine that may now be gone.
         batch.close()
         message = ManageRequest.FromString(request.message)
         try:
             response = self.lifecycle.serve(message, request.user.name, batch.room, self.time.shift)
         except RpcRejected as error:
-            batch.exceeds_quota |= error is NO_SPACE
+            if error is NO_SPACE:
+                batch.exceeds_quota = True
             return Failure(error.code, error.message)
         return response.SerializeToString()
 
     def _run_calls(self, batch: Batch, progress: Progress, calls: Calls, sessions: Sessions) -> Job:
-        user, outcomes, scope = progress.request.user.name, progress.outcomes[-1], self._scope(calls.machine)
-        known = sessions.known(user, calls) if calls.session else {}
+        """Run the remaining calls of one group until the entry is full, and store their outcomes."""
+        request = progress.request
+        outcomes = progress.outcomes[-1]
+        scope = self._scope(calls.machine)
         function = scope.definition.methods.get(calls.method)
+        # The calls that are not run, by position: a failure, or the key of the row with the stored outcome.
+        skipped = sessions.known(request.user.name, calls) if calls.session else {}
         progress.waits = None
-        first, errors, began = len(outcomes), 0, self._clock()
+        first = len(outcomes)
+        errors = 0
+        began = self._clock()
+
         for position in range(first, len(calls.arguments)):
-            found: bytes | Failure
+            result: bytes | Failure
             if progress.is_full or progress.result_bytes > RESULT_BYTES_MAX:
                 # The session does not store this failure, so the call can be sent again unchanged.
-                found = known[position] = _RESPONSE_FULL
-            elif position in known:
-                found, decoded = known[position], 0
-                if isinstance(found, bytes):
-                    found, decoded = sessions.outcome(found, calls.sequences[position])
-                self._count(batch, max(decoded, size_of(found)))
-            elif progress.request.options is not None or progress.request.is_retry:  # it has only one call
-                single = yield from self._run_single(batch, progress, scope, function)
-                if single is None:
+                result = _RESPONSE_FULL
+                skipped[position] = result
+            elif position in skipped:
+                result = _stored_outcome(batch, sessions, calls, position, skipped[position])
+            elif request.options is not None or request.is_retry:  # such a request has only one call
+                single_result = yield from self._run_single(batch, progress, scope, function)
+                if single_result is None:
                     return
-                found = single
-                errors += type(found) is Failure
+                result = single_result
+                if type(result) is Failure:
+                    errors += 1
             elif function is None:
-                found = unknown_method(scope.definition, calls.method)
+                result = unknown_method(scope.definition, calls.method)
             else:
                 call = Transaction(scope, function, calls.arguments[position])
                 outcome = yield call
-                found = self._commit(batch, call, outcome) or outcome.result  # type: ignore[union-attr]
-                errors += type(found) is Failure
-            outcomes.append(found)
-            progress.result_bytes += len(found) if type(found) is bytes else size_of(found)
+                failure = self._commit(batch, call, outcome)
+                if failure is None:
+                    result = outcome.result  # type: ignore[union-attr]
+                else:
+                    result = failure
+                    errors += 1
+            outcomes.append(result)
+            progress.result_bytes += len(result) if type(result) is bytes else size_of(result)
             if batch.is_closed:
                 break
-        sequences, fresh = calls.sequences[first : len(outcomes)], outcomes[first:]
-        if known:
-            positions = [one for one in range(first, len(outcomes)) if one not in known]
-            sequences, fresh = (
-                [calls.sequences[one] for one in positions] if calls.session else [],
-                [outcomes[one] for one in positions],
-            )
-        if fresh and calls.session:
-            sessions.record(user, calls, sequences, fresh, self.time.elapsed)
-        if fresh and function is not None:
-            batch.log.count(calls.machine, function.name, len(fresh), errors, self._clock() - began)
+
+        # The session and the metrics record only the calls that have run.
+        if skipped:
+            sequences, new_outcomes = _without_skipped(calls, outcomes, first, skipped)
+        else:
+            sequences = calls.sequences[first : len(outcomes)]
+            new_outcomes = outcomes[first:]
+        if new_outcomes and calls.session:
+            sessions.record(request.user.name, calls, sequences, new_outcomes, self.time.elapsed)
+        if new_outcomes and function is not None:
+            batch.log.count(calls.machine, function.name, len(new_outcomes), errors, self._clock() - began)
 
     def _run_single(
         self, batch: Batch, progress: Progress, scope: Scope, function: Function | None
     ) -> Generator[Transaction, Outcome | Interrupted, bytes | Failure | None]:
         """Run a call that has options or is a retry, and return its outcome; None if it must wait."""
-        request, calls = progress.request, progress.request.groups[0]
+        request = progress.request
+        calls = request.groups[0]
         options = request.options or Options()
         keys = IdempotencyKeys(self._rows, calls.machine)
         keyed = None
@@ -478,7 +578,7 @@ class Evaluator:
             # was still held.
             stored = keys.find(keyed)
             if stored is not None:
-                self._count(batch, size_of(stored))
+                batch.add_bytes(size_of(stored))
                 return stored
 
         if function is None:
@@ -493,7 +593,8 @@ class Evaluator:
             return NOT_HELD
 
         call = Transaction(scope, function, calls.arguments[0])
-        outcome = yield from self._attempt(call, _call_suspect(request) if request.is_retry else None)
+        suspected = _call_suspect(request) if request.is_retry else None
+        outcome = yield from self._attempt(call, suspected)
         if outcome is Decision.GIVE_UP:
             batch.log.log(call.name, GIVEN_UP)
             return unexpected(f"{call.name} {GIVEN_UP}")
@@ -503,40 +604,48 @@ class Evaluator:
         if request.is_retry and isinstance(outcome, Outcome) and outcome.timers:
             # The earlier leader may have stopped in a timer that this call set, and lost both entries.
             self._suspect_timers(calls.machine)
-        result = self._commit(batch, call, outcome) or outcome.result  # type: ignore[union-attr]
+        failure = self._commit(batch, call, outcome)
+        result = outcome.result if failure is None else failure  # type: ignore[union-attr]
         if keyed is not None:
-            self._count(batch, keys.record(keyed, result, self.time.elapsed))
+            written_bytes = keys.record(keyed, result, self.time.elapsed)
+            batch.add_bytes(written_bytes)
         return result
 
     def _change_subscription(self, batch: Batch, progress: Progress, options: Options) -> bytes | Failure:
+        """Open, acknowledge or remove a named subscription, and return its position as JSON."""
         assert options.subscription is not None
         if not self._require_lock(batch, progress, options):
             return NOT_HELD
         machine = progress.request.groups[0].machine
-        found = change_subscription(self._rows, machine, options.subscription, options.held)
-        return found if isinstance(found, Failure) else b"%d" % found
+        result = change_subscription(self._rows, machine, options.subscription, options.held)
+        if isinstance(result, Failure):
+            return result
+        return b"%d" % result
 
     def _require_lock(self, batch: Batch, progress: Progress, options: Options) -> bool:
         """Make the entry depend on the lock of a request, if it has one. Return False if that was lost."""
-        if options.held is not None and not progress.has_lost_lock:
+        if progress.has_lost_lock:
+            return False
+        if options.held is not None:
             self._fences.append(options.held)
-            self._count(batch, len(options.held.key))
-        return not progress.has_lost_lock
-
-    def _count(self, batch: Batch, size: int) -> None:
-        batch.size += size
-        if batch.size >= ENTRY_BYTES:
-            batch.is_closed = True
+            batch.add_bytes(len(options.held.key))
+        return True
 
     def _commit(
         self, batch: Batch, call: Transaction, outcome: Outcome | Interrupted, freed: float = 0
     ) -> Failure | None:
-        """Make the writes of a call pending, or return its failure. ``freed``: bytes that it has deleted."""
+        """Add the writes of a successful call to the next entry and return None, or return its failure.
+
+        Args:
+            freed: Bytes that were deleted for this call besides its writes, such as the row of its timer.
+        """
         if type(outcome) is not Outcome or outcome.failure is not None:
             failure = batch.log.failure_in(call, outcome)
-            batch.size += len(failure.message) + len(failure.exception) if failure else 0
+            assert failure is not None
+            batch.size += len(failure.message) + len(failure.exception)
         elif outcome.size > batch.room and self._needs_space(outcome.writes, batch.room, freed):
-            batch.exceeds_quota, failure = True, _NO_SPACE
+            batch.exceeds_quota = True
+            failure = _NO_SPACE
         else:
             if outcome.timers:
                 TimerQueue(self._rows, call.scope.definition.name).reorder(outcome.timers)
@@ -553,39 +662,84 @@ class Evaluator:
         return failure
 
     def _warn_of_large_fields(self, batch: Batch, definition: Definition, writes: Sequence[Write]) -> None:
+        """Log a warning for each large ordinary field among the writes, once per field."""
         for group, key, value in writes:
-            is_large = group == definition.name and len(value or b"") > LARGE_FIELD_BYTES
-            if is_large and key and (group, key) not in self._large_fields:
+            if group != definition.name or not key or value is None:
+                continue  # this does not write an ordinary field
+            if len(value) > LARGE_FIELD_BYTES and (group, key) not in self._large_fields:
                 self._large_fields.add((group, key))
-                batch.log.large_fields.append((f"{group}.{key.decode()}", len(value or b"")))
+                batch.log.large_fields.append((f"{group}.{key.decode()}", len(value)))
 
     def _needs_space(self, writes: Sequence[Write], room: float, freed: float) -> bool:
-        """Return whether the writes need more than ``room`` bytes. A call that frees some may emit events."""
-        state, events = -freed, 0
-        cleared = {name for name, key, _ in writes if key is None}
-        for name in cleared:
-            state -= self._rows[name].size
-        for (name, key), value in {
-            (name, key): value for name, key, value in writes if key is not None
-        }.items():
-            old = None if name in cleared else self._rows[name].get(key)
-            growth = (0 if value is None else len(key) + len(value)) - (
-                0 if old is None else len(key) + len(old)
-            )
-            events, state = (
-                (events + growth, state)
-                if name.endswith((EVENTS, NEWEST_EVENTS))
-                else (events, state + growth)
-            )
-        return state >= 0 and state + events > max(room, 0)
+        """Return whether the writes would grow the database by more than ``room`` bytes.
+
+        A call that shrinks the state is always allowed, even if its events take more space than it frees.
+        """
+        state_growth = -freed
+        event_growth = 0
+        cleared_groups = {group for group, key, _ in writes if key is None}
+        for group in cleared_groups:
+            state_growth -= self._rows[group].size
+
+        last_values = {(group, key): value for group, key, value in writes if key is not None}
+        for (group, key), value in last_values.items():
+            old_value = None if group in cleared_groups else self._rows[group].get(key)
+            growth = _row_bytes(key, value) - _row_bytes(key, old_value)
+            if group.endswith((EVENTS, NEWEST_EVENTS)):
+                event_growth += growth
+            else:
+                state_growth += growth
+
+        if state_growth < 0:
+            return False
+        return state_growth + event_growth > max(room, 0)
+
+
+def _row_bytes(key: bytes, value: bytes | None) -> int:
+    """Return the size of a row; 0 if it does not exist."""
+    return 0 if value is None else len(key) + len(value)
+
+
+def _has_run_and_failed(outcome: Outcome | Interrupted) -> bool:
+    """Return whether user code has started and then raised an exception or was interrupted."""
+    if isinstance(outcome, Interrupted):
+        return outcome.has_run
+    return outcome.failure is not None
+
+
+def _stored_outcome(
+    batch: Batch, sessions: Sessions, calls: Calls, position: int, known: bytes | Failure
+) -> bytes | Failure:
+    """Return the outcome of a call that its session does not allow to run, and count its size in ``batch``.
+
+    Args:
+        known: From ``Sessions.known``: a failure, or the key of the row that holds the outcome.
+    """
+    if isinstance(known, Failure):
+        batch.add_bytes(size_of(known))
+        return known
+    outcome, decoded_bytes = sessions.outcome(known, calls.sequences[position])
+    batch.add_bytes(max(decoded_bytes, size_of(outcome)))
+    return outcome
+
+
+def _without_skipped(
+    calls: Calls, outcomes: Outcomes, first: int, skipped: Container[int]
+) -> tuple[list[int], Outcomes]:
+    """Return the sequence numbers and the outcomes of the calls from position ``first`` on that have run."""
+    positions = [position for position in range(first, len(outcomes)) if position not in skipped]
+    sequences = [calls.sequences[position] for position in positions] if calls.session else []
+    return sequences, [outcomes[position] for position in positions]
 
 
 def _call_suspect(request: Request) -> Suspect:
     """Identify a retried call by its arguments, and note which request has sent them."""
     calls = request.groups[0]
-    key = request.options.idempotency_key if request.options else ""
+    request_id: object = (calls.session, calls.sequences)
+    if request.options is not None and request.options.idempotency_key:
+        request_id = request.options.idempotency_key
     identity = ("call", request.user.name, calls.method, calls.arguments[0])
-    return suspect(calls.machine, *identity, request=key or (calls.session, calls.sequences))
+    return suspect(calls.machine, *identity, request=request_id)
 
 
 def _upgrade_suspect(definition: Definition) -> Suspect:

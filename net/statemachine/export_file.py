@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from hashlib import sha256
 from typing import Any, BinaryIO, Final, Literal, TypeVar
 
@@ -42,22 +43,32 @@ class DamagedExport(Rejected):
 
 
 class _Value(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fields=True, gc=False):
-    value: msgspec.Raw
-    raw: bytes | UnsetType = UNSET
+    """The value of a row as an export shows it."""
+
+    value: msgspec.Raw  # JSON
+    raw: bytes | UnsetType = UNSET  # the stored msgpack, if ``value`` does not determine it
     stamp: int = 0  # see ``conversion``
 
     def stored(self) -> bytes:
-        data = msgpack.encode(json.decode(self.value)) if self.raw is UNSET else self.raw
+        """Return the bytes of the row."""
+        if self.raw is UNSET:
+            data = msgpack.encode(json.decode(self.value))
+        else:
+            data = self.raw
         return stamp_prefix(self.stamp) + data
 
 
 class _Row(_Value):
-    group: str
+    """The line for one row."""
+
+    group: str  # without the name of the state machine: "", ".FIELD" for a table, or one like "/events"
     key: Any
-    raw_key: bytes | UnsetType = UNSET
+    raw_key: bytes | UnsetType = UNSET  # the stored key, if ``key`` does not determine it
 
 
 class _Header(msgspec.Struct):
+    """The first line."""
+
     format: Literal["tercet-machine"]
     format_version: Literal[1]
     machine: str
@@ -66,37 +77,45 @@ class _Header(msgspec.Struct):
     schema: _Value
 
 
-def _shown(stored: bytes) -> dict[str, Any]:
-    """Return the fields of a ``_Value`` that stands for exactly ``stored``."""
+def _value_fields(stored: bytes) -> dict[str, Any]:
+    """Return the fields of the ``_Value`` for a row, with ``raw`` only if JSON cannot reproduce its bytes."""
     stamp, data = split_stamp(stored)
-    if stamp_prefix(stamp) + data != stored:  # a row that is no value can start like a stamp
-        stamp, data = 0, stored
-    try:
+    if stamp_prefix(stamp) + data != stored:  # a row that is not a field's value can start like a stamp
+        stamp = 0
+        data = stored
+    with suppress(*_UNENCODABLE):
         text = json.encode(msgpack.decode(data))
-        if msgpack.encode(json.decode(text)) == data:
+        is_lossless = msgpack.encode(json.decode(text)) == data
+        if is_lossless:
             return {"value": msgspec.Raw(text), "stamp": stamp}
-    except _UNENCODABLE:
-        pass
     return {"value": msgspec.Raw(complete_json(data)), "raw": data, "stamp": stamp}
 
 
 def _row_line(row: rpc.MachineRow) -> bytes:
-    group, stored = row.group, row.key
-    if group.startswith("."):
-        key = decode_key(stored)
+    """Return the JSON for one row, without a line break."""
+    group = row.group
+    stored_key = row.key
+    if group.startswith("."):  # a table
+        key = decode_key(stored_key)
+    elif group == EVENTS:
+        key = int.from_bytes(stored_key)
     else:
-        key = int.from_bytes(stored) if group == EVENTS else stored.decode(errors="replace")
-    raw_key = UNSET if _stored_key(group, key) == stored else stored
-    return json.encode(_Row(group, key, raw_key, **_shown(row.value)))
+        key = stored_key.decode(errors="replace")
+    is_lossless = _stored_key(group, key) == stored_key
+    raw_key = UNSET if is_lossless else stored_key
+    return json.encode(_Row(group, key, raw_key, **_value_fields(row.value)))
 
 
 def _stored_key(group: str, key: Any) -> bytes | None:
     """Return the key of the row that a line without ``raw_key`` stands for; None if it needs that field."""
-    if group.startswith("."):
+    if group.startswith("."):  # a table
         codec = _TABLE_KEYS.get(type(key))
-        return codec.find(key) or None if codec else None
+        if codec is None:
+            return None
+        return codec.find(key) or None  # ``find`` returns b"" for an invalid key
     if group == EVENTS:
-        return event_key(key) if type(key) is int and 0 <= key < 1 << 64 else None
+        is_event_number = type(key) is int and 0 <= key < 2**64
+        return event_key(key) if is_event_number else None
     return key.encode() if type(key) is str else None
 
 
@@ -105,19 +124,26 @@ class ExportWriter:
 
     def __init__(self, machine: str) -> None:
         self._machine = machine
-        self._digest = sha256()
-        self.rows = 0
-        self.row_count: int | None = None  # that the first response has announced
+        self._digest = sha256()  # of all lines so far
+        self.rows = 0  # the number of rows so far
+        self.row_count: int | None = None  # the total that the first response announces; None before it
 
     def add(self, response: rpc.ExportResponse) -> bytes:
         """Return the lines for the next response."""
         lines = [_row_line(row) for row in response.rows]
         self.rows += len(lines)
-        if self.row_count is None:
-            self.row_count, schema = response.row_count, _Value(**_shown(response.schema))
-            header = _Header("tercet-machine", 1, self._machine, self.row_count, response.time_shift, schema)
+        if self.row_count is None:  # the first response also yields the header
+            self.row_count = response.row_count
+            header = _Header(
+                format="tercet-machine",
+                format_version=1,
+                machine=self._machine,
+                rows=self.row_count,
+                time_shift=response.time_shift,
+                schema=_Value(**_value_fields(response.schema)),
+            )
             lines.insert(0, json.encode(header))
-        data = b"\n".join([*lines, b""])
+        data = b"".join(line + b"\n" for line in lines)
         self._digest.update(data)
         return data
 
@@ -133,48 +159,59 @@ class ExportReader:
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
-        self._digest = sha256()
-        self._number = 0
-        header = self._decode(self._line(), json.Decoder(_Header))
-        self.machine, self.row_count, self.time_shift = header.machine, header.rows, header.time_shift
-        self.schema = self._stored(header.schema)
-        #: Known once ``rows`` has ended.
+        self._digest = sha256()  # of the lines that have been decoded
+        self._line_number = 0  # of the last line that was read, from 1
+        header = self._decode(self._read_line(), json.Decoder(_Header))
+        self.machine = header.machine
+        self.row_count = header.rows
+        self.time_shift = header.time_shift  # ``Time.shift`` of the exporting cluster
+        self.schema = self._stored(header.schema)  # in msgpack
+        #: The SHA-256 of the file in hexadecimal digits. It is known once ``rows`` has ended.
         self.checksum = ""
 
     def rows(self) -> Iterator[tuple[str, bytes, bytes]]:
         """Yield the group, key and value of each row. They are verified only when the iteration ends."""
-        decoder, count = json.Decoder(_Row), 0
-        while not (trailer := _TRAILER.fullmatch(line := self._line())):
+        decoder = json.Decoder(_Row)
+        count = 0
+        while True:
+            line = self._read_line()
+            trailer = _TRAILER.fullmatch(line)
+            if trailer is not None:
+                break
             row = self._decode(line, decoder)
             count += 1
             key = _stored_key(row.group, row.key) if row.raw_key is UNSET else row.raw_key
             if key is None:
-                raise DamagedExport(f"the key in line {self._number} needs a raw_key")
+                raise DamagedExport(f"the key in line {self._line_number} needs a raw_key")
             yield row.group, key, self._stored(row)
-        if trailer[1].decode() != self._digest.hexdigest():
+
+        checksum = trailer[1].decode()
+        if checksum != self._digest.hexdigest():
             raise DamagedExport("its checksum does not match: it was damaged or edited")
         if self._file.read(1):
-            raise DamagedExport(f"it continues after the checksum in line {self._number}")
+            raise DamagedExport(f"it continues after the checksum in line {self._line_number}")
         if count != self.row_count:
             raise DamagedExport(f"it has {count:,} rows, but its first line announces {self.row_count:,}")
-        self.checksum = trailer[1].decode()
+        self.checksum = checksum
 
-    def _line(self) -> bytes:
+    def _read_line(self) -> bytes:
         line = self._file.readline(_LINE_BYTES_MAX)
-        self._number += 1
+        self._line_number += 1
         if not line.endswith(b"\n"):
-            raise DamagedExport(f"it is truncated in line {self._number}")
+            raise DamagedExport(f"it is truncated in line {self._line_number}")
         return line
 
     def _decode(self, line: bytes, decoder: json.Decoder[_Line]) -> _Line:
+        """Add a line to the checksum, and decode it."""
         self._digest.update(line)
         try:
             return decoder.decode(line)
         except _UNENCODABLE as problem:
-            raise DamagedExport(f"line {self._number} is not valid: {problem}") from None
+            raise DamagedExport(f"line {self._line_number} is not valid: {problem}") from None
 
     def _stored(self, value: _Value) -> bytes:
+        """Return the bytes of a value in the current line. Raises ``DamagedExport`` if it is invalid."""
         try:
             return value.stored()
         except _UNENCODABLE as problem:
-            raise DamagedExport(f"the value in line {self._number} is not valid: {problem}") from None
+            raise DamagedExport(f"the value in line {self._line_number} is not valid: {problem}") from None

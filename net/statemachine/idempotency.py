@@ -24,7 +24,6 @@ from typing import Final
 import msgspec
 
 from tercet.core.rpc_errors import Status
-from tercet.core.wire.proto import machines_pb2 as rpc
 
 from .errors import Failure, size_of
 from .layout import PendingRows
@@ -41,7 +40,10 @@ KEYS_MAX: Final = 200_000
 OUTCOME_BYTES_MAX: Final = 64 << 20
 #: Keys that expire, or lose their outcomes, in one step.
 _STEP_KEYS: Final = 500
-_USERS, _RECORDS, _INDEX = "/key-users", "/keys", "/key-index"
+# The suffixes of the groups in the table above.
+_USERS: Final = "/key-users"
+_RECORDS: Final = "/keys"
+_INDEX: Final = "/key-index"
 
 
 class _Usage(msgspec.Struct, array_like=True):
@@ -50,7 +52,7 @@ class _Usage(msgspec.Struct, array_like=True):
     first: int = 0
     first_outcome: int = 0  # keys with lower numbers have no outcome
     end: int = 0
-    outcome_bytes: int = 0
+    outcome_bytes: int = 0  # the total size of their outcomes
 
 
 class _Record(msgspec.Struct, array_like=True):
@@ -68,8 +70,8 @@ class KeyedCall:
 
     def __init__(self, user: str, key: str, calls: Calls) -> None:
         self.user = _hash(user.encode())
-        self.index = _hash(self.user + key.encode())
-        self.key = key
+        self.index = _hash(self.user + key.encode())  # the key of its row in the index
+        self.key = key  # for messages
         self.method = calls.method
         self.arguments = _hash(_canonical(calls.arguments[0]))
 
@@ -79,7 +81,10 @@ class IdempotencyKeys:
 
     def __init__(self, rows: PendingRows, machine: str) -> None:
         self._rows = rows
-        self._users, self._records, self._index = machine + _USERS, machine + _RECORDS, machine + _INDEX
+        # The names of the three groups.
+        self._users = machine + _USERS
+        self._records = machine + _RECORDS
+        self._index = machine + _INDEX
 
     def find(self, call: KeyedCall) -> bytes | Failure | None:
         """Return the outcome of a call whose key is in use; None if the key is new."""
@@ -87,7 +92,7 @@ class IdempotencyKeys:
         if row is None:
             return None
         record = self._load(row)
-        if (record.method, record.arguments) != (call.method, call.arguments):
+        if record.method != call.method or record.arguments != call.arguments:
             return _mismatch(call, record)
         return DROPPED if record.outcome is None else record.outcome
 
@@ -97,21 +102,24 @@ class IdempotencyKeys:
         Only a result or a ``Rejected`` of the method uses up the key. Any other failure, such as a full
         database or a bug, has had no effect, and the same call may succeed later.
         """
-        if isinstance(outcome, Failure) and (
-            outcome.code != Status.FAILED_PRECONDITION or outcome.cause != rpc.CallFailure.REJECTED
-        ):
+        if isinstance(outcome, Failure) and not outcome.is_declared:
             return 0
-        usage, size = self._usage(call.user), size_of(outcome)
-        kept = outcome if size <= ROW_BYTES_MAX else None
+        usage = self._usage(call.user)
+        record = _Record(call.index, now, call.method, call.arguments, outcome=None)
+        outcome_bytes = size_of(outcome)
+        if outcome_bytes <= ROW_BYTES_MAX:
+            record.outcome = outcome
+            usage.outcome_bytes += outcome_bytes
         row = _row(call.user, usage.end)
-        data = msgspec.msgpack.encode(_Record(call.index, now, call.method, call.arguments, kept))
+        usage.end += 1
+        data = msgspec.msgpack.encode(record)
         self._rows.write(self._records, row, data)
         self._rows.write(self._index, call.index, row)
-        usage.end += 1
-        usage.outcome_bytes += 0 if kept is None else size
+        written = len(data)
+
+        # Enforce the limits of the user.
         if usage.end - usage.first > KEYS_MAX:
             self._delete_oldest(call.user, usage)
-        written = len(data)
         if usage.outcome_bytes > OUTCOME_BYTES_MAX:
             written += self._drop_outcomes(call.user, usage)
         if usage.outcome_bytes > OUTCOME_BYTES_MAX:
@@ -122,35 +130,44 @@ class IdempotencyKeys:
 
     def expire(self, now: float) -> bool:
         """Delete a bounded number of expired keys. Return whether more may have expired."""
-        left, size = _STEP_KEYS, 0
+        deleted_keys = 0
+        deleted_bytes = 0
         for user in list(self._rows[self._users]):
-            usage, before = self._usage(user), left
-            while left and size < ROW_BYTES_MAX and usage.first < usage.end:
-                record = self._load(_row(user, usage.first))
-                if record.time + RETENTION_SECONDS > now:
-                    break
-                size += self._delete_oldest(user, usage)
-                left -= 1
-            if left < before:
+            usage = self._usage(user)
+            first_before = usage.first
+            is_step_full = False
+            while not is_step_full and self._has_expired_key(user, usage, now):
+                deleted_bytes += self._delete_oldest(user, usage)
+                deleted_keys += 1
+                is_step_full = deleted_keys >= _STEP_KEYS or deleted_bytes >= ROW_BYTES_MAX
+            if usage.first != first_before:
                 self._store(user, usage)
-            if not left or size >= ROW_BYTES_MAX:
+            if is_step_full:
                 return True
         return False
+
+    def _has_expired_key(self, user: bytes, usage: _Usage, now: float) -> bool:
+        """Return whether the oldest key of a user has expired."""
+        if usage.first >= usage.end:
+            return False
+        oldest = self._load(_row(user, usage.first))
+        return oldest.time + RETENTION_SECONDS <= now
 
     def _usage(self, user: bytes) -> _Usage:
         data = self._rows[self._users].get(user)
         return _Usage() if data is None else msgspec.msgpack.decode(data, type=_Usage)
 
     def _store(self, user: bytes, usage: _Usage) -> None:
-        self._rows.write(
-            self._users, user, msgspec.msgpack.encode(usage) if usage.first < usage.end else None
-        )
+        """Write the row of a user, or delete it if the user has no key left."""
+        has_keys = usage.first < usage.end
+        data = msgspec.msgpack.encode(usage) if has_keys else None
+        self._rows.write(self._users, user, data)
 
     def _load(self, row: bytes) -> _Record:
         return msgspec.msgpack.decode(self._rows[self._records][row], type=_Record)
 
     def _delete_oldest(self, user: bytes, usage: _Usage) -> int:
-        """Delete a key, and return the size of its outcome."""
+        """Delete the oldest key of a user, update ``usage``, and return the size of the key's outcome."""
         row = _row(user, usage.first)
         record = self._load(row)
         self._rows.write(self._records, row, None)
@@ -162,6 +179,7 @@ class IdempotencyKeys:
         return size
 
     def _drop_outcomes(self, user: bytes, usage: _Usage) -> int:
+        """Drop a bounded number of a user's oldest outcomes to meet the limit. Return the bytes written."""
         written = 0
         for _ in range(_STEP_KEYS):
             if usage.outcome_bytes <= OUTCOME_BYTES_MAX:
@@ -171,6 +189,7 @@ class IdempotencyKeys:
         return written
 
     def _drop_outcome(self, row: bytes, usage: _Usage) -> int:
+        """Rewrite the record of a key without its outcome. Return the bytes written."""
         record = self._load(row)
         if record.outcome is None:
             return 0
@@ -186,14 +205,17 @@ def _hash(data: bytes) -> bytes:
 
 
 def _row(user: bytes, number: int) -> bytes:
+    """Return the key of the row for the nth idempotency key of a user."""
     return user + number.to_bytes(8)
 
 
 def _canonical(arguments: str) -> bytes:
     """Return JSON arguments without whitespace, and with sorted objects."""
     try:
-        given = msgspec.json.decode(arguments or "[]")
-        return msgspec.json.encode([] if given == {} else given, order="sorted")
+        decoded = msgspec.json.decode(arguments or "[]")
+        if decoded == {}:
+            decoded = []  # both mean that there are no arguments
+        return msgspec.json.encode(decoded, order="sorted")
     except (msgspec.MsgspecError, RecursionError):
         return arguments.encode()
 

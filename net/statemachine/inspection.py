@@ -19,7 +19,7 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 
 from .codec import encode
 from .conversion import split_stamp
-from .layout import EVENTS, SCHEMAS, TIMERS, Event, Timer, event_key, last_number, stored_time
+from .layout import EVENTS, SCHEMAS, TIMERS, Event, Timer, event_key, is_field, last_number, stored_time
 from .operations import require_stored
 from .preview import preview, preview_json, shorten
 from .rewrite import position_of, rows_of
@@ -31,17 +31,19 @@ from .table_keys import decode_key
 __all__ = ["LIMIT_DEFAULT", "LIMIT_MAX", "RESPONSE_BYTES", "Summary", "inspect", "summarize"]
 
 #: Elements per page.
-LIMIT_DEFAULT, LIMIT_MAX = 100, 1000
+LIMIT_DEFAULT: Final = 100
+LIMIT_MAX: Final = 1000
 #: A page ends with the element that exceeds this size.
 RESPONSE_BYTES: Final = 512 << 10
 _LAST_MS: Final = 253_402_300_799_999  # the end of the year 9999
+_EVENT_TOKEN_DIGITS_MAX: Final = 19  # any such number fits in 64 bits
 
 _Groups: TypeAlias = Mapping[str, Group]
-#: Elements with their page tokens. None ends a step.
+#: The elements of a listing, each with its page token. None asks the reader to yield to the event loop.
 _Elements: TypeAlias = Iterator[tuple[str, Any] | None]
 
 _EMPTY: Final = Group()
-_timer: Final = msgspec.msgpack.Decoder(Timer).decode
+_decode_timer: Final = msgspec.msgpack.Decoder(Timer).decode
 
 
 class Summary(NamedTuple):
@@ -55,25 +57,29 @@ class Summary(NamedTuple):
 
 def summarize(backend_rows: Iterable[tuple[bytes, bytes]]) -> list[Summary]:
     """Return the state machines in the rows of a backend or a snapshot file, sorted by name."""
-    rows, sizes, schemas = Counter[str](), Counter[str](), {}
+    row_counts = Counter[str]()  # by group
+    sizes = Counter[str]()  # by group
+    schemas = {}
     for backend_key, value in backend_rows:
         prefix, _, key = backend_key.partition(b"\0")
         group = prefix.decode()
-        rows[group] += 1
+        row_counts[group] += 1
         sizes[group] += len(key) + len(value)
         if group == SCHEMAS:
             schemas[key.decode()] = msgspec.msgpack.decode(value, type=Schema)
-    found = []
+
+    summaries = []
     for name, schema in sorted(schemas.items()):
         groups = _groups_of(name, schema)
-        found.append(
-            Summary(name, schema.version, sum(rows[g] for g in groups), sum(sizes[g] for g in groups))
-        )
-    return found
+        rows = sum(row_counts[group] for group in groups)
+        size = sum(sizes[group] for group in groups)
+        summaries.append(Summary(name, schema.version, rows, size))
+    return summaries
 
 
 def _groups_of(machine: str, schema: Schema) -> list[str]:
-    tables = [f"{machine}.{one.row}" for one in schema.stored.values() if one.shape.kind == TABLE]
+    """Return the names of the groups that hold the fields, timers and events of a state machine."""
+    tables = [f"{machine}.{stored.row}" for stored in schema.stored.values() if stored.shape.kind == TABLE]
     return [machine, machine + TIMERS, machine + EVENTS, *tables]
 
 
@@ -86,134 +92,197 @@ def inspect(groups: _Groups, request: rpc.InspectRequest) -> Steps[rpc.InspectRe
     """
     machine = request.machine
     schema = msgspec.msgpack.decode(require_stored(groups, machine), type=Schema)
-    timers, events = groups.get(machine + TIMERS, _EMPTY), groups.get(machine + EVENTS, _EMPTY)
+    timers = groups.get(machine + TIMERS, _EMPTY)
+    events = groups.get(machine + EVENTS, _EMPTY)
+    fields = sorted(name for name in schema.stored if is_field(name))
+    _check_request(request, fields)
     response = rpc.InspectResponse(version=schema.version, timer_count=len(timers), event_count=len(events))
     limit = min(request.limit or LIMIT_DEFAULT, LIMIT_MAX)
-    if request.part not in request.Part.values() or (request.field and request.part != request.FIELDS):
-        raise RpcRejected(Status.INVALID_ARGUMENT, "request either FIELDS, one field, TIMERS or EVENTS")
-    fields = sorted(name for name in schema.stored if name[0] != "/")
-    if request.field and request.field not in fields:
-        raise _not_found(f"{machine} has no field {request.field[:100]!r}", fields)
 
+    # Choose the elements to list, and the repeated field of the response that receives a page of them.
     page: Any
     if request.part == request.TIMERS:
-        page, elements = response.timers, _timers(timers, stored_time(groups).shift, request.after, limit + 1)
+        page = response.timers
+        # One timer beyond the limit shows that there is a next page.
+        elements = _timers(timers, stored_time(groups).shift, request.after, count=limit + 1)
     elif request.part == request.EVENTS:
-        page, elements = response.events, _events(events, request.after)
-    elif request.field and schema.stored[request.field].shape.kind == TABLE:
-        response.fields.append(_field(groups, machine, schema, request.field))
-        page, elements = (
-            response.items,
-            _items(groups.get(rows_of(machine, schema, request.field)[0], _EMPTY), request.after),
-        )
-    else:
-        names = [request.field] if request.field else fields
+        page = response.events
+        elements = _events(events, request.after)
+    elif not request.field:
+        _add_overview(response, groups, machine, schema)
         page = response.fields
-        elements = ((name, _field(groups, machine, schema, name)) for name in names if name > request.after)
-        if not request.field:
-            subscriptions = positions(groups.get(machine + SUBSCRIPTIONS, _EMPTY))
-            for position, name in sorted(subscriptions, key=lambda one: one[1]):
-                response.subscriptions.add(name=name, position=position, lag=last_number(events) - position)
-            stored = [groups.get(name, _EMPTY) for name in _groups_of(machine, schema)]
-            response.rows, response.size = sum(map(len, stored)), sum(one.size for one in stored)
-            response.rewrites.extend(_rewrites(groups, machine, schema))
+        elements = _fields(groups, machine, schema, fields, request.after)
+    elif schema.stored[request.field].shape.kind == TABLE:
+        response.fields.append(_field(groups, machine, schema, request.field))
+        table_group, _ = rows_of(machine, schema, request.field)
+        page = response.items
+        elements = _items(groups.get(table_group, _EMPTY), request.after)
+    else:
+        page = response.fields
+        elements = _fields(groups, machine, schema, [request.field], request.after)
     response.next = yield from _fill(page, elements, limit)
     return response
 
 
-def _not_found(text: str, available: Iterable[str]) -> RpcRejected:
-    return RpcRejected(Status.NOT_FOUND, f"{text}; available: {', '.join(available) or 'none'}")
+def _check_request(request: rpc.InspectRequest, fields: list[str]) -> None:
+    """Raise ``RpcRejected`` unless a request names a valid part, and at most one of the stored ``fields``."""
+    is_valid_part = request.part in request.Part.values()
+    if not is_valid_part or (request.field and request.part != request.FIELDS):
+        raise RpcRejected(Status.INVALID_ARGUMENT, "request either FIELDS, one field, TIMERS or EVENTS")
+    if request.field and request.field not in fields:
+        available = ", ".join(fields) or "none"
+        text = f"{request.machine} has no field {request.field[:100]!r}; available: {available}"
+        raise RpcRejected(Status.NOT_FOUND, text)
+
+
+def _add_overview(response: rpc.InspectResponse, groups: _Groups, machine: str, schema: Schema) -> None:
+    """Add the subscriptions, the size and the unfinished rewrites of a state machine to ``response``."""
+    last_event = last_number(groups.get(machine + EVENTS, _EMPTY))
+    subscriptions = groups.get(machine + SUBSCRIPTIONS, _EMPTY)
+    position_by_name = {name: position for position, name in positions(subscriptions)}
+    for name, position in sorted(position_by_name.items()):
+        response.subscriptions.add(name=name, position=position, lag=last_event - position)
+
+    own_groups = [groups.get(name, _EMPTY) for name in _groups_of(machine, schema)]
+    response.rows = sum(len(group) for group in own_groups)
+    response.size = sum(group.size for group in own_groups)
+    response.rewrites.extend(_rewrites(groups, machine, schema))
 
 
 def _fill(page: Any, elements: _Elements, limit: int) -> Steps[str]:
-    """Append elements to a repeated field. Return the token of the next page; "" if there is none."""
-    pace, size, last = Pace(), 0, ""
+    """Append up to ``limit`` elements to a repeated field. Return the next page's token; "" at the end."""
+    pace = Pace()
+    page_bytes = 0
+    last_token = ""
     for element in elements:
         if element is None:
             yield
             continue
-        if len(page) == limit or size > RESPONSE_BYTES:
-            return last
-        last, message = element
+        if len(page) == limit or page_bytes > RESPONSE_BYTES:
+            return last_token
+        last_token, message = element
         page.append(message)
-        size += message.ByteSize()
-        if pace.add(message.ByteSize()):  # a preview takes about as long per byte as a read per key
+        page_bytes += message.ByteSize()
+        is_step_over = pace.add(message.ByteSize())  # a byte of a preview costs about as much as a key
+        if is_step_over:
             yield
     return ""
 
 
+def _fields(groups: _Groups, machine: str, schema: Schema, names: list[str], after: str) -> _Elements:
+    """Yield those of the fields ``names`` that sort after the page token, which is a field's name."""
+    for name in names:
+        if name > after:
+            yield name, _field(groups, machine, schema, name)
+
+
 def _field(groups: _Groups, machine: str, schema: Schema, name: str) -> rpc.InspectedField:
-    (group, row), is_hidden = rows_of(machine, schema, name), name not in schema.fields
+    """Describe a table by its number of items, and an ordinary field by a preview of its value."""
+    group, row_key = rows_of(machine, schema, name)
     rows = groups.get(group, _EMPTY)
-    if row is None:
+    is_hidden = name not in schema.fields
+    if row_key is None:
         return rpc.InspectedField(name=name, is_table=True, item_count=len(rows), is_hidden=is_hidden)
-    value, is_cut = preview(split_stamp(rows.get(row, b""))[1])
+    _stamp, data = split_stamp(rows.get(row_key, b""))
+    value, is_cut = preview(data)
     return rpc.InspectedField(name=name, value=value, is_cut=is_cut, is_hidden=is_hidden)
 
 
 def _rewrites(groups: _Groups, machine: str, schema: Schema) -> Iterator[rpc.InspectedRewrite]:
+    """Yield the progress of each unfinished rewrite of a state machine."""
     for name, stored in sorted(schema.stored.items()):
-        if stored.steps:
-            (group, row), position = rows_of(machine, schema, name), position_of(groups, machine, name)
-            total = 1 if row else len(groups.get(group, ()))
-            yield rpc.InspectedRewrite(
-                name=name, visited=min(position.visited, total), total=total, failed=position.failed,
-                error=position.error,
-            )  # fmt: skip
+        if not stored.steps:
+            continue
+        group, row_key = rows_of(machine, schema, name)
+        total = 1 if row_key else len(groups.get(group, ()))  # an ordinary field has one row
+        position = position_of(groups, machine, name)
+        yield rpc.InspectedRewrite(
+            name=name,
+            visited=min(position.visited, total),
+            total=total,
+            failed=position.failed,
+            error=position.error,
+        )
 
 
 def _items(rows: Group, after: str) -> _Elements:
+    """Yield the items of a table that follow the page token, which is a row key in hexadecimal digits."""
     try:
-        last = bytes.fromhex(after)
+        last_key = bytes.fromhex(after)
     except ValueError:
         raise _invalid_token(after) from None
     pace = Pace()
-    for row_key, row in rows.scan(last + b"\0"):
-        (key, is_key_cut), (value, is_cut) = (
-            preview(encode(decode_key(row_key))),
-            preview(split_stamp(row)[1]),
-        )
-        yield row_key.hex(), rpc.InspectedItem(key=key, value=value, is_cut=is_cut or is_key_cut)
-        if pace.add(size=len(row)):
+    for row_key, row in rows.scan(last_key + b"\0"):  # the smallest key above ``last_key``
+        key, is_key_cut = preview(encode(decode_key(row_key)))
+        _stamp, data = split_stamp(row)
+        value, is_value_cut = preview(data)
+        yield row_key.hex(), rpc.InspectedItem(key=key, value=value, is_cut=is_value_cut or is_key_cut)
+        is_step_over = pace.add(size=len(row))
+        if is_step_over:
             yield None
 
 
 def _timers(rows: Group, shift: float, after: str, count: int) -> _Elements:
-    """Yield the ``count`` earliest timers. This scans all of them, because suspended ones have no index."""
-    due, _, key = after.partition("/")
-    try:
-        start = (float(due), bytes.fromhex(key)) if after else None
-    except ValueError:
-        raise _invalid_token(after) from None
-    earliest: list[tuple[float, bytes]] = []
+    """Yield the ``count`` earliest timers that follow the page token, which has the form ``DUE/ROW_KEY``.
+
+    This scans all timers, because the index of due times omits the suspended ones.
+    """
+    previous = _parse_timer_token(after) if after else None
+    earliest: list[tuple[float, bytes]] = []  # due time and row key
     pace = Pace()
     for row_key, row in rows.items():
-        rank = _timer(row).due, row_key
-        if start is None or rank > start:
-            earliest.append(rank)
-        if pace.add(size=len(row)):
-            earliest = sorted(earliest)[:count]
+        sort_key = (_decode_timer(row).due, row_key)
+        if previous is None or sort_key > previous:
+            earliest.append(sort_key)
+        is_step_over = pace.add(size=len(row))
+        if is_step_over:
+            earliest = sorted(earliest)[:count]  # bounds the work of the final sort
             yield None
     for _, row_key in sorted(earliest)[:count]:
-        timer = _timer(rows[row_key])
-        name, (arguments, is_cut) = shorten(timer.name), preview_json(timer.arguments)
-        yield f"{timer.due!r}/{row_key.hex()}", rpc.InspectedTimer(
-            name=name, due_unix_ms=round(min((timer.due - shift) * 1000, _LAST_MS)), method=timer.method,
-            arguments=arguments, is_cut=is_cut or name != timer.name, failures=timer.failures,
-            error=timer.error, is_suspended=timer.is_suspended,
-        )  # fmt: skip
+        timer = _decode_timer(rows[row_key])
+        token = f"{timer.due!r}/{row_key.hex()}"
+        yield token, _describe_timer(timer, shift)
+
+
+def _parse_timer_token(token: str) -> tuple[float, bytes]:
+    """Return the due time and the row key in a page token. Raises ``RpcRejected`` if it is malformed."""
+    due, _, row_key = token.partition("/")
+    try:
+        return float(due), bytes.fromhex(row_key)
+    except ValueError:
+        raise _invalid_token(token) from None
+
+
+def _describe_timer(timer: Timer, shift: float) -> rpc.InspectedTimer:
+    """Describe a timer, with its name and arguments shortened. ``shift`` is ``Time.shift``."""
+    name = shorten(timer.name)
+    arguments, are_arguments_cut = preview_json(timer.arguments)
+    due_unix_ms = (timer.due - shift) * 1000
+    return rpc.InspectedTimer(
+        name=name,
+        due_unix_ms=round(min(due_unix_ms, _LAST_MS)),
+        method=timer.method,
+        arguments=arguments,
+        is_cut=are_arguments_cut or name != timer.name,
+        failures=timer.failures,
+        error=timer.error,
+        is_suspended=timer.is_suspended,
+    )
 
 
 def _events(rows: Group, after: str) -> _Elements:
-    for _, row in rows.scan(stop=event_key(_number(after)) if after else None, reverse=True):
+    """Yield the events that are older than the page token, which is an event's number, newest first."""
+    stop = event_key(_parse_event_token(after)) if after else None
+    for _, row in rows.scan(stop=stop, reverse=True):
         event = msgspec.msgpack.decode(row, type=Event)
         yield str(event.number), rpc.InspectedEvent(number=event.number, type=event.type, data=event.data)
 
 
-def _number(token: str) -> int:
-    if token and not (token.isascii() and token.isdigit() and len(token) < 20):
+def _parse_event_token(token: str) -> int:
+    """Return the number of the event in a page token. Raises ``RpcRejected`` if it is malformed."""
+    if not token.isascii() or not token.isdigit() or len(token) > _EVENT_TOKEN_DIGITS_MAX:
         raise _invalid_token(token)
-    return int(token or 0)
+    return int(token)
 
 
 def _invalid_token(token: str) -> RpcRejected:

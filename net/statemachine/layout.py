@@ -58,21 +58,32 @@ __all__ = [
     "Timer",
     "Write",
     "event_key",
+    "is_field",
     "last_number",
     "short_key",
     "stored_time",
-]  # fmt: skip
+]
 
-SCHEMAS, SESSIONS, TIME = "*schemas", "*sessions", "*time"
-OPERATIONS, COMPLETED, INITIAL = "*operations", "*completed", "*initial"
+# The groups that all state machines share.
+SCHEMAS: Final = "*schemas"
+SESSIONS: Final = "*sessions"
+TIME: Final = "*time"
+OPERATIONS: Final = "*operations"
+COMPLETED: Final = "*completed"
+INITIAL: Final = "*initial"
+
 #: A name has no "." or "/", so the name of a group shows to which state machine it belongs.
 MACHINE_NAME: Final = re.compile(r"[a-z][a-z0-9_-]{0,99}")
-#: These follow the name of a state machine.
-TIMERS, EVENTS = "/timers", "/events"
-DUE, ATTEMPTS = "/due", "/attempts"
+
+# These suffixes follow the name of a state machine.
+TIMERS: Final = "/timers"
+EVENTS: Final = "/events"
+DUE: Final = "/due"
+ATTEMPTS: Final = "/attempts"
 NEWEST_EVENTS: Final = "/newest-events"
 TIMER_COUNTS: Final = "/timer-counts"
 REWRITES: Final = "/rewrites"
+
 #: An export omits these groups: the attempts name members, and an import rebuilds the others.
 NOT_EXPORTED: Final = (ATTEMPTS, DUE, NEWEST_EVENTS, TIMER_COUNTS)
 #: The number of events that a state machine retains, and the size of one as JSON.
@@ -122,9 +133,16 @@ def stored_time(groups: Mapping[str, Group]) -> Time:
     return msgspec.msgpack.decode(rows[b""], type=Time) if rows else Time()
 
 
+def is_field(target: str) -> bool:
+    """Return whether a key of ``Schema.stored`` names a field, and not ``EVENTS`` or ``TIMERS``."""
+    return target[0] != "/"
+
+
 def short_key(data: bytes) -> bytes:
     """Return ``data`` or, if it is too long for the key of a row, its hash."""
-    return data if len(data) < _KEY_BYTES_MAX else blake2b(data, digest_size=_KEY_BYTES_MAX).digest()
+    if len(data) < _KEY_BYTES_MAX:
+        return data
+    return blake2b(data, digest_size=_KEY_BYTES_MAX).digest()
 
 
 def event_key(number: int) -> bytes:
@@ -134,7 +152,8 @@ def event_key(number: int) -> bytes:
 
 def last_number(rows: Group) -> int:
     """Return the number of the last event in a group; 0 if there is none."""
-    return int.from_bytes(next(reversed(rows), b""))
+    last_key = next(reversed(rows), b"")
+    return int.from_bytes(last_key)
 
 
 class EventLog:
@@ -147,16 +166,17 @@ class EventLog:
 
     def after(self, number: int, size_max: int = _READ_BYTES) -> list[Event]:
         """Return the next events after ``number``, up to a size limit; none if the next is not retained."""
-        found: list[Event] = []
+        events: list[Event] = []
         size = 0
-        while (
-            number + len(found) < self.last
-            and size < size_max
-            and (data := self._rows.get(event_key(number + len(found) + 1)))
-        ):
-            found.append(msgspec.msgpack.decode(data, type=Event))
+        for next_number in range(number + 1, self.last + 1):
+            if size >= size_max:
+                break
+            data = self._rows.get(event_key(next_number))
+            if not data:
+                break
+            events.append(msgspec.msgpack.decode(data, type=Event))
             size += len(data)
-        return found
+        return events
 
 
 class PendingRows(dict[str, Group]):
@@ -167,20 +187,30 @@ class PendingRows(dict[str, Group]):
 
     def __init__(self, applied: Mapping[str, Group]) -> None:
         super().__init__({name: rows.copy() for name, rows in applied.items()})
-        self._writes: dict[str, GroupWrites] = {}
+        self._writes: dict[str, GroupWrites] = {}  # for the next entry, by group
 
     def __missing__(self, name: str) -> Group:
         return self.setdefault(name, Group())
 
     def write(self, name: str, key: bytes | None, value: bytes | None) -> None:
-        """Carry out a ``Write``, and record it for the next entry."""
-        writes = self._writes.get(name) or self._writes.setdefault(name, GroupWrites())
+        """Carry out a ``Write``, and record it for the next entry.
+
+        The value None deletes the row, and the key None deletes all rows of the group ``name``.
+        """
         if key is None:
-            self[name], self._writes[name] = Group(), GroupWrites(clear=True)
-        elif value is not None:
+            self[name] = Group()
+            self._writes[name] = GroupWrites(clear=True)
+            return
+        writes = self._writes.get(name)
+        if writes is None:
+            writes = GroupWrites()
+            self._writes[name] = writes
+        if value is not None:
             self[name].put(key, value)
             writes.put[key] = value
-        elif self[name].discard(key):
+            return
+        has_existed = self[name].discard(key)
+        if has_existed:
             writes.put.pop(key, None)
             writes.delete[key] = None
 
@@ -191,5 +221,6 @@ class PendingRows(dict[str, Group]):
 
     def take_writes(self) -> dict[str, GroupWrites]:
         """Return the writes since the last call, with one write per row."""
-        writes, self._writes = self._writes, {}
+        writes = self._writes
+        self._writes = {}
         return writes

@@ -55,6 +55,8 @@ ROWS_MAX: Final = 1000
 _MOVED_BYTES: Final = 256 << 10  # an entry moves no further row after this many bytes
 _ROW_COST: Final = 32  # bytes that the quota charges for a row, besides its name, key and value
 _COMPLETED_MAX: Final = 64  # remembered IDs
+_COUNT_BYTES: Final = 8  # of the number of rows at the start of a digest
+_REASON_CHARACTERS_MAX: Final = 1500  # so that the remedy still fits into the message
 _SUFFIX: Final = re.compile(r"([./][^\0]+)?")  # of the name of a group
 #: The error for a request whose operation is no longer the current one of its name.
 SUPERSEDED: Final = RpcRejected(
@@ -64,7 +66,7 @@ SUPERSEDED: Final = RpcRejected(
 _encode: Final = msgspec.msgpack.encode
 
 
-def _refused(text: str) -> RpcRejected:
+def _failed_precondition(text: str) -> RpcRejected:
     return RpcRejected(Status.FAILED_PRECONDITION, text)
 
 
@@ -77,11 +79,12 @@ class Lifecycle:
 
     def __init__(self, rows: PendingRows) -> None:
         self._rows = rows
+        #: The unfinished operation of each name that has one.
         self.operations = stored_operations(rows)
         #: The announced classes by state machine and member. The leader sets this before each request.
         self.deployed: Mapping[str, Mapping[int, Candidate]] = {}
         #: The leader must call ``advance`` in further entries.
-        self.has_work = self._next() is not None
+        self.has_work = self._next_with_work() is not None
         #: A state machine has appeared or disappeared, so whatever was derived from the rows is outdated.
         self.has_changed_schemas = False
 
@@ -101,14 +104,9 @@ class Lifecycle:
         Raises:
             RpcRejected: With the reason and the remedy. Nothing was written.
         """
-        name = request.machine
-        for one in (name, request.source) if request.kind == request.RENAME else (name,):
-            if not MACHINE_NAME.fullmatch(one):
-                raise _invalid(f"{one[:100]!r} is not a valid state machine name: use a-z, 0-9, - and _")
-        if not request.id or request.kind not in (request.IMPORT, request.RENAME, request.DELETE):
-            raise _invalid("a request needs an ID and the kind IMPORT, RENAME or DELETE")
+        _validate(request)
         if request.id not in self._completed():
-            operation = self.operations.get(name)
+            operation = self.operations.get(request.machine)
             if operation is None or operation.id != request.id:
                 self._start(request, user, room)
             elif operation.kind == "import" and not operation.is_deleting:
@@ -116,68 +114,92 @@ class Lifecycle:
         return self._progress(request)
 
     def _progress(self, request: rpc.ManageRequest) -> rpc.ManageResponse:
-        response = rpc.ManageResponse(members=list(self.deployed.get(request.machine, ())))
+        """Return the response that tells the client how far its operation has come."""
+        members_with_class = list(self.deployed.get(request.machine, ()))
+        response = rpc.ManageResponse(members=members_with_class)
         if request.id in self._completed():
             response.is_done = True
             return response
-        operation, rows = self.operations[request.machine], self._count(request.machine)
+        operation = self.operations[request.machine]
         if operation.is_deleting:
-            response.is_deleting, response.rows_left = True, rows
+            response.is_deleting = True
+            response.rows_left = self._count_rows(request.machine)
         else:
-            response.rows_stored = rows
-            response.rows_left = self._count(operation.other) if operation.kind == "rename" else 0
+            response.rows_stored = self._count_rows(request.machine)
+            if operation.kind == "rename":
+                response.rows_left = self._count_rows(operation.other)
         return response
 
     def _start(self, request: rpc.ManageRequest, user: str, room: float) -> None:
-        name, current = request.machine, self.operations.get(request.machine)
+        """Start the operation of a request with a new ID, or let it take over an equal, unfinished one."""
         if request.has_started:
             raise SUPERSEDED.with_traceback(None)
+        name = request.machine
+        current = self.operations.get(name)
         if current is not None:
-            wanted = request.Kind.Name(request.kind).lower(), request.checksum, request.source
-            if (current.kind, current.checksum, current.other) == wanted:  # the same command was run again
-                self._set(name, replace(current, id=request.id, user=user))
+            if _is_same_command(current, request):  # the operator has run it again
+                self._store_operation(name, replace(current, id=request.id, user=user))
                 return
             self._check_can_end(name, current, request)
+
         if request.kind == request.DELETE:
             if current is None:
                 require_stored(self._rows, name)
             self._take_name(name, Operation("delete", request.id, user))
         elif request.kind == request.IMPORT:
-            imported = _decode_schema(request.schema)
-            self._check_target(request, imported, imported.exported or Contents())
-            if _cost(name, request.row_count, request.size) > room:
-                raise RpcRejected(
-                    Status.RESOURCE_EXHAUSTED,
-                    f"the file has {request.size:,} bytes of rows, which exceed the free database space: "
-                    "free some and disarm any NOSPACE alarm, or raise --quota-backend-bytes",
-                )
-            schema = _encode(replace(imported, exported=None))
-            self._take_name(name, Operation("import", request.id, user, "", schema, request.checksum))
+            self._start_import(request, user, room)
         else:
-            if request.source == name:
-                raise _invalid(f"the new name must differ from {name}")
-            schema = require_stored(self._rows, request.source)
-            active = _decode_schema(schema)
-            self._check_target(request, active, contents_of(self._rows, request.source, active))
-            self._take_name(request.source, Operation("renamed", request.id, user, name))
-            self._take_name(name, Operation("rename", request.id, user, request.source, schema))
+            self._start_rename(request, user)
+
+    def _start_import(self, request: rpc.ManageRequest, user: str, room: float) -> None:
+        """Check the schema and the size of an export, and reserve the name for its rows."""
+        imported = _decode_schema(request.schema)
+        self._check_target(request, imported, imported.exported or Contents())
+        if _quota_cost(request.machine, request.row_count, request.size) > room:
+            raise RpcRejected(
+                Status.RESOURCE_EXHAUSTED,
+                f"the file has {request.size:,} bytes of rows, which exceed the free database space: "
+                "free some and disarm any NOSPACE alarm, or raise --quota-backend-bytes",
+            )
+        schema = _encode(replace(imported, exported=None))
+        operation = Operation("import", request.id, user, schema=schema, checksum=request.checksum)
+        self._take_name(request.machine, operation)
+
+    def _start_rename(self, request: rpc.ManageRequest, user: str) -> None:
+        """Check that the state can move to its new name, and reserve both names."""
+        old_name = request.source
+        new_name = request.machine
+        if old_name == new_name:
+            raise _invalid(f"the new name must differ from {new_name}")
+        schema = require_stored(self._rows, old_name)
+        active = _decode_schema(schema)
+        self._check_target(request, active, contents_of(self._rows, old_name, active))
+        self._take_name(old_name, Operation("renamed", request.id, user, other=new_name))
+        self._take_name(new_name, Operation("rename", request.id, user, other=old_name, schema=schema))
 
     def _check_can_end(self, name: str, current: Operation, request: rpc.ManageRequest) -> None:
-        """Allow a request to replace only an unfinished import, or the mark of a finished renaming."""
-        if current.kind == "renamed":
-            successor = self.operations.get(current.other)
-            if successor is not None and (successor.kind, successor.other) == ("rename", name):
-                raise successor.rejection(current.other)
-        elif current.kind != "import" or request.kind != request.DELETE:
+        """Raise ``RpcRejected`` unless ``request`` may replace the ``current`` operation of a name.
+
+        A deletion may abandon an import. Any request may reuse the former name of a finished renaming.
+        """
+        if current.kind == "import" and request.kind == request.DELETE:
+            return
+        if current.kind != "renamed":
             raise current.rejection(name)
+        new_name = current.other
+        renaming = self.operations.get(new_name)
+        if renaming is not None and renaming.kind == "rename" and renaming.other == name:
+            raise renaming.rejection(new_name)  # rows are still being moved
 
     def _check_target(self, request: rpc.ManageRequest, stored: Schema, contents: Contents) -> None:
-        """Refuse to overwrite data without ``replace``, and to store what a deployed class cannot read."""
+        """Reject a state that a deployed class cannot read, or that overwrites data without ``replace``."""
         name = request.machine
         for member, candidate in self.deployed.get(name, {}).items():
-            if reason := why_unreadable(candidate, name, stored, contents):
-                raise _refused(
-                    f"the member {member:x} cannot read this state: {reason[:1500]}. First deploy a class "
+            reason = why_unreadable(candidate, name, stored, contents)
+            if reason:
+                reason = reason[:_REASON_CHARACTERS_MAX]
+                raise _failed_precondition(
+                    f"the member {member:x} cannot read this state: {reason}. First deploy a class "
                     "that can read or convert it, or choose another name"
                 )
         if not request.replace and self._has_data(name):
@@ -188,58 +210,84 @@ class Lifecycle:
             )
 
     def _has_data(self, name: str) -> bool:
+        """Return whether a state machine is active and has other rows than when it was created."""
         count = sum(len(self._rows[group]) for group in self._data_groups(name))
-        if name.encode() not in self._rows[SCHEMAS] or not count:
+        if name.encode() not in self._rows[SCHEMAS] or count == 0:
             return False
         initial = self._rows[INITIAL].get(name.encode())
-        # The count comes first, so that no more rows are hashed than one activation has written.
-        return initial is None or int.from_bytes(initial[:8]) != count or initial != self._digest(name)
+        if initial is None:
+            return True
+        # Compare the counts first, so that no more rows are hashed than one activation has written.
+        initial_count = int.from_bytes(initial[:_COUNT_BYTES])
+        return count != initial_count or self._digest(name) != initial
 
     def _digest(self, name: str) -> bytes:
-        """Return the number of rows in 8 bytes, followed by their hash."""
-        digest, groups = blake2b(digest_size=16), self._data_groups(name)
-        for group in groups:
-            digest.update(_encode((group, list(self._rows[group].items()))))
-        return sum(len(self._rows[group]) for group in groups).to_bytes(8) + digest.digest()
+        """Return the number of the rows with data, followed by their hash."""
+        count = 0
+        digest = blake2b(digest_size=16)
+        for group in self._data_groups(name):
+            rows = list(self._rows[group].items())
+            count += len(rows)
+            digest.update(_encode((group, rows)))
+        return count.to_bytes(_COUNT_BYTES) + digest.digest()
 
     def _data_groups(self, name: str) -> list[str]:
-        # A consumer that is deployed together with a renamed class subscribes before any command has run.
+        """Return the groups of a state machine whose rows count as the user's data."""
+        # Subscriptions do not: a consumer that is deployed together with a renamed class subscribes before
+        # any command has run.
         return [group for group in self._groups(name) if not group.endswith((SUBSCRIPTIONS, *NOT_EXPORTED))]
 
     def _import(self, request: rpc.ManageRequest, operation: Operation, room: float, shift: float) -> None:
+        """Store the rows of one request of an import, and finish the import after the last."""
         name = request.machine
-        if request.offset != self._count(name):
+        if request.offset != self._count_rows(name):
             return  # a repeated request; the response tells the client where to continue
-        if len(request.rows) > ROWS_MAX:
-            raise _invalid(f"a request can have at most {ROWS_MAX} rows")
-        groups: dict[str, GroupWrites] = {}
-        for row in request.rows:
-            if not _SUFFIX.fullmatch(row.group) or row.group in NOT_EXPORTED:
-                raise _invalid(f"{row.group[:100]!r} is not a valid group")
-            group = name + row.group
-            puts = (groups.get(group) or groups.setdefault(group, GroupWrites())).put
-            if row.key in puts or row.key in self._rows[group]:
-                raise _invalid(f"the key {row.key[:100]!r} occurs twice in the group {row.group[:100]!r}")
-            puts[row.key] = _imported(row, shift - request.time_shift)
-        try:  # an entry that the members reject would also fail the calls of other state machines in it
-            decode_writes(_encode(Writes((0, 0), (0, 0), 0, groups)))
-        except RpcError:
-            raise _invalid("a key or the name of a group is too long") from None
+        groups = self._validated_rows(request, shift)
         size = sum(len(row.key) + len(row.value) for row in request.rows)
-        if request.rows and _cost(name, len(request.rows), size) > room:
+        if request.rows and _quota_cost(name, len(request.rows), size) > room:
             raise NO_SPACE.with_traceback(None)
+
         for group, writes in groups.items():
             for key, value in writes.put.items():
+                # An export omits the indexes of timers and events, so rebuild them.
                 if group == name + TIMERS:
                     timer = msgspec.msgpack.decode(value, type=Timer)
                     TimerQueue(self._rows, name).reorder({timer.name: timer})
                 elif group == name + EVENTS:
                     self._index_event(name, msgspec.msgpack.decode(value, type=Event))
                 self._rows.write(group, key, value)
-        if request.offset + len(request.rows) == request.row_count and request.is_last:
+
+        has_all_rows = request.offset + len(request.rows) == request.row_count
+        if has_all_rows and request.is_last:
             self._finish(name, operation)
 
+    def _validated_rows(self, request: rpc.ManageRequest, shift: float) -> dict[str, GroupWrites]:
+        """Return the rows of an import request by group. Raises ``RpcRejected`` if one is invalid."""
+        if len(request.rows) > ROWS_MAX:
+            raise _invalid(f"a request can have at most {ROWS_MAX} rows")
+        groups: dict[str, GroupWrites] = {}
+        for row in request.rows:
+            if not _SUFFIX.fullmatch(row.group) or row.group in NOT_EXPORTED:
+                raise _invalid(f"{row.group[:100]!r} is not a valid group")
+            group = request.machine + row.group
+            if group not in groups:
+                groups[group] = GroupWrites()
+            puts = groups[group].put
+            if row.key in puts or row.key in self._rows[group]:
+                raise _invalid(f"the key {row.key[:100]!r} occurs twice in the group {row.group[:100]!r}")
+            puts[row.key] = _imported_value(row, shift - request.time_shift)
+
+        # Decode a trial entry as the members will. An entry that they reject would also fail the calls of
+        # other state machines in it.
+        trial_entry = Writes((0, 0), (0, 0), 0, groups)
+        try:
+            decode_writes(_encode(trial_entry))
+        except RpcError:
+            raise _invalid("a key or the name of a group is too long") from None
+        return groups
+
     def _index_event(self, name: str, event: Event) -> None:
+        """Record an imported event as the newest of its class, unless a newer one is recorded."""
         key = short_key(event.type.encode())
         newest = self._rows[name + NEWEST_EVENTS].get(key)
         if newest is None or msgspec.msgpack.decode(newest) < event.number:
@@ -248,67 +296,116 @@ class Lifecycle:
     # ---- work that needs no client
 
     def advance(self) -> None:
-        """Delete or move some rows, or finish an operation that has none left. Requires ``has_work``."""
-        name = self._next()
+        """Delete or move some rows, or end a phase that has none left. Requires ``has_work``.
+
+        A phase ends in an entry of its own, so that the log shows each phase.
+        """
+        name = self._next_with_work()
         assert name is not None
         operation = self.operations[name]
-        source = name if operation.is_deleting else operation.other
-        groups, count, size = self._groups(source), 0, 0
-        for group in groups:
-            for key, value in list(islice(self._rows[group].items(), ROWS_MAX - count)):
-                self._rows.write(group, key, None)
-                if not operation.is_deleting:
-                    self._rows.write(name + group.removeprefix(source), key, value)
-                    size += len(key) + len(value)
-                count += 1
-                if count == ROWS_MAX or size >= _MOVED_BYTES:
-                    return
-        if groups:
-            return  # the next entry ends this phase, so that the log shows each phase
-        if operation.is_deleting and operation.kind != "delete":
-            self._set(name, replace(operation, is_deleting=False))
+        if operation.is_deleting:
+            if self._groups(name):
+                self._move_rows(name, target=None)
+            elif operation.kind == "delete":
+                self._finish(name, operation)
+            else:  # the name is now free for the imported or renamed rows
+                self._store_operation(name, replace(operation, is_deleting=False))
+        elif self._groups(operation.other):
+            self._move_rows(operation.other, target=name)
         else:
             self._finish(name, operation)
 
-    def _next(self) -> str | None:
-        names = (name for name, one in self.operations.items() if one.is_deleting or one.kind == "rename")
-        return next(names, None)
+    def _move_rows(self, source: str, target: str | None) -> None:
+        """Move as many rows as one entry allows from one state machine to another; None: delete them."""
+        count = 0
+        moved_bytes = 0
+        for group in self._groups(source):
+            suffix = group.removeprefix(source)
+            rows = list(islice(self._rows[group].items(), ROWS_MAX - count))
+            for key, value in rows:
+                self._rows.write(group, key, None)
+                if target is not None:
+                    self._rows.write(target + suffix, key, value)
+                    moved_bytes += len(key) + len(value)
+                count += 1
+                if count == ROWS_MAX or moved_bytes >= _MOVED_BYTES:
+                    return
+
+    def _next_with_work(self) -> str | None:
+        """Return a name whose operation can advance without a client; None if there is none."""
+        for name, operation in self.operations.items():
+            if operation.is_deleting or operation.kind == "rename":
+                return name
+        return None
 
     # ---- rows
 
     def _take_name(self, name: str, operation: Operation) -> None:
         """Make a state machine unavailable for the duration of an operation."""
-        is_deleting = operation.kind == "delete" or (operation.kind != "renamed" and bool(self._groups(name)))
+        if operation.kind == "delete":
+            is_deleting = True
+        elif operation.kind == "renamed":
+            is_deleting = False  # the operation of the new name moves these rows
+        else:
+            is_deleting = bool(self._groups(name))  # existing rows must first make way
         self._rows.write(SCHEMAS, name.encode(), None)
         self._rows.write(INITIAL, name.encode(), None)
-        self._set(name, replace(operation, is_deleting=is_deleting))
+        self._store_operation(name, replace(operation, is_deleting=is_deleting))
         self.has_changed_schemas = True
 
-    def _set(self, name: str, operation: Operation) -> None:
+    def _store_operation(self, name: str, operation: Operation) -> None:
         self.operations[name] = operation
         self._rows.write(OPERATIONS, name.encode(), _encode(operation))
-        self.has_work = self._next() is not None
+        self.has_work = self._next_with_work() is not None
 
     def _finish(self, name: str, operation: Operation) -> None:
+        """Delete an operation, remember its ID for retries, and make its schema active if it has one."""
         del self.operations[name]
         self._rows.write(OPERATIONS, name.encode(), None)
-        self._rows.write(COMPLETED, b"", _encode([*self._completed(), operation.id][-_COMPLETED_MAX:]))
+        completed = [*self._completed(), operation.id]
+        self._rows.write(COMPLETED, b"", _encode(completed[-_COMPLETED_MAX:]))
         if operation.schema:
             self._rows.write(SCHEMAS, name.encode(), operation.schema)
-        self.has_work, self.has_changed_schemas = self._next() is not None, True
+        self.has_work = self._next_with_work() is not None
+        self.has_changed_schemas = True
 
     def _completed(self) -> list[int]:
+        """Return the IDs of the last completed operations, oldest first."""
         row = self._rows[COMPLETED].get(b"")
         return [] if row is None else msgspec.msgpack.decode(row, type=list[int])
 
     def _groups(self, name: str) -> list[str]:
+        """Return the groups of a state machine that have rows, sorted."""
         return [group for group in groups_of(name, self._rows) if self._rows[group]]
 
-    def _count(self, name: str) -> int:
+    def _count_rows(self, name: str) -> int:
+        """Return the number of rows that an export of a state machine would have."""
         return sum(len(self._rows[group]) for group in self._groups(name) if not group.endswith(NOT_EXPORTED))
 
 
+def _validate(request: rpc.ManageRequest) -> None:
+    """Raise ``RpcRejected`` unless a request has valid names, an ID and a known kind."""
+    names = [request.machine]
+    if request.kind == request.RENAME:
+        names.append(request.source)
+    for name in names:
+        if not MACHINE_NAME.fullmatch(name):
+            raise _invalid(f"{name[:100]!r} is not a valid state machine name: use a-z, 0-9, - and _")
+    if not request.id or request.kind not in (request.IMPORT, request.RENAME, request.DELETE):
+        raise _invalid("a request needs an ID and the kind IMPORT, RENAME or DELETE")
+
+
+def _is_same_command(operation: Operation, request: rpc.ManageRequest) -> bool:
+    """Return whether a request has the kind, the file and the former name of an operation."""
+    return (
+        operation.kind == request.Kind.Name(request.kind).lower()
+        and operation.checksum == request.checksum
+        and operation.other == request.source
+    )
+
+
 def _decode_schema(data: bytes) -> Schema:
+    """Decode a schema that may come from a file. Raises ``RpcRejected`` if it is invalid."""
     try:
         schema = msgspec.msgpack.decode(data, type=Schema)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as problem:
@@ -318,26 +415,30 @@ def _decode_schema(data: bytes) -> Schema:
     return schema
 
 
-def _cost(name: str, rows: int, size: int) -> int:
+def _quota_cost(name: str, rows: int, size: int) -> int:
+    """Return the bytes that the quota charges for ``rows`` rows whose keys and values total ``size``."""
     return size + rows * (len(name) + _ROW_COST)
 
 
-def _imported(row: rpc.MachineRow, shift: float) -> bytes:
-    """Return the value to store. Rows that Tercet itself decodes, outside any call, must be valid.
+def _imported_value(row: rpc.MachineRow, shift: float) -> bytes:
+    """Return the value to store for an imported row.
+
+    Raises ``RpcRejected`` if the row is malformed and Tercet itself would decode it, outside any call.
 
     Args:
         shift: By how many seconds ``Time.shift`` of this cluster exceeds that of the exporting one.
     """
     try:
         if row.group == EVENTS:
-            if event_key(msgspec.msgpack.decode(row.value, type=Event).number) != row.key:
+            event = msgspec.msgpack.decode(row.value, type=Event)
+            if event_key(event.number) != row.key:
                 raise ValueError("its key is not its number")
         elif row.group == SUBSCRIPTIONS:
-            row.key.decode()
+            row.key.decode()  # the name must be UTF-8
             # A consumer that is still running has seen later events, whose numbers will be used again. Its
             # acknowledgment would skip the new events with those numbers.
             return without_consumer(row.value)
-        elif row.group.startswith("."):
+        elif row.group.startswith("."):  # a table
             encode(decode_key(row.key))  # as ``contents_of`` does; it fails for an integer beyond 64 bits
         elif row.group == REWRITES:
             msgspec.msgpack.decode(row.value, type=Position)
@@ -347,7 +448,7 @@ def _imported(row: rpc.MachineRow, shift: float) -> bytes:
                 raise ValueError("its key is not its name")
             if not isfinite(timer.due + shift):
                 raise ValueError("its due time is not finite")
-            if shift or timer.due <= 0:
+            if shift or timer.due <= 0:  # the index of due times cannot sort negative numbers, or -0.0
                 return _encode(replace(timer, due=max(0.0, timer.due + shift)))
     except (msgspec.MsgspecError, ValueError, LookupError, OverflowError, RecursionError) as problem:
         raise _invalid(f"the row {row.key[:100]!r} of {row.group} is not valid: {problem}") from None

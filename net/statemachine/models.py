@@ -54,20 +54,30 @@ def model_as_dict(value: Any) -> dict[str, Any]:
 
 def model_as_given(value: Any) -> dict[str, Any]:
     """The ``enc_hook`` for arguments. It omits untouched defaults, so that ``exclude_unset`` works."""
-    found = model_as_dict(value)
+    values = model_as_dict(value)
     for name, field in type(value).__pydantic_fields__.items():
-        is_discriminator = get_origin(field.annotation) is Literal and len(get_args(field.annotation)) == 1
-        if name not in value.model_fields_set and not is_discriminator:
-            factory = field.default_factory
-            # Another factory, such as ``uuid4``, would give the member another value.
-            if found[name] == (factory() if factory in (list, dict, set) else field.default):
-                del found[name]
-    return found
+        if name in value.model_fields_set or _is_single_literal(field.annotation):
+            continue  # the caller has set it, or it may be the discriminator of a union
+        # Another factory, such as ``uuid4``, would give the member another value, so its result is sent.
+        if field.default_factory in (list, dict, set):
+            default = field.default_factory()
+        else:
+            default = field.default
+        if values[name] == default:
+            del values[name]
+    return values
+
+
+def _is_single_literal(kind: Any) -> bool:
+    """Return whether an annotation allows exactly one value, as ``Literal["card"]`` does."""
+    return get_origin(kind) is Literal and len(get_args(kind)) == 1
 
 
 def has_models(kind: Any) -> bool:
     """Return whether a model occurs anywhere in an annotation. Raises ``NameError`` if it is unresolved."""
-    return "pydantic" in sys.modules and any(map(is_model, _annotations_in(kind, {})))
+    if "pydantic" not in sys.modules:
+        return False
+    return any(is_model(part) for part in _annotations_in(kind, seen={}))
 
 
 def reader(decoder: Any, kind: Any, *, validate: bool = False) -> Callable[..., Any]:
@@ -82,18 +92,27 @@ def reader(decoder: Any, kind: Any, *, validate: bool = False) -> Callable[..., 
         TypeError: The type is not supported.
         NameError: The type refers to a class that is not defined yet.
     """
-    for one in walk(type_info(kind)):
-        if isinstance(one, types.CustomType) and one.cls is not object:
-            raise TypeError(_unsupported(one.cls))
-        if isinstance(one, types.DataclassType) and hasattr(one.cls, "__attrs_attrs__"):
-            for field in one.fields:
-                if field.name.startswith("_"):  # msgspec does not encode it
-                    raise TypeError(f"{one.cls.__name__}.{field.name} would be lost: make it public")
+    _reject_unsupported_parts(kind)
     if not has_models(kind):
         return decoder(kind).decode  # type: ignore[no-any-return]
     wire = _WireTypes(validate)
-    decode = decoder(wire.of(kind)).decode
-    return lambda data, exempt=None: wire.restore(decode(data), exempt)
+    decode_structs = decoder(wire.of(kind)).decode
+
+    def decode(data: bytes | str, exempt: Container[Any] | None = None) -> Any:
+        return wire.restore(decode_structs(data), exempt)
+
+    return decode
+
+
+def _reject_unsupported_parts(kind: Any) -> None:
+    """Raise ``TypeError`` if a type contains a class that msgspec cannot store completely."""
+    for part in walk(type_info(kind)):
+        if isinstance(part, types.CustomType) and part.cls is not object:
+            raise TypeError(_unsupported(part.cls))
+        if isinstance(part, types.DataclassType) and hasattr(part.cls, "__attrs_attrs__"):
+            for field in part.fields:
+                if field.name.startswith("_"):  # msgspec does not encode it
+                    raise TypeError(f"{part.cls.__name__}.{field.name} would be lost: make it public")
 
 
 def type_info(kind: Any) -> types.Type:
@@ -102,28 +121,31 @@ def type_info(kind: Any) -> types.Type:
         return types.type_info(kind)
     wire = _WireTypes(validate=False)
     info = types.type_info(wire.of(kind))
-    for one in walk(info):
-        if isinstance(one, types.StructType) and one.cls in wire.origins:
-            one.cls = wire.origins[one.cls].cls
+    for part in walk(info):
+        if isinstance(part, types.StructType) and part.cls in wire.originals:
+            part.cls = wire.originals[part.cls].cls
     return info
 
 
 def walk(info: types.Type) -> Iterator[types.Type]:
-    """Yield a type and each of its component types once."""
-    waiting: list[Any] = [info]
-    seen: dict[int, Any] = {}
-    while waiting:
-        one = waiting.pop()
-        if isinstance(one, tuple):
-            waiting += one
-        elif isinstance(one, types.Type | types.Field) and id(one) not in seen:
-            seen[id(one)] = one
-            if isinstance(one, types.Type):
-                yield one
-            waiting += [getattr(one, name) for name in one.__struct_fields__]
+    """Yield a type and each of its component types once. A type may be recursive."""
+    # msgspec describes a type by Structs (``Type`` and ``Field``) whose attributes hold others, or tuples of
+    # others. This visits all attributes, and ignores those that hold anything else.
+    stack: list[Any] = [info]
+    seen: dict[int, Any] = {}  # by ``id``, because the nodes are not hashable
+    while stack:
+        node = stack.pop()
+        if isinstance(node, tuple):
+            stack.extend(node)
+        elif isinstance(node, types.Type | types.Field) and id(node) not in seen:
+            seen[id(node)] = node
+            if isinstance(node, types.Type):
+                yield node
+            stack.extend(getattr(node, name) for name in node.__struct_fields__)
 
 
 def _unsupported(cls: Any) -> str:
+    """Return the error message for a class that cannot be encoded."""
     name = getattr(cls, "__name__", cls)
     if is_model(cls):
         holders = "NamedTuple, TypedDict, attrs class or generic dataclass"
@@ -136,24 +158,35 @@ def _unsupported(cls: Any) -> str:
 
 def _aliased(kind: Any) -> Any:
     """Return what a ``NewType`` or a ``type`` statement stands for; None for any other annotation."""
-    return getattr(kind, "__supertype__", None) or getattr(kind, "__value__", None)
+    if hasattr(kind, "__supertype__"):
+        return kind.__supertype__
+    return getattr(kind, "__value__", None)
 
 
 def _is_record(kind: Any) -> bool:
-    return isinstance(kind, type) and (
-        is_model(kind) or is_dataclass(kind) or issubclass(kind, msgspec.Struct)
-    )
+    if not isinstance(kind, type):
+        return False
+    return is_model(kind) or is_dataclass(kind) or issubclass(kind, msgspec.Struct)
 
 
 def _annotations_in(kind: Any, seen: dict[int, Any]) -> Iterator[Any]:
+    """Yield an annotation and all annotations in it once, except those inside a model.
+
+    Args:
+        seen: The annotations that were already yielded, by ``id``.
+    """
     if id(kind) in seen:
         return
     seen[id(kind)] = kind
     yield kind
-    if aliased := _aliased(kind):
+    aliased = _aliased(kind)
+    if aliased:
         yield from _annotations_in(aliased, seen)
-    has_fields = _is_record(kind) and not is_model(kind)
-    for part in [one.kind for one in _attributes(kind)] if has_fields else get_args(kind):
+    if _is_record(kind) and not is_model(kind):
+        parts = [attribute.kind for attribute in _attributes(kind)]
+    else:
+        parts = list(get_args(kind))
+    for part in parts:
         yield from _annotations_in(part, seen)
 
 
@@ -161,10 +194,10 @@ class _Attribute(NamedTuple):
     """A field of a model, a dataclass or a Struct."""
 
     name: str
-    kind: Any
+    kind: Any  # its annotation
     default: Any = msgspec.NODEFAULT
-    factory: Any = msgspec.NODEFAULT
-    encode_name: str | None = None
+    factory: Any = msgspec.NODEFAULT  # creates its default
+    encode_name: str | None = None  # its name in the encoding; None: ``name``
 
     def as_field(self) -> Any:
         """Return the declaration of this field in a Struct."""
@@ -174,26 +207,30 @@ class _Attribute(NamedTuple):
 
 
 def _attributes(cls: Any) -> list[_Attribute]:
+    """Return the fields of a model, a Struct or a dataclass."""
     if is_model(cls):
         return [_model_attribute(name, field) for name, field in _model_fields(cls).items()]
     if issubclass(cls, msgspec.Struct):
         return [
-            _Attribute(one.name, one.type, one.default, one.default_factory, one.encode_name)
-            for one in msgspec.structs.fields(cls)
+            _Attribute(field.name, field.type, field.default, field.default_factory, field.encode_name)
+            for field in msgspec.structs.fields(cls)
         ]
-    hints, found = get_type_hints(cls, include_extras=True), []
-    for one in fields(cls):
-        default = msgspec.NODEFAULT if one.default is MISSING else one.default
-        factory = msgspec.NODEFAULT if one.default_factory is MISSING else one.default_factory
-        found.append(_Attribute(one.name, hints[one.name], default, factory))
-    return found
+    hints = get_type_hints(cls, include_extras=True)
+    attributes = []
+    for field in fields(cls):
+        default = msgspec.NODEFAULT if field.default is MISSING else field.default
+        factory = msgspec.NODEFAULT if field.default_factory is MISSING else field.default_factory
+        attributes.append(_Attribute(field.name, hints[field.name], default, factory))
+    return attributes
 
 
 def _model_attribute(name: str, field: Any) -> _Attribute:
+    """Translate Pydantic's ``FieldInfo``."""
     if field.is_required() or field.default_factory_takes_validated_data:
-        return _Attribute(name, field.annotation)
+        return _Attribute(name, field.annotation)  # msgspec cannot call a factory that needs other fields
     if field.default is None or isinstance(field.default, int | float | str | bytes | Enum):
         return _Attribute(name, field.annotation, field.default)
+    # The default may be mutable, so Pydantic creates or copies it for each instance.
     return _Attribute(name, field.annotation, factory=partial(field.get_default, call_default_factory=True))
 
 
@@ -205,7 +242,8 @@ def _model_fields(cls: Any) -> dict[str, Any]:
             sys.modules["pydantic.dataclasses"].rebuild_dataclass(cls, _parent_namespace_depth=0)
         else:
             cls.model_rebuild(_parent_namespace_depth=0)
-    if private := getattr(cls, "__private_attributes__", None):
+    private = getattr(cls, "__private_attributes__", None)
+    if private:
         raise TypeError(f"the private attribute {name}.{min(private)} would be lost: make it a field")
     if _config(cls).get("extra") == "allow":
         raise TypeError(
@@ -217,10 +255,14 @@ def _model_fields(cls: Any) -> dict[str, Any]:
 
 
 def _config(cls: Any) -> dict[str, Any]:
-    return getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})
+    """Return the configuration of a Pydantic model or a Pydantic dataclass."""
+    model_config: dict[str, Any] | None = getattr(cls, "model_config", None)
+    if model_config:
+        return model_config
+    return getattr(cls, "__pydantic_config__", {})
 
 
-class _Origin(NamedTuple):
+class _Original(NamedTuple):
     """The class for which a Struct was generated."""
 
     cls: Any
@@ -231,13 +273,18 @@ class _WireTypes:
     """Generates the Structs for one annotation, and converts their instances to the declared classes."""
 
     def __init__(self, validate: bool) -> None:
-        self._validate = validate
-        self._structs: dict[tuple[Any, str | None], Any] = {}
-        self.origins: dict[Any, _Origin] = {}
+        self._validate = validate  # whether ``restore`` runs the validators of models
+        self._structs: dict[tuple[Any, str | None], Any] = {}  # by original class and discriminator field
+        self.originals: dict[Any, _Original] = {}  # by generated Struct
 
     def of(self, kind: Any, model: Any = None) -> Any:
-        """Return the wire type of an annotation. ``model`` is the model whose field has it, if any."""
-        origin, arguments = get_origin(kind), get_args(kind)
+        """Return an annotation in which a Struct replaces each model, and each record that contains one.
+
+        Args:
+            model: The model that has a field with this annotation; None outside a model.
+        """
+        origin = get_origin(kind)
+        arguments = get_args(kind)
         if kind is sys.modules["pydantic"].JsonValue:
             return Any
         if origin is Literal and model is not None and isinstance(arguments[0], Enum):
@@ -245,76 +292,77 @@ class _WireTypes:
         if origin is None and _aliased(kind):
             return self.of(_aliased(kind), model)
         if origin is Annotated:
+            annotated_type, *metadata = arguments
             if model is None:
-                _reject_constraints(arguments[1:])
-            return Annotated[(self.of(arguments[0], model), *arguments[1:])]
+                _reject_constraints(metadata)
+            return Annotated[(self.of(annotated_type, model), *metadata)]
         if origin in (Union, UnionType):
-            tag = _discriminator([one for one in arguments if is_model(one)])
-            members = (self._struct(one, tag) if is_model(one) else self.of(one, model) for one in arguments)
-            return Union[tuple(members)]  # noqa: UP007
+            return self._union(arguments, model)
         if origin in _CONTAINERS and arguments:
-            return origin[tuple(self.of(one, model) for one in arguments)]
+            return origin[tuple(self.of(argument, model) for argument in arguments)]
         if _is_record(kind) and has_models(kind):
-            return self._struct(kind, None)
+            return self._struct(kind, tag_field=None)
         if model is not None and isinstance(kind, type):
-            if issubclass(kind, Enum) and _config(model).get("use_enum_values"):
-                raise TypeError(
-                    f"{model.__name__} would be read back with enum members: remove use_enum_values"
-                )
-            if kind.__module__.startswith("pydantic."):
-                if kind.__name__.startswith("Secret"):
-                    raise TypeError(
-                        f"{model.__name__} has a {kind.__name__}, but the log would hold it in clear text: "
-                        "declare str or bytes, and store a hash or an encrypted value"
-                    )
-                return _CONSTRAINED.get(kind.__name__, kind)
+            return _wire_class_in_model(kind, model)
         return kind
 
+    def _union(self, alternatives: tuple[Any, ...], model: Any) -> Any:
+        """Return the wire type of a union. Its models become Structs, tagged by their discriminator."""
+        tag_field = _discriminator([kind for kind in alternatives if is_model(kind)])
+        wire_types = []
+        for kind in alternatives:
+            if is_model(kind):
+                wire_types.append(self._struct(kind, tag_field))
+            else:
+                wire_types.append(self.of(kind, model))
+        return Union[tuple(wire_types)]  # noqa: UP007
+
     def _struct(self, cls: Any, tag_field: str | None) -> Any:
+        """Return the Struct that stands for a record class, and generate it on first use.
+
+        Args:
+            tag_field: The field that distinguishes this model in a union; None if it needs none.
+        """
         if (cls, tag_field) in self._structs:
             return self._structs[cls, tag_field]
-        attributes = [one for one in _attributes(cls) if one.name != tag_field]
-        options: dict[str, Any] = {}
+        attributes = [attribute for attribute in _attributes(cls) if attribute.name != tag_field]
         tag = {} if tag_field is None else {tag_field: _tags(cls)[tag_field]}
-        if issubclass(cls, msgspec.Struct):
-            names = ("tag", "tag_field", "array_like", "forbid_unknown_fields")
-            options = {name: getattr(cls.__struct_config__, name) for name in names}
-        elif tag_field is not None:
-            value = tag[tag_field]
-            options = {"tag_field": tag_field, "tag": value.value if isinstance(value, Enum) else value}
+        options = _struct_options(cls, tag)
         if self._validate and is_model(cls):
-            # A caller that sends an alias would otherwise get the default of the field without notice.
-            has_alias = any(one.validation_alias for one in cls.__pydantic_fields__.values())
-            options["forbid_unknown_fields"] = has_alias or _config(cls).get("extra") == "forbid"
-            attributes = [  # Pydantic fills in the defaults, and records which fields were given
-                one
-                if cls.__pydantic_fields__[one.name].is_required()
-                else _Attribute(*one[:2], msgspec.UNSET)
-                for one in attributes
-            ]
-        declared = [(one.name, Any, one.as_field()) for one in attributes]
-        struct = msgspec.defstruct(cls.__name__, declared, kw_only=True, frozen=True, **options)
+            options["forbid_unknown_fields"] = _forbids_unknown_fields(cls)
+            attributes = [_without_default(attribute, cls) for attribute in attributes]
+
+        untyped_fields = [(attribute.name, Any, attribute.as_field()) for attribute in attributes]
+        struct = msgspec.defstruct(cls.__name__, untyped_fields, kw_only=True, frozen=True, **options)
         self._structs[cls, tag_field] = struct
-        self.origins[struct] = _Origin(cls, tag)
+        self.originals[struct] = _Original(cls, tag)
         # The types are set last, because a field may refer to this class.
         model = cls if is_model(cls) else None
-        struct.__annotations__ = {one.name: self.of(one.kind, model) for one in attributes}
+        struct.__annotations__ = {attribute.name: self.of(attribute.kind, model) for attribute in attributes}
         return struct
 
     def restore(self, value: Any, exempt: Container[Any] | None) -> Any:
-        """Replace the generated Structs in a decoded value by instances of the declared classes."""
+        """Replace the generated Structs in a decoded value by instances of the declared classes.
+
+        Args:
+            exempt: The models that are not validated; None: there are none.
+        """
         kind = type(value)
         if kind in (list, tuple, set, frozenset):
             return kind([self.restore(item, exempt) for item in value])
         if kind is dict:
-            return {self.restore(key, exempt): self.restore(one, exempt) for key, one in value.items()}
-        if kind not in self.origins:
+            return {self.restore(key, exempt): self.restore(item, exempt) for key, item in value.items()}
+        if kind not in self.originals:
             return value
-        cls, tag = self.origins[kind]
-        given = msgspec.structs.asdict(value).items()
-        values = tag | {name: self.restore(one, exempt) for name, one in given if one is not msgspec.UNSET}
-        if not (self._validate and is_model(cls)):
+
+        cls, tag = self.originals[kind]
+        values = dict(tag)
+        for name, field_value in msgspec.structs.asdict(value).items():
+            if field_value is not msgspec.UNSET:
+                values[name] = self.restore(field_value, exempt)
+        if not self._validate or not is_model(cls):
             return _constructed(cls, values)
+        # Only a model with all its fields can equal a stored one.
         if exempt is not None and len(values) == len(cls.__pydantic_fields__):
             model = _constructed(cls, values)
             if model in exempt:
@@ -322,43 +370,98 @@ class _WireTypes:
         return _validated(cls, values)
 
 
-def _reject_constraints(metadata: tuple[Any, ...]) -> None:
-    for one in metadata:
-        package = type(one).__module__.partition(".")[0]
-        if package in ("pydantic", "annotated_types") and getattr(one, "metadata", True):
-            raise TypeError(f"Pydantic checks {one!r} only in a model: move it into one, or use msgspec.Meta")
+def _wire_class_in_model(kind: type, model: Any) -> Any:
+    """Return the wire type of a simple class in a model. Raises ``TypeError`` if it cannot be stored."""
+    if issubclass(kind, Enum) and _config(model).get("use_enum_values"):
+        raise TypeError(f"{model.__name__} would be read back with enum members: remove use_enum_values")
+    if not kind.__module__.startswith("pydantic."):
+        return kind
+    if kind.__name__.startswith("Secret"):
+        raise TypeError(
+            f"{model.__name__} has a {kind.__name__}, but the log would hold it in clear text: "
+            "declare str or bytes, and store a hash or an encrypted value"
+        )
+    return _CONSTRAINED.get(kind.__name__, kind)
+
+
+def _struct_options(cls: Any, tag: dict[str, Any]) -> dict[str, Any]:
+    """Return the options of the Struct that stands for ``cls``. ``tag`` is as in ``_Original``."""
+    if issubclass(cls, msgspec.Struct):
+        names = ("tag", "tag_field", "array_like", "forbid_unknown_fields")
+        return {name: getattr(cls.__struct_config__, name) for name in names}
+    if not tag:
+        return {}
+    [(tag_field, tag_value)] = tag.items()
+    if isinstance(tag_value, Enum):
+        tag_value = tag_value.value
+    return {"tag_field": tag_field, "tag": tag_value}
+
+
+def _forbids_unknown_fields(model: Any) -> bool:
+    """Return whether the JSON of a caller may have only the names of the fields of a model."""
+    # A caller that sends an alias would otherwise get the default of the field without notice.
+    has_alias = any(field.validation_alias for field in model.__pydantic_fields__.values())
+    return has_alias or _config(model).get("extra") == "forbid"
+
+
+def _without_default(attribute: _Attribute, model: Any) -> _Attribute:
+    """Make an optional field default to ``UNSET``, so that Pydantic sees that it was not given."""
+    if model.__pydantic_fields__[attribute.name].is_required():
+        return attribute
+    return _Attribute(attribute.name, attribute.kind, default=msgspec.UNSET)
+
+
+def _reject_constraints(metadata: list[Any]) -> None:
+    """Raise ``TypeError`` if an ``Annotated`` outside a model has a constraint that only Pydantic checks."""
+    for item in metadata:
+        package, _, _ = type(item).__module__.partition(".")
+        # A ``Field(...)`` lists its constraints in ``metadata``. One with only a description is harmless.
+        is_constraint = package in ("pydantic", "annotated_types") and getattr(item, "metadata", True)
+        if is_constraint:
+            raise TypeError(
+                f"Pydantic checks {item!r} only in a model: move it into one, or use msgspec.Meta"
+            )
 
 
 def _tags(model: Any) -> dict[str, Any]:
     """Return the fields of a model that allow one value, with that value."""
-    literals = {one.name: get_args(one.kind) for one in _attributes(model) if get_origin(one.kind) is Literal}
-    return {name: values[0] for name, values in literals.items() if len(values) == 1}
+    return {
+        attribute.name: get_args(attribute.kind)[0]
+        for attribute in _attributes(model)
+        if _is_single_literal(attribute.kind)
+    }
 
 
 def _discriminator(models: list[Any]) -> str | None:
     """Return the field that distinguishes the models of a union; None if there are fewer than two."""
     if len(models) < 2:
         return None
-    tags = [_tags(one) for one in models]
-    for name in tags[0]:
-        if len({one[name] for one in tags if name in one}) == len(models):
+    tags_of_models = [_tags(model) for model in models]
+    for name in tags_of_models[0]:
+        distinct_values = {tags[name] for tags in tags_of_models if name in tags}
+        if len(distinct_values) == len(models):
             return name
-    first = models[0].__name__.lower()
+    union = " | ".join(model.__name__ for model in models)
+    example = models[0].__name__.lower()
     raise TypeError(
-        f"the union {' | '.join(one.__name__ for one in models)} needs a discriminator: give each model a "
-        f'field with its own value, such as kind: Literal["{first}"] = "{first}"'
+        f"the union {union} needs a discriminator: give each model a "
+        f'field with its own value, such as kind: Literal["{example}"] = "{example}"'
     )
 
 
 def _validated(cls: Any, values: dict[str, Any]) -> Any:
+    """Return a validated instance of a model. Raises ``msgspec.ValidationError`` with Pydantic's reasons."""
     validate = cls.__pydantic_validator__.validate_python
     try:
         if is_dataclass(cls):  # a strict dataclass accepts no dict
             return validate(values, strict=False, by_alias=False, by_name=True)
         return validate(values, by_alias=False, by_name=True)
     except sys.modules["pydantic_core"].ValidationError as problem:
-        places = ((".".join(map(str, (cls.__name__, *one["loc"]))), one["msg"]) for one in problem.errors())
-        raise msgspec.ValidationError("; ".join(f"{place}: {text}" for place, text in places)) from None
+        reasons = []
+        for error in problem.errors():
+            path = ".".join(str(part) for part in (cls.__name__, *error["loc"]))
+            reasons.append(f"{path}: {error['msg']}")
+        raise msgspec.ValidationError("; ".join(reasons)) from None
 
 
 def _constructed(cls: Any, values: dict[str, Any]) -> Any:
@@ -366,17 +469,19 @@ def _constructed(cls: Any, values: dict[str, Any]) -> Any:
     if issubclass(cls, msgspec.Struct):
         return cls(**values)
     instance = object.__new__(cls)
-    if not is_dataclass(cls):
-        state = {name: values[name] for name in cls.__pydantic_fields__}
-        rest = {
-            "__pydantic_fields_set__": set(state),
-            "__pydantic_extra__": None,
-            "__pydantic_private__": None,
-        }
-        instance.__setstate__({"__dict__": state, **rest})
+    if is_dataclass(cls):
+        for name, value in values.items():
+            object.__setattr__(instance, name, value)  # also works on a frozen class
+        if hasattr(instance, "__post_init__"):
+            instance.__post_init__()
         return instance
-    for name, value in values.items():
-        object.__setattr__(instance, name, value)
-    if hasattr(instance, "__post_init__"):
-        instance.__post_init__()
+    # A Pydantic model is filled in as if it were unpickled, which runs none of its code.
+    field_values = {name: values[name] for name in cls.__pydantic_fields__}
+    pickled_state = {
+        "__dict__": field_values,
+        "__pydantic_fields_set__": set(field_values),
+        "__pydantic_extra__": None,
+        "__pydantic_private__": None,
+    }
+    instance.__setstate__(pickled_state)
     return instance

@@ -26,11 +26,15 @@ OPERATIONS_MARK: Final = OPERATIONS.encode()
 
 
 class Operation(msgspec.Struct, frozen=True, array_like=True):
-    """What is happening to a name. "renamed" marks the former name of a state, and never ends by itself."""
+    """An unfinished import, renaming or deletion of the state machine with one name.
+
+    A renaming has two: "rename" under the new name, and "renamed" under the former one. The latter remains
+    afterward, to tell callers the new name.
+    """
 
     kind: Literal["import", "rename", "renamed", "delete"]
     id: int  # chosen by the client
-    user: str  # who has requested it; "": auth was disabled
+    user: str  # the user that has requested it; "": auth was disabled
     other: str = ""  # rename: the former name; renamed: the new name
     schema: bytes = b""  # import, rename: the row that becomes the active schema at the end
     checksum: str = ""  # import: identifies the file
@@ -61,25 +65,33 @@ _decode: Final = msgspec.msgpack.Decoder(Operation).decode
 def stored_operations(groups: Mapping[str, Group]) -> dict[str, Operation]:
     """Return the operation of each name that has one."""
     rows = groups.get(OPERATIONS)
-    return {name.decode(): _decode(data) for name, data in rows.items()} if rows else {}
+    if not rows:
+        return {}
+    return {name.decode(): _decode(data) for name, data in rows.items()}
 
 
 def unavailable(groups: Mapping[str, Group], machine: str) -> RpcRejected | None:
     """Return the error for a name that has an operation; None if it has none."""
     rows = groups.get(OPERATIONS)
-    data = rows.get(machine.encode()) if rows else None
-    return None if data is None else _decode(data).rejection(machine)
+    if not rows:
+        return None
+    data = rows.get(machine.encode())
+    if data is None:
+        return None
+    return _decode(data).rejection(machine)
 
 
 def require_stored(groups: Mapping[str, Group], machine: str) -> bytes:
     """Return the row of the active schema. Raises ``RpcRejected`` with the reason if there is none."""
     schemas: Mapping[bytes, bytes] = groups.get(SCHEMAS) or {}
-    if (row := schemas.get(machine.encode())) is not None:
+    row = schemas.get(machine.encode())
+    if row is not None:
         return row
-    names = ", ".join(sorted(map(bytes.decode, schemas))) or "none"
-    raise unavailable(groups, machine) or RpcRejected(
-        Status.NOT_FOUND, f"no state machine {machine[:100]!r} is active; available: {names}"
-    )
+    rejection = unavailable(groups, machine)
+    if rejection is not None:
+        raise rejection
+    names = ", ".join(sorted(name.decode() for name in schemas)) or "none"
+    raise RpcRejected(Status.NOT_FOUND, f"no state machine {machine[:100]!r} is active; available: {names}")
 
 
 def groups_of(machine: str, names: Iterable[str]) -> list[str]:

@@ -20,7 +20,7 @@ from __future__ import annotations
 import json
 from base64 import b64encode
 from math import isfinite
-from typing import Any, Final
+from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
@@ -32,41 +32,70 @@ CUT: Final = "...(cut)"
 PREVIEW_BYTES: Final = 16 << 10
 _ELEMENT_BYTES: Final = 16
 _DEPTH_MAX: Final = 64
+_TIMESTAMP_TYPE: Final = 0xFF  # the extension type -1
 
-#: By first byte: the kind, the width of the length that follows, and a constant to add to that length.
-_FORMATS: Final[dict[int, tuple[str, int, int]]] = {
-    **dict.fromkeys((*range(128), 192, 194, 195, *range(224, 256)), ("scalar", 0, 0)),
-    **{0x80 + n: ("map", 0, n) for n in range(16)},
-    **{0x90 + n: ("array", 0, n) for n in range(16)},
-    **{0xA0 + n: ("str", 0, n) for n in range(32)},
-    **{0xC4 + n: ("bytes", 1 << n, 0) for n in range(3)},
-    **{0xC7 + n: ("ext", 1 << n, 1) for n in range(3)},
-    **{0xCA + n: ("scalar", 0, size) for n, size in enumerate((4, 8, 1, 2, 4, 8, 1, 2, 4, 8))},
-    **{0xD4 + n: ("ext", 0, 1 + (1 << n)) for n in range(5)},
-    **{0xD9 + n: ("str", 1 << n, 0) for n in range(3)},
-    **{0xDC + n: ("array", 2 << n, 0) for n in range(2)},
-    **{0xDE + n: ("map", 2 << n, 0) for n in range(2)},
-}
+
+class _Format(NamedTuple):
+    """What the first byte of a msgpack value says about it.
+
+    The length counts the elements of an array or a map, and otherwise the bytes after the header. It is the
+    sum of ``fixed_length`` and the number in the ``length_bytes`` bytes that follow the first byte.
+    """
+
+    kind: Literal["scalar", "str", "bytes", "ext", "array", "map"]
+    length_bytes: int = 0
+    fixed_length: int = 0
+
+
+def _formats() -> dict[int, _Format]:
+    """Return the format for each valid first byte. The comments give the names in the specification."""
+    formats = {}
+    for first in (*range(0x80), 0xC0, 0xC2, 0xC3, *range(0xE0, 0x100)):  # fixint, nil, false, true
+        formats[first] = _Format("scalar")
+    for first, size in enumerate((4, 8, 1, 2, 4, 8, 1, 2, 4, 8), start=0xCA):  # float, uint, int
+        formats[first] = _Format("scalar", fixed_length=size)
+    for length in range(16):  # fixmap, fixarray
+        formats[0x80 + length] = _Format("map", fixed_length=length)
+        formats[0x90 + length] = _Format("array", fixed_length=length)
+    for length in range(32):  # fixstr
+        formats[0xA0 + length] = _Format("str", fixed_length=length)
+    for first, size in enumerate((1, 2, 4, 8, 16), start=0xD4):  # fixext; its type takes one more byte
+        formats[first] = _Format("ext", fixed_length=1 + size)
+    for index, length_bytes in enumerate((1, 2, 4)):  # bin, ext and str 8, 16 and 32
+        formats[0xC4 + index] = _Format("bytes", length_bytes)
+        formats[0xC7 + index] = _Format("ext", length_bytes, fixed_length=1)
+        formats[0xD9 + index] = _Format("str", length_bytes)
+    for index, length_bytes in enumerate((2, 4)):  # array and map 16 and 32
+        formats[0xDC + index] = _Format("array", length_bytes)
+        formats[0xDE + index] = _Format("map", length_bytes)
+    return formats
+
+
+_FORMATS: Final = _formats()
 
 
 def preview(data: bytes | msgspec.Raw, budget: int = PREVIEW_BYTES) -> tuple[str, bool]:
     """Return valid JSON for any input, and whether a part is omitted. Malformed input is omitted entirely."""
     reader = _Reader(memoryview(data), budget)
     try:
-        return msgspec.json.encode(reader.read(_DEPTH_MAX)).decode(), reader.is_cut
+        value = reader.read(_DEPTH_MAX)
+        return msgspec.json.encode(value).decode(), reader.is_cut
     except (LookupError, msgspec.DecodeError):
         return json.dumps(CUT), True
 
 
 def complete_json(data: bytes) -> str:
     """Like ``preview``, but without a limit on the size or the work."""
-    return preview(data, (len(data) + 1) * (_ELEMENT_BYTES + 1))[0]
+    budget = (len(data) + 1) * (_ELEMENT_BYTES + 1)  # suffices even if every byte is an element
+    text, _ = preview(data, budget)
+    return text
 
 
 def preview_json(text: str) -> tuple[str, bool]:
     """Like ``preview``, for JSON. The start of a long text becomes a JSON string."""
-    short = shorten(text)
-    return (text, False) if short is text else (json.dumps(short, ensure_ascii=False), True)
+    if len(text) <= PREVIEW_BYTES:
+        return text, False
+    return json.dumps(shorten(text), ensure_ascii=False), True
 
 
 def shorten(text: str) -> str:
@@ -75,45 +104,74 @@ def shorten(text: str) -> str:
 
 
 class _Reader:
+    """Decodes msgpack into values that JSON can represent, until its budget is spent."""
+
     def __init__(self, data: memoryview, budget: int) -> None:
         self._data = data
-        self._offset = 0
-        self._budget = budget
-        self.is_cut = False
+        self._offset = 0  # of the next value
+        self._budget = budget  # the bytes that may still be shown
+        self.is_cut = False  # a part was omitted, so reading has stopped
 
     def read(self, depth: int) -> Any:
-        if self.is_cut or self._budget <= 0 or not depth:
+        """Return the next value. ``depth`` is the number of nesting levels that may still be shown."""
+        if self.is_cut or self._budget <= 0 or depth == 0:
             self.is_cut = True
             return CUT
-        data, first = self._data, self._offset
-        kind, width, length = _FORMATS[data[first]]
-        self._offset = start = first + 1 + width
-        length += int.from_bytes(data[first + 1 : start])
         self._budget -= _ELEMENT_BYTES
-        if kind in ("array", "map"):
-            return self._container(kind, length, depth - 1)
+
+        header_start = self._offset
+        kind, length_bytes, fixed_length = _FORMATS[self._data[header_start]]
+        body_start = header_start + 1 + length_bytes
+        length = fixed_length + int.from_bytes(self._data[header_start + 1 : body_start])
+        self._offset = body_start
+        if kind == "array":
+            return self._read_array(length, depth - 1)
+        if kind == "map":
+            return self._read_map(length, depth - 1)
+
         self._offset += length
+        encoded = self._data[header_start : self._offset]
         if kind == "scalar":
-            value = msgspec.msgpack.decode(data[first : self._offset])
-            return json.dumps(value) if isinstance(value, float) and not isfinite(value) else value
-        body = bytes(data[start : start + min(length, max(self._budget, _ELEMENT_BYTES))])
+            value = msgspec.msgpack.decode(encoded)
+            if isinstance(value, float) and not isfinite(value):
+                return json.dumps(value)  # "NaN", "Infinity" or "-Infinity"
+            return value
+
+        body = self._take_bytes(body_start, length)
+        suffix = CUT if self.is_cut else ""
+        if kind == "str":
+            # A cut may split the last character.
+            return body.decode(errors="ignore" if self.is_cut else "replace") + suffix
+        if kind == "bytes":
+            return b64encode(body).decode() + suffix
+        if body[0] == _TIMESTAMP_TYPE and not self.is_cut:
+            return msgspec.msgpack.decode(encoded)
+        extension_type = int.from_bytes(body[:1], signed=True)
+        return {"ext": extension_type, "data": b64encode(body[1:]).decode() + suffix}
+
+    def _take_bytes(self, start: int, length: int) -> bytes:
+        """Return as many of ``length`` bytes as the budget allows, and set ``is_cut`` if some are missing."""
+        allowed = max(self._budget, _ELEMENT_BYTES)
+        body = bytes(self._data[start : start + min(length, allowed)])
         self._budget -= length
         self.is_cut = len(body) < length
-        mark = CUT * self.is_cut
-        if kind == "str":
-            return body.decode(errors="ignore" if mark else "replace") + mark
-        if kind == "bytes":
-            return b64encode(body).decode() + mark
-        if body[0] == 0xFF and not mark:
-            return msgspec.msgpack.decode(data[first : self._offset])  # a timestamp
-        return {"ext": int.from_bytes(body[:1], signed=True), "data": b64encode(body[1:]).decode() + mark}
+        return body
 
-    def _container(self, kind: str, length: int, depth: int) -> Any:
-        parts: list[Any] = []
-        while len(parts) < length and not self.is_cut:
-            parts.append(self.read(depth) if kind == "array" else (self.read(depth), self.read(depth)))
-        if kind == "map" and all(type(key) in (str, int) for key, _ in parts):
-            named = {str(key): value for key, value in parts}
-            if len(named) == len(parts):  # not so for the keys 1 and "1"
-                return named
-        return parts
+    def _read_array(self, length: int, depth: int) -> list[Any]:
+        elements: list[Any] = []
+        while len(elements) < length and not self.is_cut:
+            elements.append(self.read(depth))
+        return elements
+
+    def _read_map(self, length: int, depth: int) -> Any:
+        """Return a map as a dict if JSON can represent its keys, and otherwise as a list of pairs."""
+        pairs: list[tuple[Any, Any]] = []
+        while len(pairs) < length and not self.is_cut:
+            key = self.read(depth)
+            value = self.read(depth)
+            pairs.append((key, value))
+        if all(type(key) in (str, int) for key, _ in pairs):
+            as_object = {str(key): value for key, value in pairs}
+            if len(as_object) == len(pairs):  # not so for the keys 1 and "1"
+                return as_object
+        return pairs

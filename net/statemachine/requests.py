@@ -63,9 +63,8 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
     held: Fence | None = None
     idempotency_key: str = ""
     serializable: bool = False
-    subscription: SubscriptionChange | None = (
-        None  # takes the place of the method; its result is the position
-    )
+    #: Takes the place of the method. Its result is the position of the subscription.
+    subscription: SubscriptionChange | None = None
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True, gc=False):

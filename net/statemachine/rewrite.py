@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import lru_cache
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -21,7 +21,18 @@ from .codec import encode
 from .conversion import StampedCodec, convert_json, needs_conversion
 from .definition import Definition, Function
 from .errors import MESSAGE_CHARACTERS_MAX
-from .layout import EVENT_BYTES_MAX, EVENTS, REWRITES, SCHEMAS, TIMERS, Event, PendingRows, Timer, Write
+from .layout import (
+    EVENT_BYTES_MAX,
+    EVENTS,
+    REWRITES,
+    SCHEMAS,
+    TIMERS,
+    Event,
+    PendingRows,
+    Timer,
+    Write,
+    is_field,
+)
 from .schema import Schema, Step
 from .shape import TABLE
 from .table_keys import decode_key
@@ -33,6 +44,8 @@ __all__ = ["Position", "Rewriter", "TimerCall", "converted_events", "position_of
 VALUES_MAX: Final = 1000
 _BYTES_MAX: Final = 128 << 10
 _SECONDS: Final = 0.01
+#: A leader starts with a batch of this many values, and then adapts the size to ``_SECONDS``.
+_FIRST_BATCH_VALUES: Final = 16
 #: Values that need no conversion count this much less.
 _SKIPPED_PER_VALUE: Final = 8
 #: A leader counts the attempts of this many batches, which cover the lost entries of an earlier leader.
@@ -42,53 +55,75 @@ RETRY_SECONDS: Final = 60.0
 
 
 class Position(msgspec.Struct, frozen=True, array_like=True):
-    """The progress of the rewrite of one field, of the events or of the timers."""
+    """The progress of the rewrite of one target: a field, the events or the timers."""
 
-    next_key: bytes | None = b""  # None: the pass has ended, with failures
-    visited: int = 0  # rows before ``next_key``
-    failed: int = 0  # in this pass
-    first_failed: tuple[bytes, int] = (b"", 0)  # its key, and the rows before it
+    next_key: bytes | None = b""  # of the row at which the next batch starts; None: the pass has ended
+    visited: int = 0  # the number of rows before ``next_key``
+    failed: int = 0  # the number of values that this pass could not convert
+    first_failed: tuple[bytes, int] = (b"", 0)  # the key of the first such row, and the number before it
     error: str = ""  # of the first failure
     is_retry: bool = False  # an earlier pass has ended, so nothing should wait for this one
 
 
 def position_of(groups: Mapping[str, Group], machine: str, target: str) -> Position:
-    """Return the progress of a key of ``Schema.stored``."""
+    """Return the progress of the rewrite of ``target``, which is a key of ``Schema.stored``."""
     rows = groups.get(machine + REWRITES)
     data = None if rows is None else rows.get(target.encode())
-    return Position() if data is None else msgspec.msgpack.decode(data, type=Position)
+    if data is None:
+        return Position()
+    return msgspec.msgpack.decode(data, type=Position)
 
 
 def rows_of(machine: str, schema: Schema, target: str) -> tuple[str, bytes | None]:
-    """Return the group of a key of ``Schema.stored``, and the row if it is an ordinary field."""
+    """Return where the values of ``target``, a key of ``Schema.stored``, are stored.
+
+    The result is a group and the key of one row in it. The key is None if the target has the whole group.
+    """
     stored = schema.stored[target]
-    if target[0] == "/":
+    if not is_field(target):
         return machine + target, None
-    return (f"{machine}.{stored.row}", None) if stored.shape.kind == TABLE else (machine, stored.row.encode())
+    if stored.shape.kind == TABLE:
+        return f"{machine}.{stored.row}", None
+    return machine, stored.row.encode()
 
 
 def converted_events(
     groups: Mapping[str, Group], machine: str, events: list[Event]
 ) -> list[tuple[Event, str]]:
-    """Return the events up to the first that waits for the rewrite, each with the error of its conversion."""
-    row = (groups.get(SCHEMAS) or Group()).get(machine.encode())
-    version, steps = (0, ()) if row is None else _event_steps(row)
-    position, found = position_of(groups, machine, EVENTS), []
+    """Return those of ``events`` that can be delivered now, each with an error or "".
+
+    The result ends before the first old event that the rewrite has yet to reach. An event that is still old
+    after a complete pass could not be converted, and is returned with an error.
+    """
+    schemas = groups.get(SCHEMAS) or Group()
+    schema_row = schemas.get(machine.encode())
+    pending = _EventSteps(0, ()) if schema_row is None else _event_steps(schema_row)
+    position = position_of(groups, machine, EVENTS)
+    has_completed_pass = position.is_retry or position.next_key is None
+    deliverable = []
     for event in events:
         error = ""
-        if steps and needs_conversion(steps, event.type, event.version):
-            if not (position.is_retry or position.next_key is None):
+        if pending.steps and needs_conversion(pending.steps, event.type, event.version):
+            if not has_completed_pass:
                 break
-            error = f"event {event.number} of {machine} cannot be converted to version {version}"
+            error = f"event {event.number} of {machine} cannot be converted to version {pending.version}"
             error += f"; the first failure is {position.error}"
-        found.append((event, error))
-    return found
+        deliverable.append((event, error))
+    return deliverable
+
+
+class _EventSteps(NamedTuple):
+    """The active version of a state machine, and the steps that its older events may need."""
+
+    version: int
+    steps: tuple[Step, ...]
 
 
 @lru_cache(64)
-def _event_steps(schema_row: bytes) -> tuple[int, tuple[Step, ...]]:
+def _event_steps(schema_row: bytes) -> _EventSteps:
     schema = msgspec.msgpack.decode(schema_row, type=Schema)
-    return schema.version, schema.stored[EVENTS].steps if EVENTS in schema.stored else ()
+    steps = schema.stored[EVENTS].steps if EVENTS in schema.stored else ()
+    return _EventSteps(schema.version, steps)
 
 
 class Rewriter:
@@ -102,37 +137,45 @@ class Rewriter:
         self._name = definition.name
         self._rows = rows
         self._schemas = schemas
-        self._values = 16  # of the next batch
-        self.paused_until = 0.0
-        self._counted = _COUNTED_BATCHES
-        self._suspect: Suspect | None = None  # of the last batch
-        # When each target is due. A new leader may have a corrected conversion, so it retries immediately.
-        # Events come first, because subscribers wait for them. A hidden field waits for a class that has it.
-        self._due = {
-            target: 0.0
-            for target, stored in sorted(definition.active.stored.items())
-            if stored.steps and (target[0] == "/" or target in definition.schema.fields)
-        }
+        self._batch_values = _FIRST_BATCH_VALUES  # how many values the next batch may convert
+        self.paused_until = 0.0  # no batch is due before this time
+        self._suspect_batches_left = _COUNTED_BATCHES  # how many more batches have their attempts counted
+        self._last_suspect: Suspect | None = None  # of the previous batch
+        #: When each target is due. A new leader may have a corrected conversion, so it retries immediately.
+        self._due: dict[str, float] = {}
+        # "/events" sorts first, which is right because subscribers wait for the events.
+        for target, stored in sorted(definition.active.stored.items()):
+            # A hidden field waits for a class that has it.
+            is_hidden = is_field(target) and target not in definition.schema.fields
+            if stored.steps and not is_hidden:
+                self._due[target] = 0.0
 
     def next_due(self) -> float | None:
         """Return when the next batch is due; None if no value needs one."""
-        return max(min(self._due.values()), self.paused_until) if self._due else None
+        if not self._due:
+            return None
+        earliest = min(self._due.values())
+        return max(earliest, self.paused_until)
 
     def next_batch(self, scope: Scope, attempts: Attempts) -> tuple[Rewrite, Suspect | None]:
         """Return the batch that is due, and its suspect if it may have stopped an earlier leader."""
-        target = min(self._due, key=self._due.__getitem__)
+        target = min(self._due, key=lambda target: self._due[target])
         position = position_of(self._rows, self._name, target)
         if position.next_key is None:
-            position = Position(*position.first_failed, error=position.error, is_retry=True)
-        one = None
-        if self._counted > 0 and scope.definition.conversions:
+            # The last pass has ended with failures. The next one starts at the first of them.
+            failed_key, rows_before = position.first_failed
+            position = Position(failed_key, visited=rows_before, error=position.error, is_retry=True)
+
+        suspected = None
+        if self._suspect_batches_left > 0 and scope.definition.conversions:
             code = [code_identity(function) for function in scope.definition.conversions.values()]
-            one = suspect(self._name, "rewrite", target, position.next_key, code, is_upgrade=True)
-            if one != self._suspect and attempts.has(one):
-                # A smaller batch could end before the value that stops a member, and restart the count.
-                self._values = VALUES_MAX
-        self._suspect = one
-        return Rewrite(scope, target=target, position=position, values=self._values), one
+            suspected = suspect(self._name, "rewrite", target, position.next_key, code, is_upgrade=True)
+            if suspected != self._last_suspect and attempts.has(suspected):
+                # An earlier leader has attempted this batch. A smaller batch could end before the value that
+                # stops a member, and restart the count.
+                self._batch_values = VALUES_MAX
+        self._last_suspect = suspected
+        return Rewrite(scope, target=target, position=position, values=self._batch_values), suspected
 
     def give_up(self, batch: Rewrite) -> str:
         """Stop rewriting a target until a release changes the conversions. Return the error."""
@@ -144,42 +187,59 @@ class Rewriter:
 
     def slow_down(self, until: float) -> None:
         """Continue with a single value at a later time, after a batch that has had no effect."""
-        self._values, self.paused_until = 1, until
+        self._batch_values = 1
+        self.paused_until = until
 
     def record(self, batch: Rewrite, outcome: Outcome, seconds: float) -> str:
-        """Store the position after a batch. Return the error if it ends a pass with failures, or ""."""
-        now, target = batch.scope.time.elapsed, batch.target
-        self._counted -= 1
-        if seconds < _SECONDS or seconds > 2 * _SECONDS:
-            self._values = (
-                min(VALUES_MAX, 2 * self._values) if seconds < _SECONDS else (self._values + 1) // 2
-            )
+        """Store the position after a batch that took ``seconds``, and schedule the next batch.
+
+        Return the error if the batch ends a pass with failures, and otherwise "".
+        """
+        now = batch.scope.time.elapsed
+        target = batch.target
+        self._suspect_batches_left -= 1
+        self._adapt_batch_size(seconds)
         self.paused_until = now + max(2 * seconds, _SECONDS)  # calls get at least half of the time
+
         position = msgspec.msgpack.decode(outcome.result, type=Position)
-        if position.next_key is not None or position.failed:
-            self._rows.write(self._name + REWRITES, target.encode(), outcome.result)
-            if position.next_key is not None:
-                return ""
-            self._due[target] = now + RETRY_SECONDS
-            return f"{position.failed:,} stored values cannot be converted; the first is {position.error}"
+        has_pass_ended = position.next_key is None
+        if has_pass_ended and not position.failed:
+            self._finish(target)
+            return ""
+        self._rows.write(self._name + REWRITES, target.encode(), outcome.result)
+        if not has_pass_ended:
+            return ""
+        self._due[target] = now + RETRY_SECONDS
+        return f"{position.failed:,} stored values cannot be converted; the first is {position.error}"
+
+    def _adapt_batch_size(self, seconds: float) -> None:
+        """Double the batch size after a fast batch, and halve it after a slow one."""
+        if seconds < _SECONDS:
+            self._batch_values = min(2 * self._batch_values, VALUES_MAX)
+        elif seconds > 2 * _SECONDS:
+            self._batch_values = (self._batch_values + 1) // 2
+
+    def _finish(self, target: str) -> None:
+        """Remove the steps of a target from the active schema, because no stored value needs them."""
         del self._due[target]
-        stored = dict(self._schemas[self._name].stored)
-        if target[0] == "/":
-            del stored[target]
-        else:
+        schema = self._schemas[self._name]
+        stored = dict(schema.stored)
+        if is_field(target):
             stored[target] = replace(stored[target], steps=())
-        schema = self._schemas[self._name] = replace(self._schemas[self._name], stored=stored)
+        else:
+            del stored[target]
+        schema = replace(schema, stored=stored)
+        self._schemas[self._name] = schema
         self._rows.write(SCHEMAS, self._name.encode(), encode(schema))
         self._rows.write(self._name + REWRITES, target.encode(), None)
-        return ""
 
 
 class Rewrite(Transaction):
     """One batch. Its result is the encoded ``Position`` after it."""
 
-    target: str = ""
-    position: Position = Position()
-    values: int = 1
+    target: str = ""  # a key of ``Schema.stored``
+    position: Position = Position()  # where the batch starts
+    values: int = 1  # how many values it may convert, or fail to convert
 
     @property
     def name(self) -> str:
@@ -192,7 +252,10 @@ class Rewrite(Transaction):
         return self._visit(self._converter())
 
     def skip(self, reason: str) -> Outcome:
-        """Return the outcome of a batch of one value that was interrupted. This runs no user code."""
+        """Return an outcome in which the next old value has failed for ``reason``. This runs no user code.
+
+        The leader calls it after the conversion of that value was interrupted, so that the rewrite moves on.
+        """
 
         def fail(data: bytes) -> bytes | None:
             if self._is_current(data):
@@ -202,84 +265,126 @@ class Rewrite(Transaction):
         return self._visit(fail)
 
     def _visit(self, convert: Callable[[bytes], bytes | None]) -> Outcome:
-        definition, position = self.scope.definition, self.position
-        group, row = rows_of(definition.name, definition.active, self.target)
-        rows = self.scope.rows[group]
-        scan = rows.scan(position.next_key) if row is None else rows.scan(row, row + b"\0")
+        """Convert rows from ``position`` on until the batch is full. Return the writes and the new position.
+
+        Args:
+            convert: Returns the new value of a row, or None if the row is current. It may raise anything.
+        """
+        definition = self.scope.definition
+        position = self.position
+        group, only_key = rows_of(definition.name, definition.active, self.target)
+        if only_key is None:
+            rows = self.scope.rows[group].scan(position.next_key)
+        else:
+            rows = self.scope.rows[group].scan(only_key, only_key + b"\0")
+
         writes: list[Write] = []
-        size, visited, attempts, next_key = 0, position.visited, 0, None
-        for number, (key, data) in enumerate(scan):
-            if attempts >= self.values or size >= _BYTES_MAX or number >= VALUES_MAX * _SKIPPED_PER_VALUE:
+        written_bytes = 0
+        old_values = 0  # converted or failed
+        scanned = 0
+        scanned_max = VALUES_MAX * _SKIPPED_PER_VALUE
+        next_key = None  # stays None if the batch reaches the last row
+        for key, data in rows:
+            if old_values >= self.values or written_bytes >= _BYTES_MAX or scanned >= scanned_max:
                 next_key = key
                 break
             try:
                 converted = convert(data)
-                if converted is not None and len(converted) > self.scope.writes_max > 0:
+                if converted is not None and 0 < self.scope.writes_max < len(converted):
                     raise TypeError(f"it would have {len(converted):,} bytes, more than --max-request-bytes")
             except Exception as problem:
-                attempts += 1
+                old_values += 1
+                if position.failed == 0:
+                    first_failed = (key, position.visited + scanned)
+                    error = self._describe_failure(key, data, problem)
+                    position = replace(position, first_failed=first_failed, error=error)
                 position = replace(position, failed=position.failed + 1)
-                if position.failed == 1:
-                    text = f"{self._describe(key, data)}: {problem}".encode(errors="replace").decode()
-                    position = replace(
-                        position, first_failed=(key, visited), error=text[:MESSAGE_CHARACTERS_MAX]
-                    )
             else:
                 if converted is not None:
+                    old_values += 1
                     writes.append((group, key, converted))
-                    size, attempts = size + len(key) + len(converted), attempts + 1
-            visited += 1
-        return Outcome(encode(replace(position, next_key=next_key, visited=visited)), writes, size)
+                    written_bytes += len(key) + len(converted)
+            scanned += 1
+
+        position = replace(position, next_key=next_key, visited=position.visited + scanned)
+        return Outcome(encode(position), writes, written_bytes)
 
     def _codec(self) -> StampedCodec:
-        definition, name = self.scope.definition, self.target
-        codec = definition.tables[name].value if name in definition.tables else definition.scalars[name].codec
+        """Return the codec of the target, which must be a field."""
+        definition = self.scope.definition
+        if self.target in definition.tables:
+            codec = definition.tables[self.target].value
+        else:
+            codec = definition.scalars[self.target].codec
         assert isinstance(codec, StampedCodec)
         return codec
 
     def _is_current(self, data: bytes) -> bool:
-        if self.target[0] != "/":
+        """Return whether a row of the target needs no step."""
+        if is_field(self.target):
             return self._codec().is_current(data)
         steps = self.scope.definition.active.stored[self.target].steps
         if self.target == EVENTS:
-            event = _event(data)
+            event = _decode_event(data)
             return not needs_conversion(steps, event.type, event.version)
-        timer = _timer(data)
+        timer = _decode_timer(data)
         return not needs_conversion(steps, timer.method, timer.version)
 
     def _converter(self) -> Callable[[bytes], bytes | None]:
-        """Return a function that returns the new row, or None if the row is current."""
-        if self.target[0] == "/":
-            convert = self._convert_event if self.target == EVENTS else self._convert_timer
-            return lambda data: None if self._is_current(data) else convert(data)
+        """Return the function that converts a row of the target. It returns None if the row is current."""
+        if self.target == EVENTS:
+            return self._convert_event
+        if self.target == TIMERS:
+            return self._convert_timer
         codec = self._codec()
-        return lambda data: None if codec.is_current(data) else codec.encode(codec.decode(data), data)
 
-    def _convert_event(self, data: bytes) -> bytes:
-        definition, event = self.scope.definition, _event(data)
+        def convert_value(data: bytes) -> bytes | None:
+            if codec.is_current(data):
+                return None
+            value = codec.decode(data)
+            return codec.encode(value, previous=data)
+
+        return convert_value
+
+    def _convert_event(self, data: bytes) -> bytes | None:
+        """Return the converted row of an event; None if it is current."""
+        if self._is_current(data):
+            return None
+        definition = self.scope.definition
+        event = _decode_event(data)
         steps = definition.active.stored[EVENTS].steps
         text = convert_json(steps, definition.conversions, event.type, event.version, event.data)
         if len(text.encode()) > EVENT_BYTES_MAX:
             raise TypeError(f"it would have more than {EVENT_BYTES_MAX:,} bytes as JSON")
+        # Check that the class can read the result, because the old form is about to be overwritten.
         read, _ = event_readers(definition.events[event.type])
-        read(text.encode())  # the old form is about to be overwritten
+        read(text.encode())
         return encode(replace(event, data=text, version=definition.schema.version))
 
-    def _convert_timer(self, data: bytes) -> bytes:
-        definition, timer = self.scope.definition, _timer(data)
-        arguments = _arguments(definition, timer)
-        if timer.method in definition.methods:  # the old form is about to be overwritten
+    def _convert_timer(self, data: bytes) -> bytes | None:
+        """Return the converted row of a timer; None if it is current."""
+        if self._is_current(data):
+            return None
+        definition = self.scope.definition
+        timer = _decode_timer(data)
+        arguments = _converted_arguments(definition, timer)
+        if timer.method in definition.methods:
+            # Check that the command can read the result, because the old form is about to be overwritten.
             definition.methods[timer.method].read_stored(arguments)
         return encode(replace(timer, arguments=arguments, version=definition.schema.version))
 
-    def _describe(self, key: bytes, data: bytes) -> str:
-        if self.target in (EVENTS, TIMERS):
-            return f"event {_event(data).number}" if self.target == EVENTS else f"timer {_timer(data).name!r}"
-        return (
-            f"{self.target}[{decode_key(key)!r}]"
-            if self.target in self.scope.definition.tables
-            else self.target
-        )
+    def _describe_failure(self, key: bytes, data: bytes, problem: Exception) -> str:
+        """Return a bounded message that names the value in a row and the reason why it was not converted."""
+        if self.target == EVENTS:
+            what = f"event {_decode_event(data).number}"
+        elif self.target == TIMERS:
+            what = f"timer {_decode_timer(data).name!r}"
+        elif self.target in self.scope.definition.tables:
+            what = f"{self.target}[{decode_key(key)!r}]"
+        else:
+            what = self.target
+        text = f"{what}: {problem}".encode(errors="replace").decode()  # replaces surrogates
+        return text[:MESSAGE_CHARACTERS_MAX]
 
 
 class TimerCall(Transaction):
@@ -291,11 +396,11 @@ class TimerCall(Transaction):
         """Decode the arguments as a stored value. Convert them if the rewrite has not reached them yet."""
         assert self.timer is not None
         if TIMERS in self.scope.definition.active.stored:
-            self.arguments = _arguments(self.scope.definition, self.timer)
-        given = function.read_stored(self.arguments)
+            self.arguments = _converted_arguments(self.scope.definition, self.timer)
+        arguments = function.read_stored(self.arguments)
         if function.has_models:
             self.stored_models.add(function.read_stored, self.arguments)
-        return given
+        return arguments
 
     def cancel_timer(self, name: str) -> bool:
         """Implement ``StateMachine.cancel_timer``. The timer that is firing no longer counts as set."""
@@ -305,12 +410,13 @@ class TimerCall(Transaction):
         return super().cancel_timer(name)
 
 
-def _arguments(definition: Definition, timer: Timer) -> str:
+def _converted_arguments(definition: Definition, timer: Timer) -> str:
+    """Return the arguments of a timer as JSON in the form of the active class."""
     steps = definition.active.stored[TIMERS].steps
     if not needs_conversion(steps, timer.method, timer.version):
         return timer.arguments
     return convert_json(steps, definition.conversions, timer.method, timer.version, timer.arguments)
 
 
-_event: Final = msgspec.msgpack.Decoder(Event).decode
-_timer: Final = msgspec.msgpack.Decoder(Timer).decode
+_decode_event: Final = msgspec.msgpack.Decoder(Event).decode
+_decode_timer: Final = msgspec.msgpack.Decoder(Timer).decode

@@ -7,7 +7,6 @@ of the same version may also lack fields and attributes, as after a rollback. Th
 from __future__ import annotations
 
 from collections.abc import Mapping
-from itertools import count
 from typing import Final
 
 import msgspec
@@ -15,12 +14,14 @@ from msgspec.structs import replace
 
 from tercet.core.machine_rows import Group
 
-from .layout import EVENTS, SCHEMAS, TIMERS
-from .shape import TABLE, UNION, Shape
+from .layout import EVENTS, SCHEMAS, TIMERS, is_field
+from .shape import INT_KEY, TABLE, UNION, VERSION_MAX, Shape
 
 __all__ = ["Contents", "Merger", "Mismatch", "Plan", "Schema", "Step", "Stored", "stored_schemas"]
 
+#: The changes of a type that need no conversion, as pairs of the stored and the declared kind.
 _WIDENINGS: Final = (("int", "float"),)
+_STAMP_MAX: Final = 2**32 - 1
 #: The levels of a shape in an imported schema. A stored value has at most ``codec.NESTING_MAX`` levels.
 _DEPTH_MAX: Final = 150
 
@@ -28,7 +29,7 @@ _DEPTH_MAX: Final = 150
 class Step(msgspec.Struct, frozen=True, array_like=True):
     """What one deployment does to older values: the conversions in ``shape``, and then its defaults."""
 
-    stamp: int  # of the values that do not need it
+    stamp: int  # a value with a lower stamp needs this step
     shape: Shape  # of a value; for events and timers, it has a part for each class or command
 
 
@@ -37,7 +38,7 @@ class Stored(msgspec.Struct, frozen=True, array_like=True):
 
     row: str  # the name under which the field is stored; a rename does not change it
     shape: Shape  # with the defaults and the hidden attributes
-    stamp: int = 0  # of values that are written now
+    stamp: int = 0  # the stamp of the values that are written now
     steps: tuple[Step, ...] = ()  # those that a stored value may still need, oldest first
 
 
@@ -46,7 +47,7 @@ class Contents(msgspec.Struct, array_like=True):
 
     events: list[str] = []  # the names of the classes with retained events
     timers_by_position: list[str] = []  # the commands with timers that pass their arguments by position
-    timers_by_name: list[str] = []
+    timers_by_name: list[str] = []  # the commands with timers that pass their arguments by name
     table_bytes: dict[str, int] = {}  # by ``Stored.row``: the approximate size of each table as a dict
 
 
@@ -61,7 +62,7 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
     version: int
     fields: dict[str, Shape]
     conversions: tuple[tuple[int, str], ...] = ()  # the version and the name of each
-    formerly: dict[str, str] = {}
+    formerly: dict[str, str] = {}  # the former name of each renamed field
     events: dict[str, Shape] = {}  # by the name of the class
     commands: dict[str, Shape] = {}  # the parameters of each, because a timer may store its arguments
     stored: dict[str, Stored] = {}
@@ -75,6 +76,7 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
         return isinstance(other, Schema) and self._declared() == other._declared()
 
     def _declared(self) -> tuple[object, ...]:
+        """Return the attributes that come from the class, and not from the history of the stored state."""
         return self.version, self.fields, self.conversions, self.formerly, self.events, self.commands
 
     def __ne__(self, other: object) -> bool:
@@ -84,30 +86,40 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
         """Return whether ``stored`` fits the fields, as it does after every activation."""
         if self._depth() > _DEPTH_MAX:
             return False  # comparing it with a class would exceed the recursion limit on every member
-        for name, one in self.stored.items():
-            is_misnamed = not name or (name[0] == "/" and name not in (EVENTS, TIMERS))
-            is_table = one.shape.kind == TABLE
-            if (
-                is_misnamed
-                or not bool(one.steps) <= one.stamp < 1 << 32
-                or (is_table and "value" not in one.shape.parts)
-            ):
+        for name, stored in self.stored.items():
+            if not _is_valid_entry(name, stored):
                 return False
-        return all(
-            name in self.stored and self.stored[name].shape.kind == one.kind
-            for name, one in self.fields.items()
-        )
+        for name, shape in self.fields.items():
+            if name not in self.stored or self.stored[name].shape.kind != shape.kind:
+                return False
+        return True
 
     def _depth(self) -> int:
-        level = [*self.fields.values(), *self.events.values(), *self.commands.values()]
-        level += [*self.stored_events.values(), *self.stored_commands.values()]
+        """Return the number of levels of the deepest shape. This does not recurse, so it suits any input."""
+        level: list[Shape] = []
+        for shapes in (self.fields, self.events, self.commands, self.stored_events, self.stored_commands):
+            level.extend(shapes.values())
         for stored in self.stored.values():
-            level += [stored.shape, *(step.shape for step in stored.steps)]
+            level.append(stored.shape)
+            level.extend(step.shape for step in stored.steps)
+
         depth = 0
         while level:
             depth += 1
             level = [part for shape in level for part in shape.parts.values()]
         return depth
+
+
+def _is_valid_entry(name: str, stored: Stored) -> bool:
+    """Return whether an activation could have written this entry of ``Schema.stored``."""
+    if not name:
+        return False
+    if not is_field(name) and name not in (EVENTS, TIMERS):
+        return False
+    lowest_stamp = 1 if stored.steps else 0
+    if not lowest_stamp <= stored.stamp <= _STAMP_MAX:
+        return False
+    return stored.shape.kind != TABLE or "value" in stored.shape.parts
 
 
 def stored_schemas(groups: Mapping[str, Group]) -> dict[str, Schema]:
@@ -125,45 +137,77 @@ class Plan:
 
     def __init__(self, schema: Schema, active: Schema | None) -> None:
         self._merger = Merger(is_same_version=active is None or schema.version == active.version)
-        old = {name: one for name, one in active.stored.items() if name[0] != "/"} if active else {}
-        renamed = {former: name for name, former in schema.formerly.items() if name not in old}
         #: The fields as they are stored now, by their new names.
-        self.before = {renamed.get(name, name): one for name, one in old.items()}
+        self.before = {} if active is None else _fields_by_new_name(schema, active)
         #: The fields afterward.
         self.after: dict[str, Stored] = {}
         #: The fields that only ``upgrade`` can convert, with the reason. They are not carried over.
         self.unreadable: dict[str, str] = {}
         #: The dicts that become tables and the reverse, with the steps that each stored row needs.
         self.moved: dict[str, tuple[Step, ...]] = {}
+
+        if active is not None:
+            self._plan_stored_fields(schema, active)
+        for name, shape in schema.fields.items():
+            if name not in self.after:
+                self.after[name] = Stored(self._unused_row(name), shape)
+
+    def _plan_stored_fields(self, schema: Schema, active: Schema) -> None:
+        """Add each field that is stored now either to ``after`` or to ``unreadable``."""
         added = [name for name in schema.fields if name not in self.before]
         for name, stored in self.before.items():
             try:
                 if name in schema.fields:
-                    assert active is not None
-                    self.after[name] = self._carry(name, stored, schema.fields[name].after(active.version))
+                    declared = schema.fields[name].after(active.version)
+                    self.after[name] = self._carry_over(name, stored, declared)
                 else:
-                    self._merger.check_hidden(name, added if active and name in active.fields else [])
+                    # A field that the active class already lacks cannot be the subject of a rename.
+                    was_hidden = name not in active.fields
+                    self._merger.check_hidden(name, [] if was_hidden else added)
                     self.after[name] = stored
             except Mismatch as reason:
                 self.unreadable[name] = str(reason)
-        for name, shape in schema.fields.items():
-            if name not in self.after:
-                taken = {one.row for key, one in (*self.after.items(), *self.before.items()) if key != name}
-                rows = (name + f"~{number}" * (number > 1) for number in count(1))
-                self.after[name] = Stored(next(one for one in rows if one not in taken), shape)
 
-    def _carry(self, name: str, stored: Stored, new: Shape) -> Stored:
+    def _unused_row(self, field: str) -> str:
+        """Return the first free name among ``field``, ``field~2`` and so on, for storing a new field.
+
+        A renamed field keeps its rows, so they may still have this name.
+        """
+        taken = set()
+        for fields in (self.before, self.after):
+            taken.update({stored.row for name, stored in fields.items() if name != field})
+        row = field
+        number = 1
+        while row in taken:
+            number += 1
+            row = f"{field}~{number}"
+        return row
+
+    def _carry_over(self, name: str, stored: Stored, new: Shape) -> Stored:
+        """Return how a field is stored once it has the shape ``new``. Raises ``Mismatch``."""
+        next_stamp = stored.stamp + 1
         self._merger.has_new_attribute = False
         if {stored.shape.kind, new.kind} == {"dict", TABLE}:
+            # The activation moves all items and converts them on the way, so the field starts afresh.
             shape = self._merger.merge(name, _as_dict(stored.shape), _as_dict(new), can_hide=False)
-            row = shape.parts["value"] if stored.shape.kind == TABLE else shape
-            self.moved[name] = (*stored.steps, Step(stored.stamp + 1, row))
+            row_shape = shape.parts["value"] if stored.shape.kind == TABLE else shape
+            self.moved[name] = (*stored.steps, Step(next_stamp, row_shape))
             return Stored(stored.row, new)
+
         shape = self._merger.merge(name, stored.shape, new)
-        if not (self._merger.has_new_attribute or any(one.conversions for one in shape.nested())):
+        needs_step = self._merger.has_new_attribute or shape.conversion_versions()
+        if not needs_step:
             return replace(stored, shape=shape)
-        step = Step(stored.stamp + 1, shape.parts["value"] if shape.kind == TABLE else shape)
-        return Stored(stored.row, shape, step.stamp, (*stored.steps, step))
+        row_shape = shape.parts["value"] if shape.kind == TABLE else shape
+        return Stored(stored.row, shape, next_stamp, (*stored.steps, Step(next_stamp, row_shape)))
+
+
+def _fields_by_new_name(schema: Schema, active: Schema) -> dict[str, Stored]:
+    """Return the stored fields of ``active``, under the names that ``formerly`` gives them in ``schema``."""
+    fields = {name: stored for name, stored in active.stored.items() if is_field(name)}
+    # ``formerly`` has no effect once a field with the new name is stored.
+    new_names = {former: name for name, former in schema.formerly.items() if name not in fields}
+    return {new_names.get(name, name): stored for name, stored in fields.items()}
 
 
 class Merger:
@@ -176,68 +220,110 @@ class Merger:
         self.has_new_attribute = False
 
     def check_hidden(self, path: str, added: list[str]) -> None:
-        """Allow the class to lack a field or an attribute, unless that looks like a rename."""
+        """Raise ``Mismatch`` unless the class may lack the stored field or attribute ``path``.
+
+        Args:
+            added: The names that the class has added next to it. With any, the change looks like a rename.
+        """
         if added or not self._is_same_version:
             instead = f", and has the new {added[0]}" if added else ""
             raise Mismatch(f"{path} is stored, but the class does not have it{instead}")
 
     def merge(self, path: str, old: Shape, new: Shape, *, can_hide: bool = True) -> Shape:
-        """Return ``new`` with the hidden attributes of ``old``. Raises ``Mismatch``."""
+        """Return the declared shape ``new``, plus the attributes that only ``old`` has, marked as hidden.
+
+        Args:
+            path: Names the value in messages.
+            can_hide: Whether ``new`` may lack attributes at all.
+
+        Raises:
+            Mismatch: A value that is stored as ``old`` cannot be read as ``new``.
+        """
         if old.kind == UNION and not new.conversions:
-            for one in old.parts.values():
-                new = self.merge(path, one, new, can_hide=can_hide)
+            for alternative in old.parts.values():  # each of them must be readable
+                new = self.merge(path, alternative, new, can_hide=can_hide)
             return new
-        if old.kind == TABLE != new.kind:
+        if old.kind == TABLE and new.kind != TABLE:
             raise Mismatch(f"{path} is stored as {TABLE}, but the class declares {new.kind}")
         if new.kind == UNION:
             return self._merge_alternative(path, old, new, can_hide)
-        if new.conversions:
+        if new.conversions:  # the user's conversion is responsible for any difference
             _check_order(path, old, new)
             return new
-        if (old.kind != new.kind and (old.kind, new.kind) not in _WIDENINGS) or old.levels != new.levels:
+
+        is_kind_readable = old.kind == new.kind or (old.kind, new.kind) in _WIDENINGS
+        if not is_kind_readable or old.levels != new.levels:
             raise Mismatch(f"{path} is stored as {old.kind}, but the class declares {new.kind}")
-        can_hide &= not new.kind.startswith(("set", "frozenset"))  # an element has no place that it keeps
-        parts, added = dict(new.parts), [name for name in new.parts if name not in old.parts]
-        for name, part in new.parts.items():
-            if not part.is_optional and (name in added or old.parts[name].is_optional):
-                raise Mismatch(f"{path}.{name} is required, but stored values may lack it")
-        self.has_new_attribute |= bool(added) and new.is_record
-        for name, part in old.parts.items():
+        if new.kind.startswith(("set", "frozenset")):
+            can_hide = False  # an element has no position by which its hidden attributes could be found
+
+        added = self._check_added_parts(path, old, new)
+        parts = dict(new.parts)
+        for name, old_part in old.parts.items():
+            part_path = f"{path}.{name}"
             if name in new.parts:
-                parts[name] = self.merge(f"{path}.{name}", part, parts[name], can_hide=can_hide)
-            elif can_hide and new.is_record and not new.is_array and part.is_optional:
-                self.check_hidden(f"{path}.{name}", [] if part.is_hidden else added)
-                parts[name] = replace(part.after(1 << 31), is_hidden=True)
+                parts[name] = self.merge(part_path, old_part, new.parts[name], can_hide=can_hide)
+            elif can_hide and new.is_record and not new.is_array and old_part.is_optional:
+                # An attribute that is already hidden cannot be the subject of a rename.
+                self.check_hidden(part_path, [] if old_part.is_hidden else added)
+                without_conversions = old_part.after(VERSION_MAX + 1)
+                parts[name] = replace(without_conversions, is_hidden=True)
             else:
-                raise Mismatch(f"{path}.{name} is stored, but the class does not have it")
+                raise Mismatch(f"{part_path} is stored, but the class does not have it")
         return replace(new, parts=parts)
 
+    def _check_added_parts(self, path: str, old: Shape, new: Shape) -> list[str]:
+        """Return the parts that only ``new`` has. Raises ``Mismatch`` if old values lack a required part."""
+        added = [name for name in new.parts if name not in old.parts]
+        for name, part in new.parts.items():
+            may_be_absent = name in added or old.parts[name].is_optional
+            if may_be_absent and not part.is_optional:
+                raise Mismatch(f"{path}.{name} is required, but stored values may lack it")
+        if added and new.is_record:
+            self.has_new_attribute = True
+        return added
+
     def _merge_alternative(self, path: str, old: Shape, union: Shape, can_hide: bool) -> Shape:
+        """Merge ``old`` into the first alternative of a union that can read it. Raises ``Mismatch``."""
+        # Those of the same kind come first: they fit best, and give the most helpful error.
+        same_kind = [name for name, alternative in union.parts.items() if alternative.kind == old.kind]
+        other_kinds = [name for name in union.parts if name not in same_kind]
+        if old.kind == "none":
+            other_kinds = []  # a conversion never receives None
         reasons = []
-        for name, one in sorted(union.parts.items(), key=lambda item: item[1].kind != old.kind):
-            if old.kind == "none" != one.kind:
-                continue  # a conversion never receives None
+        for name in same_kind + other_kinds:
             try:
-                merged = self.merge(path, old, one, can_hide=can_hide)
+                merged = self.merge(path, old, union.parts[name], can_hide=can_hide)
             except Mismatch as reason:
                 reasons.append(reason)
             else:
                 return replace(union, parts=union.parts | {name: merged})
-        raise (
-            reasons[0] if reasons else Mismatch(f"{path} is stored as none, but the class does not allow it")
-        )
+        if reasons:
+            raise reasons[0]
+        raise Mismatch(f"{path} is stored as none, but the class does not allow it")
 
 
 def _as_dict(shape: Shape) -> Shape:
-    """Return the shape of a dict with the items of a table. Moving them encodes each key again."""
-    kind = {TABLE: "dict", "int key": "int"}.get(shape.kind, shape.kind)
+    """Return the shape of a table or a dict in a form in which the two can be compared."""
+    kind = shape.kind
+    if kind == TABLE:
+        kind = "dict"
+    elif kind == INT_KEY:
+        kind = "int"  # moving the items encodes each key again, so an int may become a float
     return replace(shape, kind=kind, parts={name: _as_dict(part) for name, part in shape.parts.items()})
 
 
 def _check_order(path: str, old: Shape, new: Shape) -> None:
-    """Reject a deployment that skips a version, if a later conversion moves the values that it converts."""
-    last = max(new.conversions)
+    """Raise ``Mismatch`` if a deployment that skips a version would miss the values of a conversion.
+
+    For example, version 2 converts a nested record, and version 3 renames the attribute that holds it.
+    Conversions find their values by the new names, so the one of version 2 would not find that record.
+    """
+    outer_version = max(new.conversions)
     for name, part in new.parts.items():
-        first = min((version for one in part.nested() for version in one.conversions), default=last)
-        if first < last and name not in old.parts:
+        inner_versions = part.conversion_versions()
+        if name in old.parts or not inner_versions:
+            continue
+        first = inner_versions[0]
+        if first < outer_version:
             raise Mismatch(f"{path}.{name} is not stored under this name, so deploy version {first} first")

@@ -39,6 +39,8 @@ RESULT_BYTES_MAX: Final = 64 << 20
 ROW_BYTES_MAX: Final = 2 << 20
 #: Sessions of one user that expire in one second, to bound the size of an entry.
 _EXPIRED_MAX: Final = 100
+_EXPIRY_INTERVAL_SECONDS: Final = 1
+_SEQUENCE_MAX: Final = 2**64 - 1
 
 _MISNUMBERED: Final = Failure(
     Status.INVALID_ARGUMENT, "a session needs one distinct sequence number per call"
@@ -54,9 +56,9 @@ DROPPED: Final = Failure(
 class _Results(msgspec.Struct, array_like=True, gc=False):
     """The row of the commands that one entry has applied. Its key is ``SESSION/LAST_SEQUENCE``."""
 
-    used: float  # these two describe the session at that time
-    floor: int
-    sequences: list[int]
+    used: float  # ``_Session.used`` at that time
+    floor: int  # ``_Session.floor`` at that time
+    sequences: list[int]  # the numbers of the commands
     outcomes: list[bytes | Failure] | None  # None: dropped
 
 
@@ -66,7 +68,8 @@ class _User:
     def __init__(self) -> None:
         self.sessions: OrderedDict[int, _Session] = OrderedDict()  # least recently used first
         self.sizes: OrderedDict[bytes, int] = OrderedDict()  # of the rows with results, oldest first
-        self.commands = self.bytes = 0
+        self.commands = 0  # the number of commands that the sessions remember
+        self.bytes = 0  # the sum of ``sizes``
 
 
 class _Session:
@@ -75,12 +78,13 @@ class _Session:
     __slots__ = ("floor", "key", "row_of", "rows", "used", "user")
 
     def __init__(self, number: int, user: _User, used: float) -> None:
-        self.key = b"%x" % number
+        self.key = b"%x" % number  # of its row
         self.user = user
-        self.used = used  # replicated time
+        self.used = used  # the replicated time of its last command, or of its opening
         self.floor = 0  # commands with lower numbers are rejected
-        self.rows: list[tuple[int, bytes, list[int]]] = []  # a heap of (last sequence, key, sequences)
-        self.row_of: dict[int, bytes] = {}  # by sequence
+        #: A heap of its rows of results, each as its last sequence number, its key and all its numbers.
+        self.rows: list[tuple[int, bytes, list[int]]] = []
+        self.row_of: dict[int, bytes] = {}  # the key of the row with each sequence number
 
 
 class Sessions:
@@ -88,83 +92,129 @@ class Sessions:
 
     def __init__(self, rows: PendingRows) -> None:
         self._rows = rows
-        self._users: dict[str, _User] = {}
-        self._expired_at = 0.0
-        self._decoded: tuple[bytes, dict[int, bytes | Failure]] = b"", {}  # the last row, by sequence
-        sessions: dict[int, _Session] = {}
-        results = []
-        for key, data in rows[SESSIONS].items():
+        self._users: dict[str, _User] = {}  # by name
+        self._expired_at = 0.0  # when ``expire`` last looked for idle sessions
+        # A cache for ``outcome``: the last row that it decoded, and its outcomes by sequence number.
+        self._cached_row = b""
+        self._cached_outcomes: dict[int, bytes | Failure] = {}
+        self._rebuild_index()
+
+    def _rebuild_index(self) -> None:
+        """Read all sessions and their results from the rows, as a new leader must."""
+        rows = self._rows[SESSIONS]
+        sessions: dict[int, _Session] = {}  # by ID
+        results: dict[bytes, _Results] = {}  # by key
+        for key, data in rows.items():
             if b"/" in key:
-                results.append((msgspec.msgpack.decode(data, type=_Results), key, len(data)))
+                results[key] = msgspec.msgpack.decode(data, type=_Results)
             else:
-                name, used = msgspec.msgpack.decode(data)
-                sessions[int(key, 16)] = _Session(int(key, 16), self._user(name), used)
-        for row, key, size in sorted(results, key=lambda one: one[0].used):
-            session = sessions[int(key.partition(b"/")[0], 16)]
-            session.used, session.floor = row.used, max(session.floor, row.floor)
-            self._index(session, key, row, size)
-        for number, session in sorted(sessions.items(), key=lambda one: one[1].used):
+                number = int(key, 16)
+                user_name, opened_at = msgspec.msgpack.decode(data)
+                sessions[number] = _Session(number, self._user(user_name), opened_at)
+
+        # Replay the results in the order in which they were recorded.
+        for key in sorted(results, key=lambda key: results[key].used):
+            row = results[key]
+            session_key, _, _ = key.partition(b"/")
+            session = sessions[int(session_key, 16)]
+            session.used = row.used
+            session.floor = max(session.floor, row.floor)
+            self._index(session, key, row, size=len(rows[key]))
+
+        # Each user's sessions are ordered by their last use.
+        for number in sorted(sessions, key=lambda number: sessions[number].used):
+            session = sessions[number]
             session.user.sessions[number] = session
 
     def _user(self, name: str) -> _User:
-        return self._users.get(name) or self._users.setdefault(name, _User())
+        """Return the sessions of a user, creating the entry if there is none."""
+        if name not in self._users:
+            self._users[name] = _User()
+        return self._users[name]
 
     def open(self, name: str, number: int, now: float) -> None:
-        """Open a session for the user ``name``. Its ID is a random number other than 0."""
-        session = _Session(number, self._user(name), now)
-        if session.key not in self._rows[SESSIONS]:
-            session.user.sessions[number] = session
-            self._rows.write(SESSIONS, session.key, encode((name, now)))
-            self._enforce_limits(session.user)
+        """Open a session for the user ``name``. Its ID ``number`` is a random number other than 0."""
+        user = self._user(name)
+        session = _Session(number, user, now)
+        if session.key in self._rows[SESSIONS]:
+            return  # a retry
+        user.sessions[number] = session
+        self._rows.write(SESSIONS, session.key, encode((name, now)))
+        self._enforce_limits(user)
 
     def expire(self, now: float) -> None:
-        """Close the sessions that have been idle for too long."""
-        if now >= self._expired_at + 1:
-            self._expired_at = now
-            for user in self._users.values():
-                for _ in range(min(len(user.sessions), _EXPIRED_MAX)):
-                    if next(iter(user.sessions.values())).used + IDLE_SECONDS > now:
-                        break
-                    self._close_oldest(user)
+        """Close a bounded number of the sessions that have been idle for too long."""
+        if now < self._expired_at + _EXPIRY_INTERVAL_SECONDS:
+            return
+        self._expired_at = now
+        for user in self._users.values():
+            for _ in range(min(len(user.sessions), _EXPIRED_MAX)):
+                oldest = next(iter(user.sessions.values()))
+                if oldest.used + IDLE_SECONDS > now:
+                    break
+                self._close_oldest(user)
 
     def known(self, name: str, calls: Calls) -> dict[int, bytes | Failure]:
-        """Return the calls that must not be evaluated, by position: a failure, or a row for ``outcome``."""
-        session, sequences = self._user(name).sessions.get(calls.session), calls.sequences
-        is_numbered = len(set(sequences)) == len(sequences) == len(calls.arguments)
-        if session is None or not is_numbered:
-            return dict.fromkeys(range(len(calls.arguments)), _EXPIRED if is_numbered else _MISNUMBERED)
-        known: dict[int, bytes | Failure] = {}
+        """Return those of the calls of the user ``name`` that must not be evaluated, by position.
+
+        A value is either the failure of the call, or the key of the row from which ``outcome`` reads its
+        stored outcome.
+        """
+        session = self._user(name).sessions.get(calls.session)
+        sequences = calls.sequences
+        call_count = len(calls.arguments)
+        if len(sequences) != call_count or len(set(sequences)) != call_count:
+            return dict.fromkeys(range(call_count), _MISNUMBERED)
+        if session is None:
+            return dict.fromkeys(range(call_count), _EXPIRED)
         if min(sequences, default=0) >= session.floor and session.row_of.keys().isdisjoint(sequences):
-            return known
+            return {}  # the usual case: all calls are new
+
+        by_position: dict[int, bytes | Failure] = {}
         for position, sequence in enumerate(sequences):
             if sequence in session.row_of:
-                known[position] = session.row_of[sequence]
+                by_position[position] = session.row_of[sequence]
             elif sequence < session.floor:
-                known[position] = _EXPIRED
-        return known
+                by_position[position] = _EXPIRED
+        return by_position
 
     def outcome(self, key: bytes, sequence: int) -> tuple[bytes | Failure, int]:
-        """Return the stored outcome of a ``known`` call, and the number of bytes that were decoded for it."""
-        data, size = self._rows[SESSIONS][key], 0
-        if self._decoded[0] is not data:
-            row, size = self._load(key), len(data)
-            outcomes = row.outcomes or [DROPPED] * len(row.sequences)
-            self._decoded = data, dict(zip(row.sequences, outcomes, strict=True))
-        return self._decoded[1][sequence], size
+        """Return the outcome of a command from the row ``key``, and how many bytes were decoded for it."""
+        data = self._rows[SESSIONS][key]
+        if data is self._cached_row:  # the retry of a batch reads one row many times
+            return self._cached_outcomes[sequence], 0
+        row = self._load(key)
+        if row.outcomes:
+            self._cached_outcomes = dict(zip(row.sequences, row.outcomes, strict=True))
+        else:
+            self._cached_outcomes = dict.fromkeys(row.sequences, DROPPED)
+        self._cached_row = data
+        return self._cached_outcomes[sequence], len(data)
 
     def record(
         self, name: str, calls: Calls, sequences: list[int], outcomes: list[bytes | Failure], now: float
     ) -> int:
-        """Store the outcomes of some of ``calls``, which were not ``known``. Return the bytes written."""
+        """Store the outcomes of those of ``calls`` that have run, in one row. Return the bytes written.
+
+        Args:
+            name: The user.
+            sequences: The number of the call for each outcome.
+        """
         user = self._users[name]
         session = user.sessions[calls.session]
         user.sessions.move_to_end(calls.session)
-        session.used, session.floor = now, max(session.floor, calls.first_pending)
-        while session.rows and (
-            session.rows[0][0] < session.floor or len(session.row_of) >= COMMANDS_PER_SESSION_MAX
-        ):
+        session.used = now
+        session.floor = max(session.floor, calls.first_pending)
+
+        # Forget the results that the client will not ask for again, and those beyond the limit.
+        while session.rows:
+            last_sequence, _, _ = session.rows[0]
+            if last_sequence >= session.floor and len(session.row_of) < COMMANDS_PER_SESSION_MAX:
+                break
             self._forget_oldest(session)
-        key, row = b"%b/%x" % (session.key, max(sequences)), _Results(now, session.floor, sequences, outcomes)
+
+        key = b"%b/%x" % (session.key, max(sequences))
+        row = _Results(now, session.floor, sequences, outcomes)
         data = encode(row)
         if len(data) > ROW_BYTES_MAX:
             row.outcomes = None
@@ -178,6 +228,7 @@ class Sessions:
         return msgspec.msgpack.decode(self._rows[SESSIONS][key], type=_Results)
 
     def _index(self, session: _Session, key: bytes, row: _Results, size: int) -> None:
+        """Add a row of results with ``size`` bytes to its session and to the totals of its user."""
         heappush(session.rows, (max(row.sequences), key, row.sequences))
         session.row_of |= dict.fromkeys(row.sequences, key)
         session.user.commands += len(row.sequences)
@@ -186,8 +237,10 @@ class Sessions:
             session.user.bytes += size
 
     def _forget_oldest(self, session: _Session) -> None:
-        last, key, sequences = heappop(session.rows)
-        session.floor = max(session.floor, min(last + 1, 2**64 - 1))
+        """Delete the oldest row of results, and raise the floor so that its commands cannot run again."""
+        last_sequence, key, sequences = heappop(session.rows)
+        above_row = min(last_sequence + 1, _SEQUENCE_MAX)
+        session.floor = max(session.floor, above_row)
         for sequence in sequences:
             del session.row_of[sequence]
         session.user.commands -= len(sequences)
@@ -195,15 +248,19 @@ class Sessions:
         self._rows.write(SESSIONS, key, None)
 
     def _close_oldest(self, user: _User) -> None:
+        """Delete the least recently used session of a user, with its results."""
         _, session = user.sessions.popitem(last=False)
         while session.rows:
             self._forget_oldest(session)
         self._rows.write(SESSIONS, session.key, None)
 
     def _enforce_limits(self, user: _User) -> None:
+        """Close the oldest sessions and drop the oldest outcomes until a user is within all limits."""
         while len(user.sessions) > SESSIONS_MAX or user.commands > COMMANDS_MAX:
             self._close_oldest(user)
         while user.bytes > RESULT_BYTES_MAX:
             key, size = user.sizes.popitem(last=False)
             user.bytes -= size
-            self._rows.write(SESSIONS, key, encode(msgspec.structs.replace(self._load(key), outcomes=None)))
+            row = self._load(key)
+            row.outcomes = None
+            self._rows.write(SESSIONS, key, encode(row))

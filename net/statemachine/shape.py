@@ -6,7 +6,7 @@ type: a record is a dict, and a set or a tuple is a list.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, Final, TypeAlias, get_origin
 
 import msgspec
@@ -17,22 +17,54 @@ from .codec import encode
 from .models import type_info
 
 __all__ = [
-    "TABLE", "UNION", "Marks", "Outer", "Shape", "arguments_shape", "as_plain", "children", "resolve",
-    "shape_of", "table_shape",
+    "INT_KEY", "TABLE", "UNION", "VERSION_MAX", "ConversionsByClass", "Outer", "Shape", "arguments_shape",
+    "as_plain", "children", "resolve", "shape_of", "table_shape",
 ]  # fmt: skip
 
 #: The kind of a ``Table``, which has a row per item.
 TABLE: Final = "table"
 UNION: Final = "union"
-_SEQUENCES: Final = ("list", "set", "frozenset", "vartuple", "collection", "tuple")
-_FORMS: Final[Mapping[type, str]] = {
-    dict: "dict", list: "list", int: "number", float: "number", bool: "bool", type(None): "none",
-}  # fmt: skip
+#: The kind of an int in a key. Unlike another int, it cannot be read as a float.
+INT_KEY: Final = "int key"
+#: The highest version of a state machine.
+VERSION_MAX: Final = 2**31 - 1
+
+# The *form* of plain data is what tells the alternatives of a union apart. All others have the form "text".
+_FORM_OF_TYPE: Final[Mapping[type, str]] = {
+    dict: "dict",
+    list: "list",
+    int: "number",
+    float: "number",
+    bool: "bool",
+    type(None): "none",
+}
+_FORM_OF_KIND: Final = {
+    "dict": "dict",
+    "list": "list",
+    "set": "list",
+    "frozenset": "list",
+    "vartuple": "list",
+    "collection": "list",
+    "tuple": "list",
+    "int": "number",
+    "float": "number",
+    "bool": "bool",
+    "none": "none",
+}
+
+# The first bytes of maps and arrays in msgpack. A fixmap or fixarray has its length in the low four bits.
+_FIXMAPS: Final = range(0x80, 0x90)
+_FIXARRAYS: Final = range(0x90, 0xA0)
+_ARRAY_16: Final = 0xDC
+_ARRAY_32: Final = 0xDD
+_MAP_16: Final = 0xDE
+_MAP_32: Final = 0xDF
+
 _decode: Final = msgspec.msgpack.Decoder().decode
-_elements: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+_split_array: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 #: For each class, the name of the function that converts its values to each version.
-Marks: TypeAlias = Mapping[Any, dict[int, str]]
+ConversionsByClass: TypeAlias = Mapping[Any, dict[int, str]]
 #: The records that enclose a value, outermost first.
 Outer: TypeAlias = tuple["Shape", ...]
 
@@ -42,7 +74,7 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
 
     kind: str  # with its constraints, such as "int(ge=0)"
     parts: dict[str, Shape] = {}  # attributes, elements, alternatives or allowed values
-    conversions: dict[int, str] = {}  # see ``Marks``
+    conversions: dict[int, str] = {}  # the name of the function that converts such a value to each version
     tag: tuple[str, int | str] | None = None  # of a record in a union: the attribute and its value
     is_array: bool = False  # of a record whose parts are named "0:first", "1:second"
     levels: int = 0  # of a recursive type: it is the nth enclosing record
@@ -58,11 +90,25 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
         """Whether this is a dataclass, a Struct or another class with attributes."""
         return self.kind.startswith("record")
 
+    def part_name(self, key: str) -> str:
+        """Return the name of the attribute for a key of ``parts``, without an array's position prefix."""
+        if not self.is_array:
+            return key
+        _position, _, name = key.partition(":")
+        return name
+
     def nested(self) -> Iterator[Shape]:
         """Yield this shape and all of its parts, at every level."""
         yield self
         for part in self.parts.values():
             yield from part.nested()
+
+    def conversion_versions(self) -> list[int]:
+        """Return the versions to which this shape or any nested one has a conversion, in ascending order."""
+        versions: set[int] = set()
+        for part in self.nested():
+            versions.update(part.conversions)
+        return sorted(versions)
 
     def after(self, version: int) -> Shape:
         """Return this shape with only the conversions that a value of ``version`` needs."""
@@ -73,109 +119,160 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
         )
 
 
-def shape_of(kind: Any, marks: Marks | None = None, *, defaults: bool = False) -> Shape:
+def shape_of(kind: Any, conversions: ConversionsByClass | None = None, *, defaults: bool = False) -> Shape:
     """Return the shape of a type annotation.
 
     Args:
         defaults: Include the defaults of attributes. This calls their factories.
     """
-    return _Builder(marks or {}, defaults).shape(type_info(kind), ())
+    builder = _Builder(conversions or {}, defaults)
+    return builder.shape(type_info(kind), records=())
 
 
 def table_shape(key: Any, value: Shape) -> Shape:
     """Return the shape of a ``Table`` whose keys have the type ``key``."""
-    return Shape(TABLE, {"key": _fixed(shape_of(key)), "value": value})
+    return Shape(TABLE, {"key": _as_key(shape_of(key)), "value": value})
 
 
-def arguments_shape(parameters: Mapping[str, Any], optional: Collection[str], marks: Marks) -> Shape:
+def arguments_shape(
+    parameters: Mapping[str, Any], optional: Collection[str], conversions: ConversionsByClass
+) -> Shape:
     """Return the shape of the arguments of a method, from the types of its parameters in order.
 
     Args:
         optional: The parameters that have a default.
     """
-    parts = {
-        f"{number}:{name}": replace(shape_of(kind, marks), is_optional=name in optional)
-        for number, (name, kind) in enumerate(parameters.items())
-    }
+    parts = {}
+    for position, (name, kind) in enumerate(parameters.items()):
+        shape = shape_of(kind, conversions)
+        parts[f"{position}:{name}"] = replace(shape, is_optional=name in optional)
     return Shape("record", parts, is_array=True)
 
 
-def _fixed(shape: Shape) -> Shape:
-    """Forbid new attributes, conversions, and a float in place of an int: they would change a key."""
-    parts = {
-        name: replace(_fixed(part), is_optional=part.kind == "value", default=None)
-        for name, part in shape.parts.items()
-    }
-    return replace(shape, kind="int key" if shape.kind == "int" else shape.kind, parts=parts, conversions={})
+def _as_key(shape: Shape) -> Shape:
+    """Return the shape of a type that is used as the key of a dict or a table.
+
+    A stored key must never change. So the result has no conversions and no optional attributes, and an int
+    in it cannot become a float.
+    """
+    parts = {}
+    for name, part in shape.parts.items():
+        is_enum_value = part.kind == "value"  # an enum may still gain values
+        parts[name] = replace(_as_key(part), is_optional=is_enum_value, default=None)
+    kind = INT_KEY if shape.kind == "int" else shape.kind
+    return replace(shape, kind=kind, parts=parts, conversions={})
 
 
 class _Builder(msgspec.Struct):
-    marks: Marks
-    has_defaults: bool
+    """Translates the type descriptions of ``msgspec.inspect`` into shapes.
+
+    In all methods, ``info`` is such a description, and ``records`` has those of the enclosing records.
+    """
+
+    conversions: ConversionsByClass
+    has_defaults: bool  # whether to include the defaults of attributes
 
     def shape(self, info: Any, records: tuple[object, ...]) -> Shape:
+        """Return the shape of any type."""
         if isinstance(info, types.Metadata):
             return self.shape(info.type, records)
-        for levels, one in enumerate(reversed(records), 1):
-            if one is info:
+        for levels, enclosing in enumerate(reversed(records), start=1):
+            if enclosing is info:
                 return Shape("recursive", levels=levels)
-        shape = (
-            self._record(info, (*records, info)) if hasattr(info, "fields") else self._other(info, records)
-        )
-        if (cls := getattr(info, "cls", None)) is None:
+
+        if hasattr(info, "fields"):
+            shape = self._record(info, (*records, info))
+        elif isinstance(info, types.EnumType):
+            shape = _enum_shape([member.value for member in info.cls])
+        elif isinstance(info, types.LiteralType):
+            shape = _enum_shape(info.values)
+        elif isinstance(info, types.UnionType):
+            shape = Shape(UNION, self._numbered_parts(info.types, records))
+        elif isinstance(info, types.TupleType):
+            shape = Shape("tuple", self._numbered_parts(info.item_types, records))
+        else:
+            shape = self._scalar_or_collection(info, records)
+
+        cls = getattr(info, "cls", None)
+        if cls is None:
             return shape
         return replace(shape, conversions=self._conversions(cls))
 
     def _conversions(self, cls: Any) -> dict[int, str]:
-        """Return those of a class, and for ``Box[int]`` also those of ``Box``. Raises ``TypeError``."""
-        origin = get_origin(cls) or getattr(cls, "__pydantic_generic_metadata__", {}).get("origin") or cls
-        found = self.marks.get(origin, {}) | self.marks.get(cls, {})
+        """Return the conversions of a class by version. ``Box[int]`` also has those of ``Box``.
+
+        Raises:
+            TypeError: A base class has a conversion that this class lacks.
+        """
+        origin = _unparameterized(cls)
+        conversions = self.conversions.get(origin, {}) | self.conversions.get(cls, {})
         for base in origin.__mro__[1:]:
-            for version, function in self.marks.get(base, {}).items():
-                if version not in found:  # the inherited attributes would keep their old meaning
+            for version, function in self.conversions.get(base, {}).items():
+                if version not in conversions:  # the inherited attributes would keep their old meaning
                     raise TypeError(
                         f"{function} converts {base.__name__}, but not its subclass {origin.__name__}: add "
                         f"@tercet.convert({origin.__name__}, to_version={version}) to it or to another method"
                     )
-        return found
+        return conversions
 
     def _record(self, info: Any, records: tuple[object, ...]) -> Shape:
-        is_array = getattr(info, "array_like", isinstance(info, types.NamedTupleType))
-        parts = {
-            f"{number}:" * is_array + one.encode_name: replace(
-                self.shape(one.type, records),
-                is_optional=not one.required,
-                attribute=one.name if one.name != one.encode_name else "",
-                default=_default(one) if self.has_defaults else None,
+        """Return the shape of a class with attributes, such as a dataclass or a NamedTuple."""
+        is_array = isinstance(info, types.NamedTupleType) or getattr(info, "array_like", False)
+        parts = {}
+        for position, field in enumerate(info.fields):
+            key = f"{position}:{field.encode_name}" if is_array else field.encode_name
+            parts[key] = replace(
+                self.shape(field.type, records),
+                is_optional=not field.required,
+                attribute=field.name if field.name != field.encode_name else "",
+                default=_encoded_default(field) if self.has_defaults else None,
             )
-            for number, one in enumerate(info.fields)
-        }
         if getattr(info, "tag", None) is None:
             return Shape("record", parts, is_array=is_array)
         kind = f"record({info.tag_field}={info.tag!r})"
         return Shape(kind, parts, tag=(info.tag_field, info.tag), is_array=is_array)
 
-    def _other(self, info: Any, records: tuple[object, ...]) -> Shape:
-        if isinstance(info, types.EnumType | types.LiteralType):
-            values = info.values if isinstance(info, types.LiteralType) else [one.value for one in info.cls]
-            return Shape("enum", {repr(value): Shape("value", is_optional=True) for value in values})
-        if isinstance(info, types.UnionType | types.TupleType):
-            kind, members = (
-                (UNION, info.types) if isinstance(info, types.UnionType) else ("tuple", info.item_types)
-            )
-            return Shape(kind, {str(number): self.shape(one, records) for number, one in enumerate(members)})
-        given = {name.removesuffix("_type"): one for name, one in asdict(info).items() if one is not None}
-        parts = {name: self.shape(one, records) for name, one in given.items() if isinstance(one, types.Type)}
+    def _numbered_parts(self, infos: Iterable[Any], records: tuple[object, ...]) -> dict[str, Shape]:
+        """Return the shapes of the members of a union or a tuple, with the keys "0", "1" and so on."""
+        return {str(position): self.shape(info, records) for position, info in enumerate(infos)}
+
+    def _scalar_or_collection(self, info: Any, records: tuple[object, ...]) -> Shape:
+        """Return a shape such as "int(ge=0)" for ``IntType(ge=0)``, or "list" with the part "item"."""
+        parts = {}
+        constraints = []
+        for attribute, value in asdict(info).items():
+            name = attribute.removesuffix("_type")
+            if isinstance(value, types.Type):
+                parts[name] = self.shape(value, records)
+            elif value is not None and name != "cls":
+                constraints.append(f"{name}={value}")
         if "key" in parts:
-            parts["key"] = _fixed(parts["key"])
-        limits = ", ".join(f"{name}={one}" for name, one in given.items() if name not in (*parts, "cls"))
+            parts["key"] = _as_key(parts["key"])
         kind = type(info).__name__.removesuffix("Type").lower()
-        return Shape(f"{kind}({limits})" if limits else kind, parts)
+        if constraints:
+            kind += f"({', '.join(constraints)})"
+        return Shape(kind, parts)
 
 
-def _default(field: types.Field) -> bytes | None:
+def _enum_shape(values: Iterable[object]) -> Shape:
+    """Return the shape of an enum or a ``Literal``. Its parts are optional, so that values can be added."""
+    return Shape("enum", {repr(value): Shape("value", is_optional=True) for value in values})
+
+
+def _unparameterized(cls: Any) -> Any:
+    """Return ``Box`` for ``Box[int]``, also if it is a Pydantic model. Return any other class unchanged."""
+    origin = get_origin(cls)
+    if origin is None:
+        origin = getattr(cls, "__pydantic_generic_metadata__", {}).get("origin")
+    return cls if origin is None else origin
+
+
+def _encoded_default(field: types.Field) -> bytes | None:
+    """Return the default of an attribute in msgpack; None if it has none. This may call its factory."""
     value = field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
-    return None if value is msgspec.NODEFAULT or value is msgspec.UNSET else encode(value)
+    if value is msgspec.NODEFAULT or value is msgspec.UNSET:
+        return None
+    return encode(value)
 
 
 # ---- plain data
@@ -192,64 +289,124 @@ def as_plain(data: bytes) -> Any:
     """Decode msgpack without a type."""
     try:
         return _decode(data)
-    except (TypeError, msgspec.DecodeError):  # somewhere, a record is the key of a dict
-        header = {0xDE: 3, 0xDF: 5}.get(data[0], 1 if data[0] >> 4 == 8 else 0)
-        if not header and data[0] >> 4 != 9 and data[0] not in (0xDC, 0xDD):
+    except (TypeError, msgspec.DecodeError):
+        # msgspec fails if a record is the key of a dict somewhere, so take this container apart by hand.
+        is_array = data[0] in _FIXARRAYS or data[0] in (_ARRAY_16, _ARRAY_32)
+        is_map = data[0] in _FIXMAPS or data[0] in (_MAP_16, _MAP_32)
+        if not is_array and not is_map:
             raise
-    if not header:
-        return [as_plain(bytes(one)) for one in _elements(data)]
-    count = int.from_bytes(data[1:header]) if header > 1 else data[0] & 15
-    parts = [as_plain(bytes(one)) for one in _elements(b"\xdd" + (2 * count).to_bytes(4) + data[header:])]
-    return dict(zip(map(_hashable, parts[::2]), parts[1::2], strict=True))
+    if is_map:
+        data = _map_as_array(data)
+    elements = [as_plain(bytes(element)) for element in _split_array(data)]
+    if is_array:
+        return elements
+    keys = [_hashable(key) for key in elements[0::2]]
+    values = elements[1::2]
+    return dict(zip(keys, values, strict=True))
+
+
+def _map_as_array(data: bytes) -> bytes:
+    """Replace the header of a msgpack map, so that it is an array of alternating keys and values."""
+    if data[0] in _FIXMAPS:
+        pair_count = data[0] - _FIXMAPS.start
+        header_bytes = 1
+    else:
+        header_bytes = 3 if data[0] == _MAP_16 else 5
+        pair_count = int.from_bytes(data[1:header_bytes])
+    array_header = bytes([_ARRAY_32]) + (2 * pair_count).to_bytes(4)
+    return array_header + data[header_bytes:]
 
 
 def _hashable(key: Any) -> Any:
+    """Return plain data in a form that can be the key of a dict, and that has the same encoding."""
     if isinstance(key, dict):
-        return _RecordKey({name: _hashable(one) for name, one in key.items()})
-    return tuple(map(_hashable, key)) if isinstance(key, list) else key
+        return _RecordKey({name: _hashable(value) for name, value in key.items()})
+    if isinstance(key, list):
+        return tuple(_hashable(element) for element in key)
+    return key
 
 
 def resolve(shape: Shape, data: Any, outer: Outer) -> tuple[Shape, Outer]:
-    """Follow a recursive type or select the alternative of a union. Return it with its enclosing records."""
+    """Return the actual shape of ``data``, and the records that enclose that shape.
+
+    A recursive type resolves to the enclosing record that it refers to, and a union to the alternative that
+    ``data`` has. Any other shape resolves to itself.
+    """
     if shape.levels:
         return outer[-shape.levels], outer[: -shape.levels]
     if shape.kind != UNION:
         return shape, outer
-    alternatives = [resolve(one, data, outer) for one in shape.parts.values()]
-    for found in alternatives:
-        if _matches(found[0], data):
-            return found
-    # The value has an earlier form of an alternative.
-    converted = [found for found in alternatives if found[0].conversions]
-    return converted[0] if len(converted) == 1 else (Shape("any"), outer)
+    convertible = []
+    for part in shape.parts.values():
+        alternative, alternative_outer = resolve(part, data, outer)
+        if _matches(alternative, data):
+            return alternative, alternative_outer
+        if alternative.conversions:
+            convertible.append((alternative, alternative_outer))
+    # No alternative matches, so the value has an earlier form of one that has a conversion.
+    if len(convertible) == 1:
+        return convertible[0]
+    return Shape("any"), outer
 
 
 def _matches(shape: Shape, data: Any) -> bool:
-    """Return whether ``data`` has the form of an alternative. msgspec allows one alternative per form."""
-    form, kind = _FORMS.get(type(data), "text"), shape.kind.partition("(")[0]
+    """Return whether ``data`` belongs to an alternative of a union.
+
+    msgspec allows only one alternative per form, except for records, which then have tags.
+    """
+    kind, _, _constraints = shape.kind.partition("(")
     if kind == "enum":
         return repr(data) in shape.parts
+    form = _FORM_OF_TYPE.get(type(data), "text")
     if kind != "record":
-        own = "list" if kind in _SEQUENCES else "number" if kind in ("int", "float") else kind
-        return form == (own if own in _FORMS.values() else "text")
+        return form == _FORM_OF_KIND.get(kind, "text")
+
+    if form != ("list" if shape.is_array else "dict"):
+        return False
+    if shape.tag is None:
+        return True
+    tag_attribute, tag_value = shape.tag
     if shape.is_array:
-        return form == "list" and (shape.tag is None or data[:1] == [shape.tag[1]])
-    return form == "dict" and (shape.tag is None or data.get(shape.tag[0]) == shape.tag[1])
+        return bool(data[:1] == [tag_value])
+    return bool(data.get(tag_attribute) == tag_value)
 
 
 def children(shape: Shape, data: Any) -> list[tuple[Any, Shape]]:
-    """Return the index or key of each part of ``data`` that has a structure itself, with its shape."""
-    parts = {name: one for name, one in shape.parts.items() if one.parts or one.conversions or one.levels}
+    """Return the key or index, and the shape, of each part of plain ``data`` that a traversal must visit.
+
+    Parts such as numbers and strings are omitted: they have neither parts nor conversions.
+    """
+    parts = {key: part for key, part in shape.parts.items() if part.parts or part.conversions or part.levels}
     if not parts or shape.kind == "enum":
         return []
     if isinstance(data, dict):
-        if not shape.is_record:
-            return [(key, parts["value"]) for key in data] if "value" in parts else []
-        named = [(name.partition(":")[2] if shape.is_array else name, one) for name, one in parts.items()]
-        return [(name, one) for name, one in named if name in data]
-    if not isinstance(data, list):
-        return []
-    if shape.is_array or shape.kind == "tuple":
-        indexed = [(int(name.partition(":")[0]) + bool(shape.tag), one) for name, one in parts.items()]
-        return [(index, one) for index, one in indexed if index < len(data)]
-    return [(index, parts["item"]) for index in range(len(data))] if "item" in parts else []
+        return _children_of_dict(shape, parts, data)
+    if isinstance(data, list):
+        return _children_of_list(shape, parts, data)
+    return []
+
+
+def _children_of_dict(shape: Shape, parts: dict[str, Shape], data: dict[Any, Any]) -> list[tuple[Any, Shape]]:
+    """Implement ``children`` for a record or a dict. ``parts`` has the parts of ``shape`` to visit."""
+    if shape.is_record:
+        by_name = [(shape.part_name(key), part) for key, part in parts.items()]
+        return [(name, part) for name, part in by_name if name in data]
+    if "value" in parts:
+        return [(key, parts["value"]) for key in data]
+    return []
+
+
+def _children_of_list(shape: Shape, parts: dict[str, Shape], data: list[Any]) -> list[tuple[Any, Shape]]:
+    """Implement ``children`` for a record, a tuple or a collection. ``parts`` is as above."""
+    if shape.is_array or shape.kind == "tuple":  # each position has its own shape
+        first_index = 1 if shape.tag else 0  # a tag precedes the attributes
+        by_index = []
+        for key, part in parts.items():
+            position, _, _name = key.partition(":")
+            index = first_index + int(position)
+            if index < len(data):
+                by_index.append((index, part))
+        return by_index
+    if "item" in parts:
+        return [(index, parts["item"]) for index in range(len(data))]
+    return []

@@ -36,7 +36,8 @@ class Standalone:
         self._definition = definition_of(machine)
         self._rows = PendingRows({})
         self._timers = TimerQueue(self._rows, self._definition.name)
-        self._time = 0.0
+        self._time = 0.0  # in seconds
+        #: Collects the timers and events of code that the test has called directly since the last call.
         self._outside: Transaction | None = None
         #: Whether a call has read the time or set a timer.
         self.uses_time = False
@@ -46,7 +47,8 @@ class Standalone:
 
     def outside_calls(self) -> Transaction:
         """Return the transaction of code that a test calls directly, such as ``upgrade``."""
-        self._outside = self._outside or Transaction(self._scope())
+        if self._outside is None:
+            self._outside = Transaction(self._scope())
         return self._outside
 
     def load(self, name: str) -> Any:
@@ -54,30 +56,37 @@ class Standalone:
         codec = self._definition.tables.get(name)
         if codec is None:
             return Transaction(self._scope()).load(name)
-        return codec.open(self._rows[codec.group].copy(), self)
+        return codec.open(self._rows[codec.group].copy(), owner=self)
 
     def _reopen_tables(self, machine: Any) -> None:
         """Show the current rows in each table. A test may have kept a reference to it."""
         fields = vars(machine)
         for name, codec in self._definition.tables.items():
-            fields[name] = codec.open(self._rows[codec.group].copy(), self, fields.get(name))
+            rows = self._rows[codec.group].copy()
+            fields[name] = codec.open(rows, owner=self, reused=fields.get(name))
 
     def call(
         self, machine: Any, method: Method[..., Any], args: Sequence[Any], named: Mapping[str, Any]
     ) -> Any:
         """Call a method as a client would."""
-        result = self._call(machine, method.name, encode_arguments(method.function, args, named))
-        return json_reader(method.function, "return")(result)
+        arguments = encode_arguments(method.function, args, named)
+        result = self._call(machine, method.name, arguments)
+        decode_result = json_reader(method.function, "return")
+        return decode_result(result)
 
     def advance(self, machine: Any, seconds: float) -> None:
         """Advance the time, and fire each timer at its due time."""
-        if not seconds >= 0:
+        if not seconds >= 0:  # also true for NaN
             raise ValueError(f"time cannot go back: seconds must be >= 0, got {seconds}")
         self._store_fields(machine)
-        end, fired = self._time + seconds, 0
-        while timer := self._timers.first_due(end):
-            fired = fired + 1 if timer.due == self._time else 0
-            if fired > _TIMERS_PER_INSTANT_MAX:
+        end = self._time + seconds
+        fired_at_this_instant = 0
+        while (timer := self._timers.first_due(end)) is not None:
+            if timer.due == self._time:
+                fired_at_this_instant += 1
+            else:
+                fired_at_this_instant = 0
+            if fired_at_this_instant > _TIMERS_PER_INSTANT_MAX:
                 raise RuntimeError(f"the timer {timer.name!r} keeps firing at one instant: give it a delay")
             self._time = timer.due
             self._timers.remove(timer)
@@ -92,14 +101,17 @@ class Standalone:
     def emitted(self, machine: Any, types: Sequence[type]) -> list[Any]:
         """Return the retained events of these types."""
         self._store_fields(machine)
-        rows, by_name = (
-            self._rows[self._definition.name + EVENTS],
-            {one.__name__: reader(msgspec.json.Decoder, one) for one in types},
-        )
-        events = (msgspec.msgpack.decode(row, type=Event) for row in rows.values())
-        return [by_name[one.type](one.data) for one in events if one.type in by_name]
+        decoders = {kind.__name__: reader(msgspec.json.Decoder, kind) for kind in types}
+        events = []
+        for row in self._rows[self._definition.name + EVENTS].values():
+            event = msgspec.msgpack.decode(row, type=Event)
+            if event.type in decoders:
+                decode = decoders[event.type]
+                events.append(decode(event.data))
+        return events
 
     def _call(self, machine: Any, name: str, arguments: str, timer: Timer | None = None) -> bytes:
+        """Run a method in a transaction, show the new state in ``machine``, and return the result as JSON."""
         self._store_fields(machine)
         function = self._definition.methods[name]
         if timer is None:
@@ -110,7 +122,8 @@ class Standalone:
             with localcontext(self._definition.machine.__decimal_context__):
                 outcome = transaction.execute()
         finally:
-            self.uses_time |= transaction.has_read_time or bool(transaction.timers)
+            if transaction.has_read_time or transaction.timers:
+                self.uses_time = True
         self._commit(outcome)
         vars(machine).update({field: self.load(field) for field in self._definition.scalars})
         self._reopen_tables(machine)
@@ -118,12 +131,15 @@ class Standalone:
 
     def _store_fields(self, machine: Any) -> None:
         """Store what the test has done to the instance since the last call."""
-        transaction, self._outside = self.outside_calls(), None
-        self._commit(transaction.finish(b"", vars(machine), owner=self))
+        transaction = self.outside_calls()
+        self._outside = None
+        outcome = transaction.finish(b"", vars(machine), owner=self)
+        self._commit(outcome)
         self._reopen_tables(machine)
 
     def _commit(self, outcome: Outcome) -> None:
+        """Apply the writes of a call to the rows."""
         self._timers.reorder(outcome.timers or {})
-        for write in outcome.writes:
-            self._rows.write(*write)
-        self._rows.take_writes()
+        for group, key, value in outcome.writes:
+            self._rows.write(group, key, value)
+        self._rows.take_writes()  # discard the record for the next log entry, because there is no log

@@ -32,6 +32,7 @@ SUBSCRIPTIONS_MAX: Final = 100
 #: A command is rejected if its events would leave a subscription with more unacknowledged ones.
 UNACKNOWLEDGED_MAX: Final = 100_000
 _NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
+_MESSAGE_CHARACTERS_MAX: Final = 2000
 
 
 class _Subscription(msgspec.Struct, array_like=True):
@@ -53,7 +54,7 @@ def check_name(name: str) -> None:
 
 
 def method_of(name: str) -> str:
-    """Return what stands for a subscription in the key ``machine/NAME/METHOD`` of its permission and lock."""
+    """Return the METHOD in the key ``machine/NAME/METHOD`` of a subscription's permission and lock."""
     return f"@subscriptions/{name}"
 
 
@@ -63,8 +64,9 @@ def positions(rows: Group) -> Iterator[tuple[int, str]]:
 
 
 def without_consumer(row: bytes) -> bytes:
-    """Return the row of a subscription that must be opened again. Raises ``msgspec.DecodeError``."""
-    return msgspec.msgpack.encode(_Subscription(_decode(row).position, None))
+    """Return the row of a subscription with its consumer removed. Raises ``msgspec.DecodeError``."""
+    position = _decode(row).position
+    return msgspec.msgpack.encode(_Subscription(position, consumer=None))
 
 
 def slowest(rows: Rows, machine: str) -> tuple[int, str] | None:
@@ -76,33 +78,50 @@ def slowest(rows: Rows, machine: str) -> tuple[int, str] | None:
 def change_subscription(
     rows: PendingRows, machine: str, change: SubscriptionChange, held: Fence | None
 ) -> int | Failure:
-    """Carry out a change, and return the position. The caller has checked that ``held`` is held."""
-    group, key, log = machine + SUBSCRIPTIONS, change.name.encode(), EventLog(rows[machine + EVENTS])
-    stored = _decode(rows[group][key]) if key in rows[group] else None
+    """Open, acknowledge or remove a subscription, and return its position.
+
+    Args:
+        held: The lock of the consumer. The caller has checked that it is still held.
+    """
+    group = machine + SUBSCRIPTIONS
+    key = change.name.encode()
+    log = EventLog(rows[machine + EVENTS])
     position = log.first - 1 if change.position is None else change.position
-    if stored is None:
-        if change.action != rpc.SubscriptionRequest.OPEN:
-            names = ", ".join(sorted(map(bytes.decode, rows[group]))) or "none"
-            text = f"{machine} has no subscription {change.name!r}; available: {names}"
-            return Failure(Status.NOT_FOUND, text[:2000])
-        if len(rows[group]) >= SUBSCRIPTIONS_MAX:
-            text = f"{machine} already has {SUBSCRIPTIONS_MAX} named subscriptions: remove one"
-            return Failure(Status.RESOURCE_EXHAUSTED, text)
-        if not log.first - 1 <= position <= log.last:
-            text = f"a subscription of {machine} can start after event {log.first - 1} to {log.last}"
-            return Failure(Status.OUT_OF_RANGE, f"{text}, not after {position}")
-    elif change.action == rpc.SubscriptionRequest.REMOVE:
-        rows.write(group, key, None)
-        return stored.position
-    elif change.action == rpc.SubscriptionRequest.OPEN:
-        position = stored.position
-    elif held is None or stored.consumer != held:
-        return NOT_HELD
-    elif position > log.last:
-        text = f"cannot acknowledge event {position}: the last event of {machine} is {log.last}"
-        return Failure(Status.OUT_OF_RANGE, text)
+    if key not in rows[group]:
+        failure = _why_not_created(rows[group], machine, change, position, log)
+        if failure is not None:
+            return failure
     else:
-        position = max(position, stored.position)  # a delayed retry must not move it back
+        stored = _decode(rows[group][key])
+        if change.action == rpc.SubscriptionRequest.REMOVE:
+            rows.write(group, key, None)
+            return stored.position
+        if change.action == rpc.SubscriptionRequest.OPEN:
+            position = stored.position  # the new consumer continues where the last one stopped
+        else:  # an acknowledgment
+            if held is None or stored.consumer != held:
+                return NOT_HELD
+            if position > log.last:
+                text = f"cannot acknowledge event {position}: the last event of {machine} is {log.last}"
+                return Failure(Status.OUT_OF_RANGE, text)
+            position = max(position, stored.position)  # a delayed retry must not move it back
     assert held is not None
     rows.write(group, key, msgspec.msgpack.encode(_Subscription(position, held)))
     return position
+
+
+def _why_not_created(
+    subscriptions: Group, machine: str, change: SubscriptionChange, position: int, log: EventLog
+) -> Failure | None:
+    """Return the failure of a change to a subscription that does not exist; None if it may create one."""
+    if change.action != rpc.SubscriptionRequest.OPEN:
+        names = ", ".join(sorted(name.decode() for name in subscriptions)) or "none"
+        text = f"{machine} has no subscription {change.name!r}; available: {names}"
+        return Failure(Status.NOT_FOUND, text[:_MESSAGE_CHARACTERS_MAX])
+    if len(subscriptions) >= SUBSCRIPTIONS_MAX:
+        text = f"{machine} already has {SUBSCRIPTIONS_MAX} named subscriptions: remove one"
+        return Failure(Status.RESOURCE_EXHAUSTED, text)
+    if not log.first - 1 <= position <= log.last:
+        text = f"a subscription of {machine} can start after event {log.first - 1} to {log.last}"
+        return Failure(Status.OUT_OF_RANGE, f"{text}, not after {position}")
+    return None

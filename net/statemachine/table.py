@@ -25,7 +25,9 @@ V = TypeVar("V")
 _MISSING: Final[Any] = object()
 #: A call cannot change such a value in place, so a table need not remember that it has read it.
 _IMMUTABLE: Final = frozenset({type(None), bool, int, float, str, bytes})
-_row_key, _value = itemgetter(0), itemgetter(1)
+# These select from the pairs that a scan yields.
+_row_key: Final = itemgetter(0)
+_value: Final = itemgetter(1)
 _SHOWN_MAX: Final = 20  # items in ``repr``
 
 
@@ -77,23 +79,27 @@ class Table(MutableMapping[K, V]):
         )
 
     def _attach(self, codec: ItemCodec, rows: Group, owner: object) -> None:
+        """Make this table show ``rows``, without any changes. This takes the place of ``__init__``."""
         self._codec = codec
-        self._owner = owner
-        self._rows = rows
-        self._size = len(rows)
-        self._is_cleared = False
-        # These are indexed by the key of the row.
-        self._values: dict[bytes, V] = {}  # written, or read and mutable
-        self._deleted: dict[bytes, None] = {}  # stored rows
-        # A scan reads the keys of ``_order``. Insertions (True) and deletions (False) wait in ``_unordered``
-        # for the next scan, so a call without one copies no node of the group.
+        self._owner = owner  # see ``ItemCodec.open``
+        self._rows = rows  # the stored items, which the table never changes
+        self._size = len(rows)  # the number of items, with the changes
+        self._is_cleared = False  # ``clear`` was called, so all stored rows must be deleted
+        #: By row key: the values that were assigned, and the mutable values that were read.
+        self._values: dict[bytes, V] = {}
+        #: The keys of the stored rows that were deleted, as an ordered set.
+        self._deleted: dict[bytes, None] = {}
+        #: The rows in key order, as of the last scan. An inserted item has the value b"" here.
         self._order = rows
+        #: By row key: the insertions (True) and deletions (False) that ``_order`` lacks. They wait for the
+        #: next scan, so a call without one copies no node of the group.
         self._unordered: dict[bytes, bool] = {}
 
     def _has(self, row_key: bytes) -> bool:
-        return row_key in self._values or (
-            row_key not in self._deleted and self._rows.get(row_key) is not None
-        )
+        """Return whether an item exists, taking the changes into account."""
+        if row_key in self._values:
+            return True
+        return row_key not in self._deleted and self._rows.get(row_key) is not None
 
     def _read(self, row_key: bytes) -> V:
         """Return a value, or ``_MISSING``."""
@@ -105,6 +111,7 @@ class Table(MutableMapping[K, V]):
         return value
 
     def _decode(self, row_key: bytes, data: bytes) -> V:
+        """Decode a stored value. Keep it if it is mutable, so that a change in place is written."""
         value: V = self._codec.read(row_key, data)
         if type(value) not in _IMMUTABLE:
             self._values[row_key] = value
@@ -149,14 +156,19 @@ class Table(MutableMapping[K, V]):
 
     def popitem(self) -> tuple[K, V]:
         """Remove and return the item with the highest key. Raises ``KeyError`` if there is none."""
-        for key in reversed(self):
-            return key, self.pop(key)
-        raise KeyError(f"popitem(): {self._codec.name} is empty")
+        key = next(reversed(self), _MISSING)
+        if key is _MISSING:
+            raise KeyError(f"popitem(): {self._codec.name} is empty")
+        return key, self.pop(key)
 
     def _scan(
         self, start: bytes | None, stop: bytes | None, reverse: bool, with_values: bool = False
     ) -> Iterator[tuple[bytes, V]]:
-        """Return the row keys that are in a range now. ``with_values`` adds the value to each."""
+        """Return an iterator over the items that are in a range now, as pairs of row key and value.
+
+        Args:
+            with_values: If false, stored values are not decoded, and ``_MISSING`` stands for them.
+        """
         if self._unordered:
             order = self._order.copy()  # an unfinished scan still reads the previous one
             for row_key, exists in self._unordered.items():
@@ -164,21 +176,32 @@ class Table(MutableMapping[K, V]):
                     order[row_key] = b""
                 else:
                     order.discard(row_key)
-            self._order, self._unordered = order, {}
+            self._order = order
+            self._unordered = {}
         return self._remaining(self._order.scan(start, stop, reverse), self._rows, with_values)
 
     def _remaining(
-        self, rows: Iterator[tuple[bytes, bytes]], stored: Group, with_values: bool
+        self, scanned: Iterator[tuple[bytes, bytes]], rows_at_start: Group, with_values: bool
     ) -> Iterator[tuple[bytes, V]]:
-        """Skip the items that have been deleted since the scan began. An inserted item has no data."""
-        for row_key, data in rows:
+        """Yield each scanned row that still exists, with its current value. The loop may change the table.
+
+        Args:
+            scanned: Rows of ``_order``.
+            rows_at_start: What ``_rows`` was when the scan began.
+        """
+        for row_key, data in scanned:
             if row_key in self._values:
                 yield row_key, self._values[row_key]
-            elif self._rows is not stored:  # after ``clear``, or after a call in a unit test
+            elif self._rows is not rows_at_start:
+                # After ``clear``, or after a call in a unit test, ``data`` is out of date.
                 if self._has(row_key):
                     yield row_key, self._read(row_key)
-            elif data and row_key not in self._deleted:
-                yield row_key, self._decode(row_key, data) if with_values else _MISSING
+            elif not data or row_key in self._deleted:
+                continue  # an inserted or a stored item that has been deleted since
+            elif with_values:
+                yield row_key, self._decode(row_key, data)
+            else:
+                yield row_key, _MISSING
 
     def __iter__(self) -> Iterator[K]:
         return iter(self.keys())
@@ -187,23 +210,32 @@ class Table(MutableMapping[K, V]):
         return iter(self.keys(reverse=True))
 
     def keys(
-        self, *, start: K | tuple[Any, ...] | None = None, stop: K | tuple[Any, ...] | None = None,
+        self,
+        *,
+        start: K | tuple[Any, ...] | None = None,
+        stop: K | tuple[Any, ...] | None = None,
         reverse: bool = False,
-    ) -> TableKeys[K]:  # fmt: skip
+    ) -> TableKeys[K]:
         """Return a view of the keys in a range. See ``items``."""
         return TableKeys(self, start, stop, reverse)
 
     def values(
-        self, *, start: K | tuple[Any, ...] | None = None, stop: K | tuple[Any, ...] | None = None,
+        self,
+        *,
+        start: K | tuple[Any, ...] | None = None,
+        stop: K | tuple[Any, ...] | None = None,
         reverse: bool = False,
-    ) -> TableValues[V]:  # fmt: skip
+    ) -> TableValues[V]:
         """Return a view of the values in a range of keys. See ``items``."""
         return TableValues(self, start, stop, reverse)
 
     def items(
-        self, *, start: K | tuple[Any, ...] | None = None, stop: K | tuple[Any, ...] | None = None,
+        self,
+        *,
+        start: K | tuple[Any, ...] | None = None,
+        stop: K | tuple[Any, ...] | None = None,
         reverse: bool = False,
-    ) -> TableItems[K, V]:  # fmt: skip
+    ) -> TableItems[K, V]:
         """Return a view of the items with ``start <= key < stop``. The ``len`` of a range counts its keys.
 
         Args:
@@ -218,17 +250,20 @@ class Table(MutableMapping[K, V]):
 
     def __repr__(self) -> str:
         shown = [f"{key!r}: {value!r}" for key, value in islice(self.items(), _SHOWN_MAX)]
-        rest = [f"... {self._size - _SHOWN_MAX:,} more"] * (self._size > _SHOWN_MAX)
-        return f"Table({{{', '.join(shown + rest)}}})"
+        if self._size > _SHOWN_MAX:
+            shown.append(f"... {self._size - _SHOWN_MAX:,} more")
+        return "Table({" + ", ".join(shown) + "})"
 
     def __copy__(self) -> NoReturn:
         raise TypeError(f"{self._codec.name} is a Table, which has no shallow copy: use dict(table)")
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
         other = object.__new__(type(self))
-        other._attach(self._codec, self._rows.copy(), None)
-        other._size, other._values = self._size, deepcopy(self._values, memo)
-        other._deleted, other._unordered = self._deleted.copy(), self._unordered.copy()
+        other._attach(self._codec, self._rows.copy(), owner=None)
+        other._size = self._size
+        other._values = deepcopy(self._values, memo)
+        other._deleted = self._deleted.copy()
+        other._unordered = self._unordered.copy()
         other._order = self._order.copy()
         other._stored_models = self._stored_models
         return other
@@ -244,23 +279,29 @@ class _Range(MappingView):
 
     def __init__(self, table: Table[Any, Any], start: Any, stop: Any, reverse: bool) -> None:
         super().__init__(table)
-        self._start, self._stop = table._codec.key.bound(start), table._codec.key.bound(stop)
+        # The row keys of the bounds; None: no bound. ``_stop`` itself is outside the range.
+        self._start = table._codec.key.bound(start)
+        self._stop = table._codec.key.bound(stop)
         self._reverse = reverse
 
     def _scan(self, reverse: bool, with_values: bool = False) -> Iterator[tuple[bytes, Any]]:
         return self._mapping._scan(self._start, self._stop, reverse, with_values)
 
     def _covers(self, key: object) -> bool:
+        """Return whether a key lies between the bounds, whether or not the table has it."""
         row_key = self._mapping._codec.key.find(key)
-        return (self._start or b"") <= row_key and (self._stop is None or row_key < self._stop)
+        if self._start is not None and row_key < self._start:
+            return False
+        return self._stop is None or row_key < self._stop
 
     def __len__(self) -> int:
         if self._start is None and self._stop is None:
             return len(self._mapping)
-        return sum(1 for _ in self._scan(False))
+        return sum(1 for _ in self._scan(reverse=False))
 
     def __bool__(self) -> bool:
-        return any(self._scan(False))
+        first_item = next(self._scan(reverse=False), None)
+        return first_item is not None
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {self._mapping._codec.name}>"
@@ -270,10 +311,12 @@ class TableKeys(_Range, KeysView[K]):
     """The result of ``Table.keys``."""
 
     def __iter__(self) -> Iterator[K]:
-        return map(self._mapping._codec.key.decode, map(_row_key, self._scan(self._reverse)))
+        row_keys = map(_row_key, self._scan(self._reverse))
+        return map(self._mapping._codec.key.decode, row_keys)
 
     def __reversed__(self) -> Iterator[K]:
-        return map(self._mapping._codec.key.decode, map(_row_key, self._scan(not self._reverse)))
+        row_keys = map(_row_key, self._scan(not self._reverse))
+        return map(self._mapping._codec.key.decode, row_keys)
 
     def __contains__(self, key: object) -> bool:
         return self._covers(key) and key in self._mapping
@@ -283,13 +326,13 @@ class TableValues(_Range, ValuesView[V]):
     """The result of ``Table.values``."""
 
     def __iter__(self) -> Iterator[V]:
-        return map(_value, self._scan(self._reverse, True))
+        return map(_value, self._scan(self._reverse, with_values=True))
 
     def __reversed__(self) -> Iterator[V]:
-        return map(_value, self._scan(not self._reverse, True))
+        return map(_value, self._scan(not self._reverse, with_values=True))
 
     def __contains__(self, value: object) -> bool:
-        return any(one is value or one == value for one in self)
+        return any(element is value or element == value for element in self)
 
 
 class TableItems(_Range, ItemsView[K, V]):
@@ -297,7 +340,7 @@ class TableItems(_Range, ItemsView[K, V]):
 
     def _items(self, reverse: bool) -> Iterator[tuple[K, V]]:
         decode = self._mapping._codec.key.decode
-        return ((decode(row_key), value) for row_key, value in self._scan(reverse, True))
+        return ((decode(row_key), value) for row_key, value in self._scan(reverse, with_values=True))
 
     def __iter__(self) -> Iterator[tuple[K, V]]:
         return self._items(self._reverse)
@@ -316,8 +359,8 @@ class ItemCodec:
     """
 
     def __init__(self, key: Any, value: Any, name: str, group: str) -> None:
-        self.name = name
-        self.group = group
+        self.name = name  # names the table in error messages
+        self.group = group  # the name of the group with its rows
         self.key = KeyCodec(key, name)
         self.value = Codec(value, name)
 
@@ -327,16 +370,19 @@ class ItemCodec:
         """Return a table of ``rows``, which must not change while it is used.
 
         Args:
-            owner: Stands for this state of the rows in ``writes``.
+            owner: The call, or the instance in a unit test, that uses the table. See ``writes``.
             reused: If this is a table of the same owner, it forgets its changes and is returned.
             stored_models: Records the items that are read.
         """
-        table: Any = reused if reused is not None and self._is_open(reused, owner) else object.__new__(Table)
+        table: Any = reused
+        if reused is None or not self._is_open(reused, owner):
+            table = object.__new__(Table)
         table._attach(self, rows, owner)
         table._stored_models = stored_models
         return table  # type: ignore[no-any-return]
 
     def _is_open(self, table: object, owner: object) -> bool:
+        """Return whether ``table`` is the table that ``owner`` has opened for this field."""
         return type(table) is Table and table._codec is self and table._owner is owner
 
     def read(self, row_key: bytes, data: bytes) -> Any:
@@ -355,29 +401,42 @@ class ItemCodec:
         Raises:
             TypeError, ValueError: An item cannot be stored.
         """
-        group, codec = self.group, self.value
         if not self._is_open(table, owner):
-            if not isinstance(table, Mapping):
-                raise TypeError(f"{self.name} is a Table, so it cannot hold a {type(table).__name__}")
-            items, table = table, self.open(Group(), owner)
-            table.clear()
-            table.update(items)
-        writes: list[Write] = [(group, None, None)] if table._is_cleared else []
-        if table._deleted:
-            writes += [(group, row_key, None) for row_key in table._deleted]
+            table = self._replacement(table, owner)
+        group = self.group
+        codec = self.value
+        writes: list[Write] = []
+        if table._is_cleared:
+            writes.append((group, None, None))
+        for row_key in table._deleted:
+            writes.append((group, row_key, None))
         for row_key, value in table._values.items():
             stored = table._rows.get(row_key)
             data = codec.encode(value, stored)
             if stored is None or (data != stored and self._differs(value, data, stored)):
-                writes.append((group, row_key, codec.check(value, data, stored_models)))
+                codec.check(value, data, stored_models)
+                writes.append((group, row_key, data))
         return writes
 
+    def _replacement(self, items: object, owner: object) -> Table[Any, Any]:
+        """Return a table that was cleared and then filled with ``items``, which a call has assigned to it."""
+        if not isinstance(items, Mapping):
+            raise TypeError(f"{self.name} is a Table, so it cannot hold a {type(items).__name__}")
+        table = self.open(Group(), owner)
+        table.clear()
+        table.update(items)
+        return table
+
     def _differs(self, value: Any, data: bytes, stored: bytes) -> bool:
-        # The bytes of an unchanged value can differ: a set has another order, an int is read as a float. A
-        # command that only reads a large table would then exceed the limit on its writes.
+        """Return whether ``value`` has really changed, given that its encoding ``data`` is not ``stored``.
+
+        The bytes of an unchanged value can differ: a set has another order, an int is read as a float. A
+        command that only reads a large table would then exceed the limit on its writes.
+        """
         if type(value) in _IMMUTABLE:  # it was assigned
             return True
         try:
-            return self.value.encode(self.value.decode(stored)) != data
+            unchanged = self.value.decode(stored)
+            return self.value.encode(unchanged) != data
         except Exception:  # the call has replaced an item that cannot be read
             return True

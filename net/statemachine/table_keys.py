@@ -24,7 +24,7 @@ Each position of a key has one tag, so a range never mixes values that Python ca
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import UTC, date, datetime, timedelta
 from itertools import repeat
 from operator import index
@@ -41,9 +41,16 @@ __all__ = ["KeyCodec", "decode_key"]
 _Encoder: TypeAlias = Callable[[Any], bytes]
 
 _MICROSECOND: Final = timedelta(microseconds=1)
-_SIGN, _ALL_BITS = 1 << 63, (1 << 64) - 1
+_INT_MIN: Final = -(2**63)
+_INT_MAX: Final = 2**64 - 1
+_INT_OFFSET: Final = 2**64  # makes every int positive
 _FLOAT: Final = struct.Struct(">d")
+_SIGN_BIT: Final = 1 << 63
+_ALL_BITS: Final = (1 << 64) - 1
+#: The number of bytes that follow each tag of a type with a fixed size.
 _WIDTHS: Final = {b"?": 1, b"i": 9, b"f": 8, b"u": 16, b"d": 4, b"n": 8, b"t": 8}
+#: A zero byte ends a str, a bytes or a tuple, so a zero inside a str or a bytes is escaped.
+_ESCAPED_ZERO: Final = b"\0\xff"
 _UNSUPPORTED: Final = (
     "the key of a Table must be an int, str, bytes, float, bool, UUID, date, datetime or enum, or a tuple "
     "of these"
@@ -60,7 +67,8 @@ class KeyCodec:
     def __init__(self, kind: Any, name: str) -> None:
         self._kind = kind
         self._name = name
-        self._encode = _encoder(types.type_info(kind), ())
+        self._encode = _encoder(types.type_info(kind), outer=())
+        #: Whether ``decode_key`` already returns the declared type, which it does not for an enum or a tuple.
         self._is_plain = kind in (int, str, bytes, float, bool, UUID, date, datetime)
 
     def find(self, key: Any) -> bytes:
@@ -72,11 +80,13 @@ class KeyCodec:
 
     def bound(self, key: Any) -> bytes | None:
         """Encode one end of a range, or None. A tuple may lack parts at its end. Raises like ``check``."""
+        if key is None:
+            return None
         try:
-            return None if key is None else self._encode(key)
+            return self._encode(key)
         except (TypeError, ValueError, OverflowError) as problem:
-            kind = TypeError if isinstance(problem, TypeError) else ValueError
-            raise kind(f"{repr(key)[:80]} cannot be a key of {self._name}: {problem}") from None
+            error_class = TypeError if isinstance(problem, TypeError) else ValueError
+            raise error_class(f"{repr(key)[:80]} cannot be a key of {self._name}: {problem}") from None
 
     def check(self, key: Any) -> bytes:
         """Return the row key of a new item.
@@ -94,38 +104,51 @@ class KeyCodec:
                 f"{KEY_BYTES_MAX}: use a hash of it as the key, and keep it in the value"
             )
         if not self._is_plain:
-            self.decode(data)
+            self.decode(data)  # raises for a tuple that lacks parts, which ``bound`` allows
         return data
 
     def decode(self, data: bytes) -> Any:
         """Return the key of a row. Raises ``TypeError`` if it does not have the declared type."""
-        key = _read(data, 0)[0]
+        key, _end = _read(data, 0)
+        if self._is_plain:
+            return key
         try:
-            return key if self._is_plain else msgspec.convert(key, self._kind)
+            return msgspec.convert(key, self._kind)
         except msgspec.ValidationError as problem:
             raise TypeError(f"{repr(key)[:80]} cannot be a key of {self._name}: {problem}") from None
 
 
 def decode_key(data: bytes) -> Any:
     """Decode a key without its type: an enum is its value, and a named tuple is a tuple."""
-    return _read(data, 0)[0]
+    key, _end = _read(data, 0)
+    return key
 
 
 def _encoder(info: Any, outer: tuple[object, ...]) -> _Encoder:
-    if any(info is one for one in outer):
+    """Return the function that encodes keys of a type. Raises ``TypeError`` if the type cannot be a key.
+
+    Args:
+        info: The type, as ``msgspec.inspect`` describes it.
+        outer: The types that enclose it.
+    """
+    is_recursive = any(info is enclosing for enclosing in outer)
+    if is_recursive:
         raise TypeError(_UNSUPPORTED)
     outer = (*outer, info)
     if isinstance(info, types.Metadata):
         return _encoder(info.type, outer)
     if isinstance(info, types.EnumType):
-        return _enum_encoder(info.cls, _encoder_of_values([one.value for one in info.cls]))
+        return _enum_encoder(info.cls)
     if isinstance(info, types.LiteralType):
         return _encoder_of_values(info.values)
     if isinstance(info, types.VarTupleType):
-        return _tuple_encoder(repeat(_encoder(info.item_type, outer)), None)
-    if isinstance(info, types.TupleType | types.NamedTupleType):
-        parts = info.item_types if isinstance(info, types.TupleType) else [one.type for one in info.fields]
-        return _tuple_encoder([_encoder(one, outer) for one in parts], len(parts))
+        return _tuple_encoder(repeat(_encoder(info.item_type, outer)), length=None)
+    if isinstance(info, types.TupleType):
+        encoders = [_encoder(item_type, outer) for item_type in info.item_types]
+        return _tuple_encoder(encoders, len(encoders))
+    if isinstance(info, types.NamedTupleType):
+        encoders = [_encoder(field.type, outer) for field in info.fields]
+        return _tuple_encoder(encoders, len(encoders))
     if isinstance(info, types.DateTimeType):
         return _naive_datetime if info.tz is False else _aware_datetime
     if type(info) not in _ENCODERS:
@@ -134,78 +157,108 @@ def _encoder(info: Any, outer: tuple[object, ...]) -> _Encoder:
 
 
 def _encoder_of_values(values: Any) -> _Encoder:
-    for kind, encode in ((int, _int), (str, _str)):
-        if all(type(one) is kind for one in values):
-            return encode
+    """Return the encoder for the values of an enum or a ``Literal``."""
+    if all(type(value) is int for value in values):
+        return _int
+    if all(type(value) is str for value in values):
+        return _str
     raise TypeError("the values of an enum in the key of a Table must all be int or all be str")
 
 
-def _enum_encoder(kind: Any, encode_value: _Encoder) -> _Encoder:
+def _enum_encoder(kind: Any) -> _Encoder:
+    """Return a function that encodes a member of the enum ``kind`` as its value."""
+    encode_value = _encoder_of_values([member.value for member in kind])
+
     def encode(key: Any) -> bytes:
-        # The member of an IntEnum or a StrEnum is equal to its value.
+        # The member of an IntEnum or a StrEnum is equal to its value, so the value also finds the item.
         member = kind(key) if issubclass(kind, int | str) else _require(key, kind)
         return encode_value(member.value)
 
     return encode
 
 
-def _tuple_encoder(parts: Any, length: int | None) -> _Encoder:
+def _tuple_encoder(encoders: Iterable[_Encoder], length: int | None) -> _Encoder:
+    """Return a function that encodes a tuple with at most ``length`` parts; None: with any number."""
+
     def encode(key: Any) -> bytes:
-        if len(_require(key, tuple)) > (len(key) if length is None else length):
+        _require(key, tuple)
+        if length is not None and len(key) > length:
             raise TypeError(f"expected {length} parts, got {len(key)}")
-        return b"(%b\0" % b"".join([part(one) for part, one in zip(parts, key, strict=False)])
+        parts = [encode_part(part) for encode_part, part in zip(encoders, key, strict=False)]
+        return b"(%b\0" % b"".join(parts)
 
     return encode
 
 
 def _require(key: Any, kind: type) -> Any:
+    """Return ``key``. Raises ``TypeError`` unless it is a ``kind``."""
     if not isinstance(key, kind):
         raise TypeError(f"expected {kind.__name__}, got {type(key).__name__}")
     return key
 
 
 def _bool(key: Any) -> bytes:
-    if key not in (False, True):
+    if key not in (False, True):  # 0 and 1 pass, as in a dict
         _require(key, bool)
     return b"?\1" if key else b"?\0"
 
 
 def _int(key: Any) -> bytes:
-    if type(key) is not int:  # 1.0 and numpy's integers find the item 1 of a dict too
-        key = int(key) if isinstance(key, float) and key.is_integer() else index(key)
-    if not -_SIGN <= key <= _ALL_BITS:
+    """Encode an integer with an offset, so that negative numbers sort first."""
+    # In a dict, 1.0 and numpy's integers also find the item 1.
+    if type(key) is int:
+        number: int = key
+    elif isinstance(key, float) and key.is_integer():
+        number = int(key)
+    else:
+        number = index(key)
+    if not _INT_MIN <= number <= _INT_MAX:
         raise ValueError("an integer must fit in 64 bits")
-    return b"i" + (key + (1 << 64)).to_bytes(9)  # type: ignore[no-any-return]
+    return b"i" + (number + _INT_OFFSET).to_bytes(9)
 
 
 def _float(key: Any) -> bytes:
-    number = float(key if isinstance(key, float) else index(key)) + 0.0  # the sum turns -0.0 into 0.0
-    if number != key:
+    """Encode a float so that its bytes sort as the numbers do."""
+    number = float(key) if isinstance(key, float) else float(index(key))
+    number += 0.0  # turns -0.0 into 0.0
+    if number != key:  # NaN, or an integer that a float cannot hold
         raise ValueError("it is not equal to any float")
     bits = int.from_bytes(_FLOAT.pack(number))
-    return b"f" + (bits ^ (_ALL_BITS if bits & _SIGN else _SIGN)).to_bytes(8)
+    if bits & _SIGN_BIT:
+        bits ^= _ALL_BITS  # a negative number with a larger magnitude sorts lower
+    else:
+        bits ^= _SIGN_BIT  # a positive number sorts above all negative ones
+    return b"f" + bits.to_bytes(8)
 
 
 def _str(key: Any) -> bytes:
-    return b"s%b\0" % str.encode(key if type(key) is str else _require(key, str)).replace(b"\0", b"\0\xff")
+    """Encode a string as UTF-8 with a terminating zero."""
+    if type(key) is not str:
+        _require(key, str)
+    utf8 = str.encode(key)  # a subclass may override ``encode``
+    return b"s%b\0" % utf8.replace(b"\0", _ESCAPED_ZERO)
 
 
 def _bytes(key: Any) -> bytes:
-    return b"b%b\0" % _require(key, bytes).replace(b"\0", b"\0\xff")
+    _require(key, bytes)
+    return b"b%b\0" % key.replace(b"\0", _ESCAPED_ZERO)
 
 
 def _uuid(key: Any) -> bytes:
-    return b"u%b" % _require(key, UUID).bytes
+    _require(key, UUID)
+    return b"u%b" % key.bytes
 
 
 def _date(key: Any) -> bytes:
     if isinstance(key, datetime):
         raise TypeError("expected date, got datetime")
-    return b"d%b" % _require(key, date).toordinal().to_bytes(4)
+    _require(key, date)
+    return b"d%b" % key.toordinal().to_bytes(4)
 
 
 def _aware_datetime(key: Any) -> bytes:
-    if _require(key, datetime).utcoffset() is None:
+    _require(key, datetime)
+    if key.utcoffset() is None:
         raise TypeError(
             "it has no time zone: add one, or declare naive keys as "
             "Annotated[datetime, msgspec.Meta(tz=False)]"
@@ -214,46 +267,67 @@ def _aware_datetime(key: Any) -> bytes:
 
 
 def _naive_datetime(key: Any) -> bytes:
-    if _require(key, datetime).utcoffset() is not None:
+    _require(key, datetime)
+    if key.utcoffset() is not None:
         raise TypeError("it has a time zone, but the keys are declared as naive")
     return b"n" + _microseconds(key)
 
 
 def _microseconds(key: datetime) -> bytes:
-    return ((key.replace(tzinfo=None) - datetime.min) // _MICROSECOND).to_bytes(8)
+    """Return the microseconds since the year 1 in 8 bytes. The time zone is ignored."""
+    elapsed = key.replace(tzinfo=None) - datetime.min
+    return (elapsed // _MICROSECOND).to_bytes(8)
 
 
 _ENCODERS: Final[dict[type, _Encoder]] = {
-    types.BoolType: _bool, types.IntType: _int, types.FloatType: _float, types.StrType: _str,
-    types.BytesType: _bytes, types.UUIDType: _uuid, types.DateType: _date,
-}  # fmt: skip
+    types.BoolType: _bool,
+    types.IntType: _int,
+    types.FloatType: _float,
+    types.StrType: _str,
+    types.BytesType: _bytes,
+    types.UUIDType: _uuid,
+    types.DateType: _date,
+}
 
 
 def _read(data: bytes, offset: int) -> tuple[Any, int]:
-    """Return the part that starts at ``offset``, and the offset after it."""
-    tag, start = data[offset : offset + 1], offset + 1
+    """Decode the part of a key that starts at ``offset``. Return it, and the offset after it."""
+    tag = data[offset : offset + 1]
+    start = offset + 1
     if tag in (b"s", b"b"):
+        # Find the first zero that is not escaped.
         end = data.index(0, start)
-        while data[end + 1 : end + 2] == b"\xff":
+        while data[end : end + 2] == _ESCAPED_ZERO:
             end = data.index(0, end + 2)
-        raw = data[start:end].replace(b"\0\xff", b"\0")
-        return raw.decode() if tag == b"s" else raw, end + 1
+        raw = data[start:end].replace(_ESCAPED_ZERO, b"\0")
+        value = raw.decode() if tag == b"s" else raw
+        return value, end + 1
     if tag == b"(":
         parts = []
-        while data[start]:
+        while data[start] != 0:
             part, start = _read(data, start)
             parts.append(part)
         return tuple(parts), start + 1
     end = start + _WIDTHS[tag]
-    return _FROM_NUMBER[tag](int.from_bytes(data[start:end])), end
+    number = int.from_bytes(data[start:end])
+    return _FROM_NUMBER[tag](number), end
 
 
+def _float_from_bits(bits: int) -> float:
+    """Reverse the encoding of ``_float``."""
+    is_positive = bits & _SIGN_BIT
+    bits ^= _SIGN_BIT if is_positive else _ALL_BITS
+    number: float = _FLOAT.unpack(bits.to_bytes(8))[0]
+    return number
+
+
+#: For each tag of a type with a fixed size: converts the bytes after the tag, read as an integer, to the key.
 _FROM_NUMBER: Final[dict[bytes, Callable[[int], Any]]] = {
     b"?": bool,
-    b"i": lambda number: number - (1 << 64),
-    b"f": lambda bits: _FLOAT.unpack((bits ^ (_SIGN if bits & _SIGN else _ALL_BITS)).to_bytes(8))[0],
+    b"i": lambda number: number - _INT_OFFSET,
+    b"f": _float_from_bits,
     b"u": lambda number: UUID(int=number),
     b"d": date.fromordinal,
-    b"n": lambda number: datetime.min + number * _MICROSECOND,
-    b"t": lambda number: (datetime.min + number * _MICROSECOND).replace(tzinfo=UTC),
+    b"n": lambda microseconds: datetime.min + microseconds * _MICROSECOND,
+    b"t": lambda microseconds: (datetime.min + microseconds * _MICROSECOND).replace(tzinfo=UTC),
 }

@@ -23,17 +23,19 @@ _BACKOFF_SECONDS: Final = 0.5  # after the first failure
 _BACKOFF_FACTOR: Final = 1.3
 _ERROR_CHARACTERS_MAX: Final = 300
 _DUE: Final = struct.Struct(">d")  # the bytes of numbers >= 0 sort as the numbers do
+_NIL: Final = b"\xc0"  # None in msgpack; a row of ``NAME/due`` needs only its key
 
 _decode: Final = msgspec.msgpack.Decoder(Timer).decode
 
 
 def suspended_count(groups: Rows, machine: str) -> int:
     """Return the number of suspended timers of a state machine."""
+    # Only the timers that are not suspended have a row in the index of due times.
     return len(groups.get(machine + TIMERS, ())) - len(groups.get(machine + DUE, ()))
 
 
 def has_timers(groups: Rows, machine: str, command: str, *, by_name: bool) -> bool:
-    """Return whether a command has timers, also suspended ones, that pass their arguments in this way."""
+    """Return whether a command has timers, also suspended ones, with arguments by name or by position."""
     return _count_key(command, by_name) in groups.get(machine + TIMER_COUNTS, ())
 
 
@@ -42,7 +44,9 @@ class TimerQueue:
 
     def __init__(self, rows: PendingRows, machine: str) -> None:
         self._rows = rows
-        self._timers, self._due = machine + TIMERS, machine + DUE
+        # The names of the three groups.
+        self._timers = machine + TIMERS
+        self._due = machine + DUE
         self._counts = machine + TIMER_COUNTS
 
     def get(self, name: str) -> Timer | None:
@@ -53,31 +57,48 @@ class TimerQueue:
     def next_due(self) -> float | None:
         """Return when the earliest timer is due; None if all are suspended."""
         key = next(iter(self._rows[self._due]), None)
-        return None if key is None else float(_DUE.unpack_from(key)[0])
+        if key is None:
+            return None
+        due: float = _DUE.unpack_from(key)[0]
+        return due
 
     def first_due(self, now: float) -> Timer | None:
         """Return the earliest timer that is due; None if there is none. Equal times are ordered by key."""
-        key = next(iter(self._rows[self._due]), None)
-        if key is None or _DUE.unpack_from(key)[0] > now:
+        index_key = next(iter(self._rows[self._due]), None)  # see ``_due_key``
+        if index_key is None:
             return None
-        return _decode(self._rows[self._timers][key[_DUE.size :]])
+        due = _DUE.unpack_from(index_key)[0]
+        if due > now:
+            return None
+        timer_key = index_key[_DUE.size :]
+        return _decode(self._rows[self._timers][timer_key])
 
     def reorder(self, timers: Mapping[str, Timer | None]) -> None:
-        """Update the order and the counts for timers that are about to be written; None: deleted."""
-        for name, timer in timers.items():
-            if (old := self.get(name)) is not None:
-                self._rows.write(self._due, _due_key(old), None)
-                self._count(old, -1)
-            if timer is not None:
-                self._count(timer, 1)
-            if timer is not None and not timer.is_suspended:
-                self._rows.write(self._due, _due_key(timer), b"\xc0")
+        """Update the index of due times and the counts. Call this before the timers themselves are written.
 
-    def _count(self, timer: Timer, change: int) -> None:
-        key = _count_key(timer.method, timer.arguments.startswith("{"))
+        Args:
+            timers: The new timer for each name; None: the timer is deleted.
+        """
+        for name, timer in timers.items():
+            old = self.get(name)
+            if old is not None:
+                self._rows.write(self._due, _due_key(old), None)
+                self._adjust_count(old, -1)
+            if timer is not None:
+                self._adjust_count(timer, +1)
+                if not timer.is_suspended:
+                    self._rows.write(self._due, _due_key(timer), _NIL)
+
+    def _adjust_count(self, timer: Timer, change: int) -> None:
+        """Add ``change`` to the number of timers that have the command and the calling style of ``timer``."""
+        key = _count_key(timer.method, by_name=timer.arguments.startswith("{"))
         row = self._rows[self._counts].get(key)
-        count = change if row is None else msgspec.msgpack.decode(row) + change
-        self._rows.write(self._counts, key, msgspec.msgpack.encode(count) if count > 0 else None)
+        count = 0 if row is None else msgspec.msgpack.decode(row)
+        count += change
+        if count > 0:
+            self._rows.write(self._counts, key, msgspec.msgpack.encode(count))
+        else:
+            self._rows.write(self._counts, key, None)
 
     def remove(self, timer: Timer) -> int:
         """Delete a stored timer, and return the size of its row in bytes."""
@@ -85,7 +106,7 @@ class TimerQueue:
         size = len(key) + len(self._rows[self._timers][key])
         self._rows.write(self._due, _due_key(timer), None)
         self._rows.write(self._timers, key, None)
-        self._count(timer, -1)
+        self._adjust_count(timer, -1)
         return size
 
     def put(self, timer: Timer) -> None:
@@ -98,9 +119,12 @@ class TimerQueue:
         is_suspended = suspend or timer.failures + 1 >= TIMER_FAILURES_MAX
         delay = 0.0 if is_suspended else _BACKOFF_SECONDS * _BACKOFF_FACTOR**timer.failures
         failed = replace(
-            timer, due=now + delay, failures=timer.failures + 1, error=error[:_ERROR_CHARACTERS_MAX],
+            timer,
+            due=now + delay,
+            failures=timer.failures + 1,
+            error=error[:_ERROR_CHARACTERS_MAX],
             is_suspended=is_suspended,
-        )  # fmt: skip
+        )
         self.put(failed)
         return failed
 
@@ -110,8 +134,11 @@ class TimerQueue:
 
 
 def _due_key(timer: Timer) -> bytes:
+    """Return the key of a timer in ``NAME/due``: its due time, followed by the key of its own row."""
     return _DUE.pack(timer.due) + short_key(timer.name.encode())
 
 
 def _count_key(command: str, by_name: bool) -> bytes:
-    return (b"{" if by_name else b"[") + short_key(command.encode())
+    """Return the key in ``NAME/timer-counts``. It starts as the JSON of the arguments does."""
+    prefix = b"{" if by_name else b"["
+    return prefix + short_key(command.encode())

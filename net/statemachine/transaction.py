@@ -28,6 +28,7 @@ from .layout import (
     EVENTS_MAX,
     NEWEST_EVENTS,
     TIMERS,
+    Event,
     Rows,
     Time,
     Timer,
@@ -51,7 +52,7 @@ class Scope(msgspec.Struct, frozen=True):
     definition: Definition
     rows: Rows
     time: Time
-    writes_max: int = 0  # bytes that one call may write
+    writes_max: int = 0  # bytes that one call may write; 0: no limit
 
 
 class Outcome(msgspec.Struct, frozen=True, gc=False):
@@ -72,15 +73,16 @@ class Transaction(msgspec.Struct):
     function: Function | None = None
     arguments: str = ""  # JSON
     attempt: str = ""  # see ``net.world.UserCall``
-    has_read_time: bool = False
+    has_read_time: bool = False  # the call has used ``now``
     stored_models: StoredModels = msgspec.field(default_factory=StoredModels)
-    timers: dict[str, Timer | None] = {}  # None: cancelled
-    events: list[tuple[str, bytes]] = []  # the name of the class, and the row without its number
+    timers: dict[str, Timer | None] = {}  # those that the call has set, by name; None: cancelled
+    events: list[tuple[str, str]] = []  # those that the call has emitted: the name of the class, and the JSON
 
     @property
     def name(self) -> str:
         """The name of the method, as in ``counter.add``."""
-        return f"{self.scope.definition.name}.{self.function.name if self.function else 'upgrade'}"
+        method = "upgrade" if self.function is None else self.function.name
+        return f"{self.scope.definition.name}.{method}"
 
     def run(self) -> Outcome:
         """Run the call. Never raises: any exception, also in formatting another one, becomes a failure.
@@ -103,37 +105,44 @@ class Transaction(msgspec.Struct):
         """Run the call, and propagate its exception."""
         assert self.function is not None
         machine = self._instance()
-        result = self.function.call(machine, self._read_arguments(self.function), self.stored_models)
-        return Outcome(result) if self.function.is_query else self.finish(result, machine.__dict__)
+        arguments = self._read_arguments(self.function)
+        result = self.function.call(machine, arguments, self.stored_models)
+        if self.function.is_query:
+            return Outcome(result)
+        return self.finish(result, machine.__dict__)
 
     def _read_arguments(self, function: Function) -> msgspec.Struct:
+        """Decode and validate the arguments. The call of a timer overrides this."""
         return function.read(self.arguments)
 
     def _instance(self) -> Any:
+        """Return a new instance of the user's class, whose fields are loaded through this transaction."""
         definition = self.scope.definition
         machine: Any = object.__new__(definition.machine)
         machine._transaction = self
         if definition.origins:
-            definition.origins.clear()
+            definition.origins.clear()  # they describe the records of the previous call
         return machine
 
     # ---- fields
 
     def load(self, name: str) -> Any:
-        """Return a new copy of a field."""
-        definition, rows = self.scope.definition, self.scope.rows
+        """Return a new copy of a field. A field without a row has its initial value."""
+        definition = self.scope.definition
+        rows = self.scope.rows
         field = definition.scalars.get(name)
-        if field is not None:
-            data = rows[definition.name].get(field.row)
-            try:
-                value = field.codec.decode(field.default if data is None else data)
-            except (TypeError, msgspec.ValidationError) as problem:
-                raise TypeError(f"the stored field {field.codec.name} cannot be read: {problem}") from problem
-            if field.codec.has_models and data is not None:
-                self.stored_models.add(field.codec.decode, data)
-            return value
-        codec = definition.tables[name]
-        return codec.open(rows[codec.group], self, stored_models=self.stored_models)
+        if field is None:
+            table = definition.tables[name]
+            return table.open(rows[table.group], owner=self, stored_models=self.stored_models)
+
+        data = rows[definition.name].get(field.row)
+        try:
+            value = field.codec.decode(field.default if data is None else data)
+        except (TypeError, msgspec.ValidationError) as problem:
+            raise TypeError(f"the stored field {field.codec.name} cannot be read: {problem}") from problem
+        if field.codec.has_models and data is not None:
+            self.stored_models.add(field.codec.decode, data)
+        return value
 
     def former_value(self, name: str) -> Any:
         """Implement ``StateMachine.former_value`` outside ``upgrade``."""
@@ -142,47 +151,63 @@ class Transaction(msgspec.Struct):
     def finish(
         self, result: bytes, fields: Mapping[str, Any], replaced: Collection[str] = (), owner: object = None
     ) -> Outcome:
-        """Return the outcome of a command that has left these values in its instance.
+        """Return the outcome of a command: its ``result``, and the writes of its fields, timers and events.
 
         Args:
+            fields: The attributes of the instance after the command, which are the fields that it has used.
             replaced: Fields whose rows have another type. They are written completely.
-            owner: What has opened the tables, if not this call.
+            owner: The object that has opened the tables; None: this transaction.
 
         Raises:
             TypeError, ValueError, AttributeError: A value cannot be stored.
             InvalidCall: The writes are too large.
         """
-        definition, rows = self.scope.definition, self.scope.rows
+        definition = self.scope.definition
+        rows = self.scope.rows
+        if owner is None:
+            owner = self
         writes: list[Write] = []
         for name, value in fields.items():
-            if (field := definition.scalars.get(name)) is not None:
+            if name in definition.scalars:
+                field = definition.scalars[name]
                 stored = None if name in replaced else rows[definition.name].get(field.row)
                 data = field.codec.encode(value, stored)
                 if data != stored:
                     field.codec.check(value, data, self.stored_models)
                     writes.append((definition.name, field.row, data))
-            elif (codec := definition.tables.get(name)) is None:
+            elif name in definition.tables:
+                writes += definition.tables[name].writes(value, owner, self.stored_models)
+            else:
                 raise AttributeError(
                     f"self.{name} is not a field: declare it in the class, {name}: ... = ..."
                 )
-            else:
-                writes += codec.writes(value, owner or self, self.stored_models)
+
         timers = None
         if self.timers or self.events:
-            timers = self.timers.copy()  # a thread that the method has started may still change them
-            writes += self._effects(timers, self.events.copy())
+            # Use copies, because a thread that the method has started may still change the originals.
+            timers = self.timers.copy()
+            events = self.events.copy()
+            if timers:
+                writes += self._timer_writes(timers)
+            if events:
+                writes += self._event_writes(events)
+
         size = 0
         for _, key, row in writes:
             size += len(key or b"") + len(row or b"")
-        if size > self.scope.writes_max > 0:
+        if 0 < self.scope.writes_max < size:
             raise self._too_large(writes, size)
         return Outcome(result, writes, size, timers)
 
     def _too_large(self, writes: list[Write], size: int) -> InvalidCall:
-        sizes, machine = Counter[str](), self.scope.definition.name
+        """Return the error for writes of ``size`` bytes in total. It names the largest field."""
+        machine = self.scope.definition.name
+        sizes = Counter[str]()  # by field, as in ``shop.orders``
         for group, key, row in writes:
-            field = f"{group}.{(key or b'').decode()}" if group == machine else group
-            sizes[field] += len(key or b"") + len(row or b"")
+            key = key or b""
+            is_ordinary_field = group == machine
+            field = f"{machine}.{key.decode()}" if is_ordinary_field else group
+            sizes[field] += len(key) + len(row or b"")
         field, largest = sizes.most_common(1)[0]
         return InvalidCall(
             Status.RESOURCE_EXHAUSTED,
@@ -200,6 +225,7 @@ class Transaction(msgspec.Struct):
         return self.scope.time.elapsed - self.scope.time.shift
 
     def _require_command(self, caller: str) -> None:
+        """Raise ``TypeError`` if this is a query. ``caller`` names the method that it may not use."""
         if self.function is not None and self.function.is_query:
             raise TypeError(f"a query has no log entry, so it cannot call self.{caller}(): make it a command")
 
@@ -208,30 +234,37 @@ class Transaction(msgspec.Struct):
     ) -> None:
         """Implement ``StateMachine.set_timer``."""
         self._require_command("set_timer")
-        _timer_key(name)
-        if not (isfinite(delay) and 0 <= (seconds := float(delay)) < inf):
+        _timer_key(name)  # raises if the name is invalid
+        seconds = float(delay) if isfinite(delay) else inf  # ``isfinite`` also raises for a str
+        if not 0 <= seconds < inf:
             raise ValueError(f"the delay of the timer {name!r} must be >= 0 seconds and finite, got {delay}")
         definition = self.scope.definition
-        function = getattr(method, "__func__", None) or getattr(method, "function", None)
-        found = definition.methods.get(getattr(function, "__name__", ""))
-        if found is None or found.is_query:
+        # ``method`` is a bound method such as ``self.retry``, or a ``Method`` such as ``Jobs.retry``.
+        function = getattr(method, "__func__", None)
+        if function is None:
+            function = getattr(method, "function", None)
+        command = definition.methods.get(getattr(function, "__name__", ""))
+        if command is None or command.is_query:
             raise TypeError(
                 f"the timer {name!r} needs a command of {definition.machine.__name__}: mark the "
                 "method with @tercet.command and pass it without calling it, as in self.retry"
             )
-        arguments = encode_arguments(found.function, args, named, is_stored=True)
+        arguments = encode_arguments(command.function, args, named, is_stored=True)
         try:
-            found.check_timer(name, arguments, self.stored_models)
+            command.check_timer(name, arguments, self.stored_models)
         except InvalidCall as problem:
             raise TypeError(f"the timer {name!r} has invalid arguments: {problem}") from None
         due = self.scope.time.elapsed + seconds
-        self.timers[name] = Timer(name, due, found.name, arguments, version=definition.schema.version)
+        self.timers[name] = Timer(name, due, command.name, arguments, version=definition.schema.version)
 
     def cancel_timer(self, name: str) -> bool:
         """Implement ``StateMachine.cancel_timer``."""
         self._require_command("cancel_timer")
-        is_stored = _timer_key(name) in self.scope.rows[self.scope.definition.name + TIMERS]
-        was_set = self.timers[name] is not None if name in self.timers else is_stored
+        key = _timer_key(name)
+        if name in self.timers:  # this call has already set or cancelled it
+            was_set = self.timers[name] is not None
+        else:
+            was_set = key in self.scope.rows[self.scope.definition.name + TIMERS]
         self.timers[name] = None
         return was_set
 
@@ -244,9 +277,10 @@ class Transaction(msgspec.Struct):
                 f"an event must be an instance of a dataclass, a Struct or a Pydantic model, got {event!r}"
             )
         definition = self.scope.definition
-        name = f"{kind.__name__}"
+        name = f"{kind.__name__}"  # a plain str, even if ``__name__`` is an instance of a subclass
         declared = definition.events.get(name)
-        if (get_origin(declared) or declared) is not type(event):
+        declared_class = get_origin(declared) or declared  # ``Box`` for ``Box[int]``
+        if declared_class is not kind:
             raise TypeError(_undeclared_event(definition, kind))
         fill_defaults(event)
         data = to_json(event)
@@ -259,68 +293,92 @@ class Transaction(msgspec.Struct):
         check_round_trip(event, read(data), f"the event {name}")
         if validate is not None:
             check_models(event, data, validate, f"the event {name}", self.stored_models)
-        self.events.append((name, encode((name, data.decode(), definition.schema.version))[1:]))
+        self.events.append((name, data.decode()))
 
     def last_event(self) -> int:
         """Implement ``StateMachine.last_event``."""
-        return last_number(self.scope.rows[self.scope.definition.name + EVENTS]) + len(self.events)
+        stored_events = self.scope.rows[self.scope.definition.name + EVENTS]
+        return last_number(stored_events) + len(self.events)
 
-    def _effects(self, timers: Mapping[str, Timer | None], events: list[tuple[str, bytes]]) -> list[Write]:
-        name = self.scope.definition.name
-        writes: list[Write] = [
-            (name + TIMERS, _timer_key(one), None if timer is None else encode(timer))
-            for one, timer in timers.items()
-        ]
-        last = last_number(self.scope.rows[name + EVENTS])
-        newest = {}
-        for number, (kind, event) in enumerate(events, last + 1):
-            newest[kind] = number
-            writes.append((name + EVENTS, event_key(number), b"\x94" + encode(number) + event))
-        if events and last + len(events) > EVENTS_MAX:
-            expired = self._expired_events(last, len(events))
-            writes += [(name + EVENTS, event_key(number), None) for number in expired]
-        for kind, number in newest.items():
-            writes.append((name + NEWEST_EVENTS, short_key(kind.encode()), encode(number)))
+    def _timer_writes(self, timers: Mapping[str, Timer | None]) -> list[Write]:
+        """Return the writes that store the timers that were set, and delete those that were cancelled."""
+        group = self.scope.definition.name + TIMERS
+        writes: list[Write] = []
+        for name, timer in timers.items():
+            row = None if timer is None else encode(timer)
+            writes.append((group, _timer_key(name), row))
+        return writes
+
+    def _event_writes(self, events: list[tuple[str, str]]) -> list[Write]:
+        """Return the writes that append events to the stored ones, and delete those that then expire."""
+        definition = self.scope.definition
+        group = definition.name + EVENTS
+        last = last_number(self.scope.rows[group])
+        writes: list[Write] = []
+        newest_by_class = {}
+        for number, (class_name, text) in enumerate(events, start=last + 1):
+            event = Event(number, class_name, text, definition.schema.version)
+            writes.append((group, event_key(number), encode(event)))
+            newest_by_class[class_name] = number
+        if last + len(events) > EVENTS_MAX:
+            for number in self._expired_events(last, len(events)):
+                writes.append((group, event_key(number), None))
+        for class_name, number in newest_by_class.items():
+            writes.append((definition.name + NEWEST_EVENTS, short_key(class_name.encode()), encode(number)))
         return writes
 
     def _expired_events(self, last: int, count: int) -> range:
-        """Return the numbers of the events to delete when ``count`` are emitted after the event ``last``."""
-        name, rows = self.scope.definition.name, self.scope.rows
-        first = last - len(rows[name + EVENTS]) + 1
+        """Return the numbers of the events to delete when ``count`` are emitted after the event ``last``.
+
+        Raises:
+            InvalidCall: A subscription would have too many unacknowledged events.
+        """
+        name = self.scope.definition.name
+        rows = self.scope.rows
+        oldest = last - len(rows[name + EVENTS]) + 1
+        new_last = last + count
+        first_to_keep = new_last - EVENTS_MAX + 1
         # After a subscription has caught up, its backlog is deleted over many commands.
-        end = min(last + count - EVENTS_MAX + 1, first + count + _BACKLOG_PER_CALL)
-        if (found := slowest(rows, name)) is not None:
-            position, subscription = found
-            if last + count - position > UNACKNOWLEDGED_MAX:
+        first_to_keep = min(first_to_keep, oldest + count + _BACKLOG_PER_CALL)
+        slowest_subscription = slowest(rows, name)
+        if slowest_subscription is not None:
+            position, subscription = slowest_subscription
+            if new_last - position > UNACKNOWLEDGED_MAX:
                 raise InvalidCall(
                     Status.RESOURCE_EXHAUSTED,
                     f"{self.name} cannot emit events, because the subscription {subscription!r} has not "
                     f"acknowledged {last - position:,}, and the limit is {UNACKNOWLEDGED_MAX:,}: run its "
                     f"consumer, or run tercetctl machine unsubscribe {name} {subscription}",
                 )
-            end = min(end, position + 1)
-        return range(first, end)
+            first_to_keep = min(first_to_keep, position + 1)  # unacknowledged events never expire
+        return range(oldest, first_to_keep)
 
 
 def _timer_key(name: object) -> bytes:
+    """Return the key of the row of a timer. Raises ``TypeError`` unless its name is a str."""
     if type(name) is not str:
         raise TypeError(f"the name of a timer must be a str, got {name!r}")
     return short_key(name.encode())
 
 
 def _undeclared_event(definition: Definition, kind: type) -> str:
+    """Return the error message for an event whose class the state machine does not declare."""
     machine = definition.machine.__name__
     if kind.__name__ in definition.events:
         return (
             f"{kind.__module__}.{kind.__qualname__} is not an event of {machine}, which has another class "
             "with that name: events are stored by name, so rename one of them"
         )
-    listed = ", ".join([*definition.events, kind.__name__]) if definition.events else f"{kind.__name__},"
+    listed = ", ".join([*definition.events, kind.__name__])
+    if not definition.events:
+        listed += ","  # a tuple with one element
     return f"{kind.__name__} is not an event of {machine}: declare events = ({listed}) in the class"
 
 
 @lru_cache(1024)
 def event_readers(kind: type) -> tuple[Callable[[bytes], Any], Callable[[bytes], Any] | None]:
-    """Return the reader of an event, and the one that validates if the event has models."""
-    decoder = msgspec.json.Decoder
-    return reader(decoder, kind), reader(decoder, kind, validate=True) if has_models(kind) else None
+    """Return two JSON decoders for a class of event: without validators, and with them if it has models."""
+    read = reader(msgspec.json.Decoder, kind)
+    if not has_models(kind):
+        return read, None
+    return read, reader(msgspec.json.Decoder, kind, validate=True)

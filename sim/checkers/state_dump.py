@@ -55,7 +55,7 @@ LOCAL: Final[dict[type, tuple[str, ...]]] = {
         "_saved_index", "_history", "_earlier_rows",  # work for the committer
     ),
     Tree: ("touched", "deleted"),  # work for the committer
-    Sessions: ("_rows", "_expired_at", "_decoded"),  # its source, a rate limit, and the last row that it read
+    Sessions: ("_rows", "_expired_at", "_cached_row", "_cached_outcomes"),  # source, rate limit and cache
     _Session: ("user",),  # a reference to its owner
 }  # fmt: skip
 

@@ -124,8 +124,12 @@ class _Unclearable(dict[object, object]):
 def _keep_effects(call: Any, run: Callable[[Any], Any] = transaction.Transaction.run) -> Any:
     """Commit the timers and events of a call that has failed."""
     outcome = run(call)
-    for write in call._effects(call.timers, call.events) if outcome.failure else ():
-        call.scope.rows.write(*write)
+    if outcome.failure:
+        writes = call._timer_writes(call.timers)
+        if call.events:
+            writes += call._event_writes(call.events)
+        for write in writes:
+            call.scope.rows.write(*write)
     return outcome
 
 
