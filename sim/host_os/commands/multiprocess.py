@@ -256,7 +256,7 @@ def _adapt_reduction(module: Any) -> None:
 
 
 def _reduce_lock_class(kind: type) -> Any:
-    """Tell ``pickle`` how to find a class whose metaclass is that of the stand-in for ``threading.Lock``.
+    """Return how to pickle a class whose metaclass is that of the stand-in for ``threading.Lock``.
 
     A manager's registry contains that stand-in, which cannot be imported under its own name.
     """

@@ -347,7 +347,7 @@ class _Vfs:
         except OSError as error:
             if error.errno == errno.EISDIR or not flags & _OPEN_READWRITE:
                 raise
-            # Like the Unix VFS, try again for reading only.
+            # Like the Unix VFS, retry for reading only.
             flags &= ~(_OPEN_READWRITE | _OPEN_CREATE)
             flags |= _OPEN_READONLY
             descriptor = files.open_descriptor(path, os.O_RDONLY)

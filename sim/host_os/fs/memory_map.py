@@ -120,7 +120,7 @@ class _Mirror:
         self._check_maps()
 
     def _check_maps(self) -> None:
-        """Tell each map whether it has pages beyond the end of the file."""
+        """Record in each map whether it has pages beyond the end of the file."""
         for key, memory_map in self.maps.items():
             span = self.spans[key]
             end_of_last_page = _round_up(self.inode.size, mmap.PAGESIZE)
