@@ -131,14 +131,14 @@ def _runs_of(part: Part, seed: int) -> Iterator[tuple[Settings, Scenario | None]
     yield _settings(part, seed, scenario), scenario
     if fixed := fixed_scenario_for(part.name, seed):
         script, snapshot_every = fixed
-        scenario = (script, 5 if LabAction.RECONFIGURE in part.acts else 3)
+        scenario = Scenario(script, servers=5 if LabAction.RECONFIGURE in part.acts else 3)
         yield replace(_settings(part, seed, scenario), voters=3, snapshot_every=snapshot_every), scenario
 
 
 def _settings(part: Part, seed: int, scenario: Scenario | None) -> Settings:
     rng = random.Random(f"{seed}/lab")
     changes = LabAction.RECONFIGURE in part.acts
-    needed = 0 if scenario is None else scenario[1]
+    needed = 0 if scenario is None else scenario.servers
     settings = replace(
         _PLAIN,
         seed=seed,

@@ -23,7 +23,7 @@ from tercet.reports.trace.view import View, view_of
 from tercet.sim.faults.catalog import KINDS
 from tercet.sim.model.exhaustive.counterexample import replay_moves
 from tercet.sim.model.exhaustive.scope import IoMode, Kind, Move, Scope
-from tercet.sim.model.lab.actions import LabAction, pack_groups
+from tercet.sim.model.lab.actions import Split
 from tercet.sim.model.random.schedule import Action, ActionKind, Schedule, Settings
 from tercet.sim.model.random.search import run_seed
 from tercet.sim.model.random.tracing import trace_schedule
@@ -294,7 +294,7 @@ def test_exhaustive_model_records_a_crash_during_a_write() -> None:
 def test_lab_records_a_split_and_a_crash() -> None:
     part = next(part for part in PARTS if ActionKind.CRASH in part.acts)
     actions = (
-        Action(LabAction.SPLIT, 1001, 0, pack_groups([[1], [2, 3]])),
+        Split(at=1001, groups=((1,), (2, 3))),
         Action(ActionKind.CRASH, 2001, 2, 1000),
     )
     schedule = Schedule(Settings(1, 3, duration_us=20_000), actions)

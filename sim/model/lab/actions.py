@@ -12,59 +12,119 @@ from .clients import KEYS, OPERATIONS
 
 __all__ = [
     "CLIENTS",
+    "ClientCall",
     "LabAction",
     "LabChoices",
-    "pack_call",
-    "pack_groups",
+    "Probe",
+    "Reconfigure",
+    "Repeat",
+    "Replay",
+    "Split",
+    "node_mask",
     "random_call",
-    "unpack_call",
-    "unpack_groups",
 ]
 
 CLIENTS = 3  # in the fault phase
+_OPERATION_WEIGHTS = (4, 5, 1)  # of get, append and put
+_CALL_WEIGHT = 3  # a client's call is this many times as likely as each of the lab's other actions
 
 
 class LabAction(IntEnum):
-    """More values for ``Action.act``. A request for a node that is not a leader goes to the next leader."""
+    """More values for ``Action.act``. Each but READ has a subclass of ``Action`` with its parameters.
 
-    SPLIT = 32  # at, amount: see ``pack_groups``; replaces all partitions, and lasts until the next SPLIT
-    REPLAY = 33  # at, node: link, amount: a time; the last message sent by then arrives (again), extra: skip
-    CALL = (
-        34  # at, node, amount: see ``pack_call``, extra: the client, which retries if it has a call pending
-    )
+    An action that makes a request sends it to ``node`` if that is a leader, and otherwise to the next leader.
+    """
+
+    SPLIT = 32
+    REPLAY = 33
+    CALL = 34
     READ = 35  # never in a schedule: enables ``on_read`` for gets
-    REPEAT = 36  # at, node, amount: a copy of this many writes before the latest arrives
-    RECONFIGURE = 37  # at, node, amount: the server to add or, if it is a member, to remove
-    PROBE = 38  # at, node: link, amount: prev_log_index, extra: number of entries; see ``LabWorld._probe``
+    REPEAT = 36
+    RECONFIGURE = 37
+    PROBE = 38
 
 
-def pack_groups(groups: Iterable[Iterable[int]]) -> int:
-    """Pack groups of connected servers into an integer. A server in no group is isolated."""
-    return sum(number << 4 * server for number, group in enumerate(groups, 1) for server in set(group))
+class Split(Action, frozen=True, kw_only=True):
+    """Partition the network. This replaces all partitions, and lasts until the next ``Split``."""
+
+    act: int = LabAction.SPLIT
+    node: int = 0
+    groups: tuple[tuple[int, ...], ...]  # disjoint sets of connected servers; any other server is isolated
+
+    def sides(self, servers: Iterable[int]) -> list[list[int]]:
+        """Divide ``servers`` into the sides of the partition. An isolated server is a side of its own."""
+        sides: dict[tuple[int, ...], list[int]] = {}
+        for server in servers:
+            sides.setdefault(self._group_of(server), []).append(server)
+        return list(sides.values())
+
+    def _group_of(self, server: int) -> tuple[int, ...]:
+        for group in self.groups:
+            if server in group:
+                return group
+        return (server,)
 
 
-def unpack_groups(packed: int, servers: Iterable[int]) -> list[list[int]]:
-    """Unpack the result of ``pack_groups``. An isolated server gets a group of its own."""
-    groups: dict[int, list[int]] = {}
-    for server in servers:
-        groups.setdefault(packed >> 4 * server & 15 or -server, []).append(server)
-    return list(groups.values())
+class Replay(Action, frozen=True, kw_only=True):
+    """Deliver the last message that was sent on a link by a given time, whether or not it has arrived."""
+
+    act: int = LabAction.REPLAY
+    node: int = 0
+    sender: int
+    receiver: int
+    sent_by: int  # a time in microseconds
+    skip: int = 0  # deliver the message that was sent this many messages earlier instead
 
 
-def pack_call(operation: str, key: str, *, lost: bool = False) -> int:
-    """Pack a client's call into an integer. ``lost`` drops the responses until the client retries."""
-    return OPERATIONS.index(operation) << 2 | KEYS.index(key) << 1 | lost
+class Probe(Action, frozen=True, kw_only=True):
+    """Deliver a valid AppendEntries or InstallSnapshot that the lab builds from a leader's state."""
+
+    act: int = LabAction.PROBE
+    node: int = 0
+    leader: int
+    follower: int
+    prev_log_index: int
+    max_entries: int
 
 
-def unpack_call(packed: int) -> tuple[str, str, bool]:
-    """Unpack the result of ``pack_call``."""
-    return OPERATIONS[packed >> 2], KEYS[packed >> 1 & 1], bool(packed & 1)
+class ClientCall(Action, frozen=True, kw_only=True):
+    """Let a client make a call. A client that has a call pending retries that one instead."""
+
+    act: int = LabAction.CALL
+    client: int
+    operation: str
+    key: str
+    loses_responses: bool = False  # until the client retries
 
 
-def random_call(rng: random.Random) -> int:
-    """Return a packed call. Most are appends to one key, whose value then shows the order of all of them."""
-    operation = rng.choices(OPERATIONS, (4, 5, 1))[0]
-    return pack_call(operation, KEYS[rng.random() < 0.2], lost=rng.random() < 0.2)
+class Repeat(Action, frozen=True, kw_only=True):
+    """Deliver a delayed copy of a client's earlier write."""
+
+    act: int = LabAction.REPEAT
+    writes_ago: int  # 0 is the latest write of any client; counts modulo the number of writes
+
+
+class Reconfigure(Action, frozen=True, kw_only=True):
+    """Request that a server is added or, if it is a member, removed."""
+
+    act: int = LabAction.RECONFIGURE
+    server: int
+
+
+def node_mask(servers: Iterable[int]) -> int:
+    """Return the bit mask by which the model checker's PARTITION and FINALE actions name their servers."""
+    return sum(1 << server for server in servers)
+
+
+def random_call(rng: random.Random, at: int, node: int) -> ClientCall:
+    """Return a random call. Most are appends to one key, whose value then shows the order of all of them."""
+    (operation,) = rng.choices(OPERATIONS, _OPERATION_WEIGHTS)
+    key = KEYS[1] if rng.random() < 0.2 else KEYS[0]
+    loses_responses = rng.random() < 0.2
+    client = rng.randint(1, CLIENTS)
+    return ClientCall(
+        at=at, node=node, client=client, operation=operation, key=key, loses_responses=loses_responses
+    )
 
 
 class LabChoices(RandomChoices):
@@ -72,36 +132,61 @@ class LabChoices(RandomChoices):
 
     def __init__(self, settings: Settings, acts: Collection[int]) -> None:
         super().__init__(settings, acts)
-        rng = self._rng
-        self._extras = [
-            act for act in (LabAction.REPLAY, LabAction.REPEAT) if act in acts and rng.random() < 0.6
-        ]
-        self._extras += [LabAction.CALL] * 3 * (LabAction.CALL in acts)
-        self._extras += [LabAction.RECONFIGURE] * (LabAction.RECONFIGURE in acts)
-        planned = [Action(ActionKind.HURRY, 1, rng.randint(1, settings.voters or settings.nodes), 1)]
-        for _ in range(rng.choice((4, 12)) * len(self._extras)):
-            planned.append(self._extra(rng.randrange(settings.duration_us), rng.randint(1, settings.nodes)))
-        self._plan(planned)
+        # The kinds of the lab's actions that this run uses. A repeated kind is more likely.
+        self._lab_kinds = self._choose_lab_kinds(acts)
+        self._plan(self._initial_actions())
 
-    def _extra(self, at: int, node: int) -> Action:
-        rng, nodes = self._rng, self.settings.nodes
-        act = rng.choice(self._extras)
-        if act == LabAction.REPLAY:
-            sender = (node + rng.randrange(nodes - 1)) % nodes + 1
-            return Action(act, at, sender * 16 + node, rng.randint(0, at))
-        if act == LabAction.CALL:
-            return Action(act, at, node, random_call(rng), rng.randint(1, CLIENTS))
-        return Action(act, at, node, rng.randint(1, nodes))
+    def _choose_lab_kinds(self, acts: Collection[int]) -> list[LabAction]:
+        """Select from the kinds of action that the part allows. Only some runs deliver old messages."""
+        kinds = []
+        for kind in (LabAction.REPLAY, LabAction.REPEAT):
+            if kind in acts and self._rng.random() < 0.6:
+                kinds.append(kind)
+        if LabAction.CALL in acts:
+            kinds += [LabAction.CALL] * _CALL_WEIGHT
+        if LabAction.RECONFIGURE in acts:
+            kinds.append(LabAction.RECONFIGURE)
+        return kinds
+
+    def _initial_actions(self) -> list[Action]:
+        """Return an immediate election timeout of one member, and the lab's actions at random times."""
+        rng = self._rng
+        settings = self.settings
+        first_candidate = rng.randint(1, settings.voters or settings.nodes)
+        actions = [Action(ActionKind.HURRY, at=1, node=first_candidate, amount=1)]
+        actions_per_kind = rng.choice((4, 12))
+        for _ in range(actions_per_kind * len(self._lab_kinds)):
+            at = rng.randrange(settings.duration_us)
+            node = rng.randint(1, settings.nodes)
+            actions.append(self._lab_action(at, node))
+        return actions
+
+    def _lab_action(self, at: int, node: int) -> Action:
+        """Return a random one of the lab's actions, which sends a message or a request to ``node``."""
+        rng = self._rng
+        node_count = self.settings.nodes
+        kind = rng.choice(self._lab_kinds)
+        if kind == LabAction.REPLAY:
+            sender = (node + rng.randrange(node_count - 1)) % node_count + 1  # any other node
+            return Replay(at=at, sender=sender, receiver=node, sent_by=rng.randint(0, at))
+        if kind == LabAction.CALL:
+            return random_call(rng, at, node)
+        if kind == LabAction.REPEAT:
+            return Repeat(at=at, node=node, writes_ago=rng.randint(1, node_count))
+        return Reconfigure(at=at, node=node, server=rng.randint(1, node_count))
 
     def _change(self, at: int, leader: int) -> Action:
-        return Action(
-            LabAction.RECONFIGURE, at, self._node(leader), self._rng.randint(1, self.settings.nodes)
-        )
+        """Return a random membership change. The lab changes one server at a time, unlike the base class."""
+        node = self._node(leader)
+        server = self._rng.randint(1, self.settings.nodes)
+        return Reconfigure(at=at, node=node, server=server)
 
     def elected(self, now: int, leader: int) -> tuple[Action, ...]:
         """Also send requests and old messages to the new leader while its first entries are in flight."""
         reactions = list(super().elected(now, leader))
-        for _ in range(self._rng.randint(0, 3) if self._extras else 0):
-            at = self._unique_time(now + self._rng.randint(0, 3 * self.settings.latency_us))
-            reactions.append(self._take(self._extra(at, leader)))
+        if self._lab_kinds:
+            for _ in range(self._rng.randint(0, 3)):
+                delay_us = self._rng.randint(0, 3 * self.settings.latency_us)
+                action = self._lab_action(self._unique_time(now + delay_us), leader)
+                reactions.append(self._take(action))
         return tuple(reactions)

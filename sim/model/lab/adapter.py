@@ -88,14 +88,27 @@ class Persistent(NamedTuple):
 
     def holds(self, index: int, term: int) -> bool:
         """Return whether this state has the given entry, or a snapshot that covers its index."""
-        position = index - self.snapshot.last_index
-        return position <= 0 or (position <= len(self.log) and self.log[position - 1].term == term)
+        if index <= self.snapshot.last_index:
+            return True
+        position = index - self.snapshot.last_index - 1
+        return position < len(self.log) and self.log[position].term == term
+
+    def command_at(self, index: int) -> Command:
+        """Return the command of the entry at ``index``, which must be in ``log``."""
+        return self.log[index - self.snapshot.last_index - 1].command
+
+
+class _KnownLeader(NamedTuple):
+    """The latest leader from which a server has received a request."""
+
+    term: int
+    server: int
 
 
 class Host(Protocol):
     """The run that a server is part of. Its methods may raise ``RuleViolation``."""
 
-    steps: int
+    steps: int  # the number of handlers that have been called so far, on all servers
 
     def sending(self, sender: Incarnation, to: int, message: Any) -> None:
         """Check a message before it is sent."""
@@ -108,6 +121,9 @@ class Incarnation:
     """One server from its start until it crashes.
 
     Attributes:
+        server: The student's object.
+        me: The server's ID.
+        applied: The highest index that its state machine has applied.
         state: The equivalent ``RaftState``, as of the last ``observe``.
         seen: The persistent attributes in memory, as of the last ``observe``.
         saved: The persistent attributes on disk.
@@ -130,14 +146,16 @@ class Incarnation:
 
     def __init__(self, host: Host, config: Config, servers: tuple[int, ...], saved: Persistent) -> None:
         self.me = config.node_id
-        self.saved = self.seen = saved
+        self.saved = saved
+        self.seen = saved
         self.members = members_in(saved.log, saved.snapshot)
         self.configurations = [self.members]
         self.applied = 0
         self.received: Envelope | None = None
         self.outbox: list[Envelope] = []
-        self.saves = self.timer_resets = 0
-        self.echoes = [0] * (len(servers) + 1)
+        self.saves = 0
+        self.timer_resets = 0
+        self.echoes = [0] * (len(servers) + 1)  # IDs start at 1
         self.silence = [0] * (len(servers) + 1)
         self.idle_timeouts = 0
         self.voters: dict[int, set[int]] = {}
@@ -145,29 +163,46 @@ class Incarnation:
         self.previous_next_index = 1
         self.has_saved_without_prefix = False
         self.handler = ""
-        self._host, self._servers = host, servers
-        self._heard = [0] * (len(servers) + 1)  # by peer, the ``step`` of its newest message
-        self._clock = self._timeouts = 0  # ticks since the timer was reset; how often it has expired
-        self._known_leader = (0, 0)  # its term and ID
-        self._observed: tuple[object, ...] = ()
-        self._violation: RuleViolation | None = None
-        index, term, members, _ = saved.snapshot
-        log = self._extended(empty_log(index, term), saved.log)
-        self.state = RaftState(
-            replace(config, voters=self.members), _NO_VOTERS, log,
-            saved.term, saved.vote or 0, commit_index=index, applied_index=index,
-            snapshot=raft.SnapshotMeta(index, term, members) if index else None,
-        )  # fmt: skip
+        self._host = host  # checks the server's messages and responses
+        self._servers = servers  # the IDs of all servers, including this one
+        self._newest_received = [0] * (len(servers) + 1)  # by peer, the ``step`` of its newest message
+        self._ticks = 0  # since the timer was reset or has expired
+        self._election_timeouts = 0  # so far; selects the next random timeout
+        self._known_leader = _KnownLeader(term=0, server=0)  # the server itself need not track its leader
+        self._observed: tuple[object, ...] = ()  # a copy of the values that ``state`` was built from
+        self._violation: RuleViolation | None = None  # to be raised when the running handler returns
+        self.state = self._initial_state(config, saved)
+
+    def _initial_state(self, config: Config, saved: Persistent) -> RaftState:
+        """Return the ``RaftState`` of a follower that has just loaded ``saved``."""
+        snapshot = saved.snapshot
+        log = self._extended(empty_log(snapshot.last_index, snapshot.last_term), saved.log)
+        meta = None
+        if snapshot.last_index:
+            meta = raft.SnapshotMeta(snapshot.last_index, snapshot.last_term, snapshot.members)
+        return RaftState(
+            replace(config, voters=self.members),
+            _NO_VOTERS,
+            log,
+            current_term=saved.term,
+            voted_for=saved.vote or 0,
+            commit_index=snapshot.last_index,
+            applied_index=snapshot.last_index,
+            snapshot=meta,
+        )
 
     # --- events -------------------------------------------------------------------------------------------
 
     def start(self, server_class: ServerClass, max_log_entries: int) -> None:
         """Create the server from its saved state. ``max_log_entries`` is 0 if there is no limit."""
-        others = tuple([each for each in self._servers if each != self.me])
+        others = tuple([peer for peer in self._servers if peer != self.me])
         server_io = ServerIo(self._send, self._respond, self._save, self._reset_timer)
-        self.server = server = self._guarded(server_class, self.me, others, server_io)
-        server.current_term, server.voted_for, server.snapshot, log = self.saved
-        server.log = log.copy()
+        server = self._guarded(server_class, self.me, others, server_io)
+        self.server = server
+        server.current_term = self.saved.term
+        server.voted_for = self.saved.vote
+        server.snapshot = self.saved.snapshot
+        server.log = self.saved.log.copy()
         server.commit_index = server.snapshot.last_index
         server.max_log_entries = max_log_entries or server.max_log_entries
         self._guarded(copy_class_attributes, server)
@@ -176,34 +211,56 @@ class Incarnation:
     def tick(self) -> bool:
         """Advance the server's clock by one heartbeat interval. Return whether its timer is due."""
         state = self.state
-        self._clock += 1
-        return state.role == _LEADER or (
-            self._clock >= state.config.election_ticks
-            and self._clock >= election_timeout(state.config, state.current_term, self._timeouts)
-        )
+        self._ticks += 1
+        if state.role == _LEADER:
+            return True
+        if self._ticks < state.config.election_ticks:  # the shortest timeout; saves computing the random one
+            return False
+        return self._ticks >= election_timeout(state.config, state.current_term, self._election_timeouts)
 
     def expire_timer(self) -> None:
         """Fire the heartbeat timer of a leader, or the election timer of any other server."""
-        self._clock = 0
+        self._ticks = 0
         if self.state.role == _LEADER:
             for peer in self._servers:
-                self.silence[peer] = self.silence[peer] + 1 if peer != self.me and peer in self.members else 0
+                if peer != self.me and peer in self.members:
+                    self.silence[peer] += 1
+                else:
+                    self.silence[peer] = 0
             self.call("on_heartbeat_timeout")
         else:
-            self._timeouts += 1
-            self.idle_timeouts += self.me in self.members
+            self._election_timeouts += 1
+            if self.me in self.members:
+                self.idle_timeouts += 1
             self.call("on_election_timeout")
 
     def receive(self, envelope: Envelope) -> None:
-        """Deliver a message."""
+        """Deliver a message to the server's handler for its class."""
         self.received = envelope
-        sender, message = envelope.sender, envelope.message
-        if envelope.step > self._heard[sender]:
-            self._heard[sender] = envelope.step
+        self._record_arrival(envelope)
+        sender = envelope.sender
+        message = envelope.message
+        handler = _HANDLERS.get(type(message))
+        if handler is None:
+            # The student's own messages may be mutable, and the network may deliver this one again.
+            self.call("on_message", sender, self._guarded(deepcopy, message))
+            return
+        self.call(handler, sender, message)
+        is_from_leader = handler in ("on_append_entries", "on_install_snapshot")
+        if is_from_leader and message.term >= self.seen.term:
+            if self._known_leader != (message.term, sender):
+                self._known_leader = _KnownLeader(message.term, sender)
+
+    def _record_arrival(self, envelope: Envelope) -> None:
+        """Record what the server can learn from a message: a confirmation, an acknowledgment or a vote."""
+        sender = envelope.sender
+        message = envelope.message
         kind = type(message)
-        handler = _HANDLERS.get(kind)
+        if envelope.step > self._newest_received[sender]:
+            self._newest_received[sender] = envelope.step
         # A message from a later term refutes the server's leadership, so it must not count as a confirmation.
-        if envelope.echo > self.echoes[sender] and (handler is None or message.term <= self.seen.term):
+        is_from_later_term = kind in _HANDLERS and message.term > self.seen.term
+        if envelope.echo > self.echoes[sender] and not is_from_later_term:
             self.echoes[sender] = envelope.echo
         if kind is AppendReply:
             self.previous_next_index = self.next_index(sender)
@@ -211,21 +268,17 @@ class Incarnation:
                 self.acknowledged[message.term, sender] = message.match_index
         elif kind is VoteReply and message.vote_granted:
             self.voters.setdefault(message.term, set()).add(sender)
-        if handler is None:  # the receiver may change its copy, and the network may deliver another
-            self.call("on_message", sender, self._guarded(deepcopy, message))
-            return
-        self.call(handler, sender, message)
-        if handler in ("on_append_entries", "on_install_snapshot") and message.term >= self.seen.term:
-            self._known_leader = (message.term, sender)
 
     def apply_next(self) -> None:
         """Apply the entry after ``applied``, which must be committed."""
-        self.server.last_applied = self.applied = index = self.applied + 1
-        self.call("on_apply", index, self.seen.log[index - self.seen.snapshot.last_index - 1].command)
+        self.applied += 1
+        self.server.last_applied = self.applied
+        self.call("on_apply", self.applied, self.seen.command_at(self.applied))
 
     def restore(self) -> None:
         """Load the snapshot, which must be beyond ``applied``, into the state machine."""
-        self.server.last_applied = self.applied = self.seen.snapshot.last_index
+        self.applied = self.seen.snapshot.last_index
+        self.server.last_applied = self.applied
         self.call("on_restore", self.seen.snapshot.data)
 
     def call(self, name: str, *arguments: object) -> None:
@@ -243,43 +296,54 @@ class Incarnation:
         except KeyboardInterrupt:
             raise
         except BaseException as error:
-            raise self._violation or self._failure(error) from error
+            if self._violation is not None:  # the handler broke a rule before it raised the exception
+                raise self._violation from error
+            raise self._failure(error) from error
         self.handler = ""
         if self._violation is not None:
             raise self._violation
 
     def _guarded(self, function: Callable[..., Any], *arguments: object) -> Any:
+        """Call a function that may run the student's code, and turn an exception into a ``RuleViolation``."""
         try:
             return function(*arguments)
         except Exception as error:
             raise self._failure(error) from error
 
     def _failure(self, error: BaseException) -> RuleViolation:
-        name, self.handler = self.handler, ""
-        where = format_exception(error) or (name and defining_line(getattr(self.server, name, None)))
+        """End the running handler, and return the violation that reports its exception."""
+        handler = self.handler
+        self.handler = ""
+        location = format_exception(error)
+        if not location and handler:  # the traceback has no line of the student's code
+            location = defining_line(getattr(self.server, handler, None))
         if isinstance(error, HandlerTimeout):
-            return RuleViolation("endless loop", f"{name} of n{self.me} does not return{where}")
-        what = traceback.format_exception_only(error)[-1].strip()
-        return RuleViolation("exception", f"n{self.me} raised {what}{where}")
+            return RuleViolation("endless loop", f"{handler} of n{self.me} does not return{location}")
+        summary = traceback.format_exception_only(error)[-1].strip()
+        return RuleViolation("exception", f"n{self.me} raised {summary}{location}")
 
     # --- calls from the server ----------------------------------------------------------------------------
 
     def _send(self, to: int, message: object) -> None:
+        """Implement ``Server.send``: check the message and put it into the outbox."""
         if type(to) is not int or to == self.me or to not in self._servers:
             raise ValueError(f"cannot send to the ID {to!r}; self.others is {self.server.others}")
         message = checked_message(message, self._servers)
-        if type(message) not in _HANDLERS and type(self.server).on_message is Server.on_message:
+        is_own_message = type(message) not in _HANDLERS
+        if is_own_message and type(self.server).on_message is Server.on_message:
             raise TypeError(f"define on_message(self, sender, message) to receive {type(message).__name__}")
-        if len(self.outbox) >= _MAX_SENT:
+        if len(self.outbox) >= _MAX_SENT:  # the handler sends in an endless loop
             raise HandlerTimeout
         try:
             self._host.sending(self, to, message)
         except RuleViolation as violation:
             self._defer(violation)
-        self.silence[to] = self.idle_timeouts = 0
-        self.outbox.append(Envelope(self.me, to, message, self._host.steps, self._heard[to]))
+        self.silence[to] = 0
+        self.idle_timeouts = 0
+        self.outbox.append(Envelope(self.me, to, message, self._host.steps, self._newest_received[to]))
 
     def _respond(self, request: Request, result: str) -> None:
+        """Implement ``Server.respond``: pass the result to the client."""
         if type(request) is not Request or type(result) is not str:
             raise TypeError(f"respond takes the client's Request and a str, got {request!r} and {result!r}")
         try:
@@ -288,23 +352,34 @@ class Incarnation:
             self._defer(violation)
 
     def _save(self) -> None:
-        server, saved = self.server, self.saved
-        now = (server.current_term, server.voted_for, server.snapshot, server.log)
-        if now == saved:
+        """Implement ``Server.save``: check the persistent attributes and copy them to ``saved``."""
+        server = self.server
+        saved = self.saved
+        if (server.current_term, server.voted_for, server.snapshot, server.log) == saved:
             return
         check_attributes(server, self._servers, deep=server.snapshot is not saved.snapshot)
-        if server.snapshot[:1] > self.seen.snapshot[:1] and server.log and server.log == self.seen.log:
-            text = f"n{self.me} saves a new snapshot, but its log still has the entries that it covers"
-            self._defer(RuleViolation("compaction", text))
-        if server.snapshot is self.seen.snapshot and self.seen.log and server.log[:1] != self.seen.log[:1]:
-            self.has_saved_without_prefix = True
-        for entry in server.log[_common_length(saved.log, server.log) :]:
+        self._check_atomic_compaction()
+        unchanged_count = _common_length(saved.log, server.log)
+        for entry in server.log[unchanged_count:]:
             check_entry(entry, self._servers)
-        self.saved = Persistent(*now[:3], server.log.copy())
+        self.saved = Persistent(server.current_term, server.voted_for, server.snapshot, server.log.copy())
         self.saves += 1
 
+    def _check_atomic_compaction(self) -> None:
+        """Detect a server that saves a new snapshot without the shortened log, or the reverse."""
+        server = self.server
+        seen = self.seen
+        has_newer_snapshot = server.snapshot.last_index > seen.snapshot.last_index
+        if has_newer_snapshot and server.log and server.log == seen.log:
+            text = f"n{self.me} saves a new snapshot, but its log still has the entries that it covers"
+            self._defer(RuleViolation("compaction", text))
+        # A conflict can remove the first entry too, so this is a mistake only if a new snapshot follows.
+        if server.snapshot is seen.snapshot and seen.log and server.log[:1] != seen.log[:1]:
+            self.has_saved_without_prefix = True
+
     def _reset_timer(self) -> None:
-        self._clock = 0
+        """Implement ``Server.restart_election_clock``."""
+        self._ticks = 0
         self.timer_resets += 1
 
     def _defer(self, violation: RuleViolation) -> None:
@@ -341,76 +416,128 @@ class Incarnation:
         Raises:
             RuleViolation: An attribute has the wrong type, or the log cannot be represented.
         """
-        server, seen = self.server, self.seen
+        server = self.server
+        seen = self.seen
+        # These three keep their values unless the handler has changed the log or the snapshot.
+        log_copy = seen.log
+        core_log = self.state.log
+        new_entries: tuple[raft.Entry, ...] = ()
         try:
-            term, vote, snapshot, log = server.current_term, server.voted_for, server.snapshot, server.log
-            now = (term, vote, snapshot, log, server.role, server.commit_index, server.match_index)
-            if (now, self._known_leader) == self._observed:
+            if self._state_inputs(server.log, server.match_index) == self._observed:
                 return None
+            snapshot = server.snapshot
             check_attributes(server, self._servers, deep=snapshot is not seen.snapshot)
-            core_log, entries = self.state.log, ()
-            if snapshot is not seen.snapshot or log != seen.log:
-                core_log, entries = self._changed_log(snapshot, log)
-                self.members = members_in(log, snapshot)
-                if self.members != self.configurations[-1]:
-                    self.configurations.append(self.members)
-                log = log.copy()
-            else:
-                log = seen.log
+            if snapshot is not seen.snapshot or server.log != seen.log:
+                core_log, new_entries = self._changed_log(snapshot, server.log)
+                self._update_members()
+                log_copy = server.log.copy()
         except (TypeError, ValueError, AttributeError) as error:
             raise RuleViolation("invalid state", f"n{self.me}: {error}") from error
         if snapshot.last_index > seen.snapshot.last_index:  # a snapshot holds only committed entries
             server.commit_index = max(server.commit_index, snapshot.last_index)
-        role, commit, matches = server.role, server.commit_index, dict(server.match_index)
-        self.seen = Persistent(term, vote, snapshot, log)
-        self._observed = ((*self.seen, role, commit, matches), self._known_leader)
-        leader = self._known_leader[1] if self._known_leader[0] == term else 0
-        self.state = RaftState(
-            self.state.config, _NO_VOTERS, core_log, term, vote or 0, int(role),
-            self.me if role == _LEADER else leader, commit,
-            leadership=self._leadership(matches) if role == _LEADER else None,
-        )  # fmt: skip
-        return entries
+        match_index_copy = dict(server.match_index)
+        self.seen = Persistent(server.current_term, server.voted_for, snapshot, log_copy)
+        self._observed = self._state_inputs(log_copy, match_index_copy)
+        self.state = self._raft_state(core_log, match_index_copy)
+        return new_entries
 
-    def _changed_log(self, snapshot: Snapshot, new: list[Entry]) -> tuple[Log, Any]:
-        """Return the core's log for the new attributes, and its entries from the first difference on."""
-        log, old = self.state.log, self.seen.log
-        index, term = snapshot.last_index, snapshot.last_term
-        if index < log.base_index:
-            text = f"n{self.me} replaces its snapshot at index {log.base_index} with one at {index}"
+    def _state_inputs(self, log: list[Entry], match_index: dict[int, int]) -> tuple[object, ...]:
+        """Return all values that ``state`` depends on. The caller passes the mutable ones, or copies."""
+        server = self.server
+        return (
+            server.current_term,
+            server.voted_for,
+            server.snapshot,
+            log,
+            server.role,
+            server.commit_index,
+            match_index,
+            self._known_leader,
+        )
+
+    def _update_members(self) -> None:
+        """Take the latest configuration from the server's log and snapshot."""
+        self.members = members_in(self.server.log, self.server.snapshot)
+        if self.members != self.configurations[-1]:
+            self.configurations.append(self.members)
+
+    def _raft_state(self, log: Log, match_index: dict[int, int]) -> RaftState:
+        """Return the ``RaftState`` that is equivalent to the server's attributes."""
+        server = self.server
+        leader_id = 0
+        leadership = None
+        if server.role == _LEADER:
+            leader_id = self.me
+            leadership = self._leadership(match_index)
+        elif self._known_leader.term == server.current_term:
+            leader_id = self._known_leader.server
+        return RaftState(
+            self.state.config,
+            _NO_VOTERS,
+            log,
+            current_term=server.current_term,
+            voted_for=server.voted_for or 0,
+            role=int(server.role),
+            leader_id=leader_id,
+            commit_index=server.commit_index,
+            leadership=leadership,
+        )
+
+    def _changed_log(self, snapshot: Snapshot, entries: list[Entry]) -> tuple[Log, tuple[raft.Entry, ...]]:
+        """Bring the core's log up to date with the server's ``snapshot`` and the ``entries`` after it.
+
+        Returns:
+            The new log, and its entries from the first one that differs from the old log.
+        """
+        log = self.state.log
+        old_entries = self.seen.log
+        base_index = snapshot.last_index
+        if base_index < log.base_index:
+            text = f"n{self.me} replaces its snapshot at index {log.base_index} with one at {base_index}"
             raise RuleViolation("old snapshot", text)
-        if log.term_at(index) != term:
-            log, old = empty_log(index, term), []
-        elif index > log.base_index:
-            log, old = log.compacted(index), old[index - log.base_index :]
-        if len(new) > _MAX_LOG:
-            raise RuleViolation("storm", f"the log of n{self.me} has grown to {len(new)} entries")
-        same = _common_length(old, new)
-        for entry in new[same:]:
+        if log.term_at(base_index) != snapshot.last_term:  # the snapshot replaces the whole log
+            log = empty_log(base_index, snapshot.last_term)
+            old_entries = []
+        elif base_index > log.base_index:  # the snapshot replaces a prefix
+            old_entries = old_entries[base_index - log.base_index :]
+            log = log.compacted(base_index)
+        if len(entries) > _MAX_LOG:
+            raise RuleViolation("storm", f"the log of n{self.me} has grown to {len(entries)} entries")
+        unchanged_count = _common_length(old_entries, entries)
+        new_entries = entries[unchanged_count:]
+        for entry in new_entries:
             check_entry(entry, self._servers)
-        log = self._extended(log.truncated(index + same), new[same:])
-        return log, log.entries(index + same + 1, log.last_index)
+        last_unchanged = base_index + unchanged_count
+        log = self._extended(log.truncated(last_unchanged), new_entries)
+        return log, log.entries(last_unchanged + 1, log.last_index)
 
     def _extended(self, log: Log, entries: Sequence[Entry]) -> Log:
+        """Return ``log`` with ``entries`` appended. Raise ``RuleViolation`` if their terms decrease."""
         term = log.last_term
         for entry in entries:
             if entry.term < term:
                 text = f"n{self.me} has an entry of term {entry.term} after one of term {term}"
                 raise RuleViolation("log order", text)
             term = entry.term
-        return log.append(to_entries(entries, log.last_index + 1), plain=True) if entries else log
+        if not entries:
+            return log
+        return log.append(to_entries(entries, log.last_index + 1), plain=True)
 
-    def _leadership(self, matches: dict[int, int]) -> raft.Leadership:
-        me = self.me
-        progress = [raft.Progress(each, max(0, matches.get(each, 0))) for each in self._servers if each != me]
+    def _leadership(self, match_index: dict[int, int]) -> raft.Leadership:
+        """Express a leader's ``match_index`` as the core's progress. A missing or negative index is 0."""
+        progress = []
+        for peer in self._servers:
+            if peer != self.me:
+                progress.append(raft.Progress(peer, max(0, match_index.get(peer, 0))))
         return raft.Leadership(tuple(progress))
 
 
-def _common_length(one: list[Entry], other: list[Entry]) -> int:
-    length = min(len(one), len(other))
-    if one[:length] == other[:length]:
+def _common_length(old: list[Entry], new: list[Entry]) -> int:
+    """Return the length of the common prefix of two logs."""
+    length = min(len(old), len(new))
+    if old[:length] == new[:length]:  # the usual case, and faster than a loop
         return length
-    return next(position for position in range(length) if one[position] != other[position])
+    return next(position for position in range(length) if old[position] != new[position])
 
 
 def members_in(log: Sequence[Entry], snapshot: Snapshot) -> tuple[int, ...]:
@@ -423,7 +550,8 @@ def members_in(log: Sequence[Entry], snapshot: Snapshot) -> tuple[int, ...]:
 
 def is_majority(servers: Collection[int], members: Sequence[int]) -> bool:
     """Return whether ``servers`` include more than half of ``members``."""
-    return 2 * sum([member in servers for member in members]) > len(members)
+    included = [member for member in members if member in servers]
+    return 2 * len(included) > len(members)
 
 
 def names(servers: Iterable[int]) -> str:
@@ -432,16 +560,25 @@ def names(servers: Iterable[int]) -> str:
 
 
 def label(command: Command) -> bytes:
-    """Return the data of a command's entry in a trace."""
+    """Return the data of a command's entry in a trace, such as ``c2#1 x+=7;`` or ``{n1,n3}``."""
     if isinstance(command, Request):
-        client, sequence, operation, key, value = command
-        action = f"get {key}" if operation == "get" else f"{key}{'=' if operation == 'put' else '+='}{value}"
-        command = f"c{client}#{sequence} {action}"
+        text = f"c{command.client}#{command.sequence} {_operation_label(command)}"
     elif isinstance(command, Configuration):
-        command = names(command.members).replace(" ", "")
-    return command.encode(errors="replace")
+        text = names(command.members).replace(" ", "")
+    else:
+        text = command
+    return text.encode(errors="replace")
+
+
+def _operation_label(request: Request) -> str:
+    if request.operation == "get":
+        return f"get {request.key}"
+    if request.operation == "put":
+        return f"{request.key}={request.value}"
+    return f"{request.key}+={request.value}"
 
 
 def to_entries(entries: Iterable[Entry], first: int) -> tuple[raft.Entry, ...]:
     """Convert lab entries to core entries that start at index ``first``."""
-    return tuple([raft.Entry(term, at, label(command)) for at, (term, command) in enumerate(entries, first)])
+    numbered = enumerate(entries, first)
+    return tuple([raft.Entry(term, index, label(command)) for index, (term, command) in numbered])

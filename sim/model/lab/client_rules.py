@@ -32,11 +32,12 @@ class ClientRules:
     """Checks the responses of one run. The checks raise ``RuleViolation`` at the first broken rule."""
 
     def __init__(self, invariants: Invariants, *, read_index: bool) -> None:
-        self._invariants, self._read_index = invariants, read_index
-        self._store: dict[str, str] = {}
-        self._results: dict[Request, str] = {}  # of the first execution
-        self._appended: set[tuple[Incarnation, int, Request]] = set()  # with the leader and the index
-        self._reads: dict[tuple[Incarnation, Request], _Read] = {}
+        self._invariants = invariants  # knows the committed log
+        self._read_index = read_index  # gets must use ReadIndex instead of the log
+        self._store: dict[str, str] = {}  # the result of executing the committed log
+        self._results: dict[Request, str] = {}  # of the first execution of each committed request
+        self._appended: set[tuple[Incarnation, int, Request]] = set()  # (leader, index, request)
+        self._reads: dict[tuple[Incarnation, Request], _Read] = {}  # by server and get
 
     def appended(self, node: Incarnation, index: int, request: Request) -> None:
         """Check and record a request that a leader has appended."""
@@ -46,15 +47,24 @@ class ClientRules:
 
     def committed(self, request: Request) -> None:
         """Execute the next request in the committed log, unless it is a duplicate."""
-        if request not in self._results:
-            kept = "" if request.operation == "put" else self._store.get(request.key, "")
-            self._results[request] = self._store[request.key] = kept + request.value
+        if request in self._results:
+            return
+        if request.operation == "put":
+            value = request.value
+        else:  # an append, or a get, whose value is ""
+            value = self._store.get(request.key, "") + request.value
+        self._store[request.key] = value
+        self._results[request] = value
 
     def reading(self, node: Incarnation, request: Request, step: int) -> None:
         """Record that ``on_read`` is about to run."""
-        committed = len(self._invariants.committed)
-        read = _Read(step, node.state.current_term, committed, len(node.configurations) - 1)
-        self._reads.setdefault((node, request), read)
+        read = _Read(
+            step=step,
+            term=node.state.current_term,
+            committed=len(self._invariants.committed),
+            configuration=len(node.configurations) - 1,
+        )
+        self._reads.setdefault((node, request), read)  # a retry keeps the moment of the first attempt
 
     def responding(self, node: Incarnation, request: Request, result: str) -> None:
         """Check that a response does not belong to the entry that has replaced its request.
@@ -64,8 +74,9 @@ class ClientRules:
         index = node.applied
         if node.handler != "on_apply" or (node, index, request) not in self._appended:
             return
-        command = node.seen.log[index - node.seen.snapshot.last_index - 1].command
-        if command != request and self._results.get(request) != result:
+        was_replaced = node.seen.command_at(index) != request
+        # The response is still right if a retry of the request was committed with this result.
+        if was_replaced and self._results.get(request) != result:
             text = f"{_responds(node, request)} when it applies entry {index}. It had appended the request"
             raise RuleViolation("response by index", f"{text} there, but another leader has replaced it")
 
@@ -73,7 +84,8 @@ class ClientRules:
         """Check a response to a pending call, at the end of its step."""
         is_get = request.operation == "get"
         if is_get and self._read_index:
-            if read := self._reads.get((node, request)):  # a leader may let another server respond
+            read = self._reads.get((node, request))
+            if read is not None:  # None if the leader has let this server respond in its place
                 _check_read(node, request, read)
         elif request not in self._results:
             raise RuleViolation("early response", f"{_responds(node, request)}, which is not committed")
@@ -83,18 +95,32 @@ class ClientRules:
 
 
 def _check_read(node: Incarnation, request: Request, read: _Read) -> None:
-    text, state = _responds(node, request), node.state
-    heard = [node.me, *(peer for peer, step in enumerate(node.echoes) if step >= read.step)]
+    """Check the three conditions of ReadIndex for a server that has responded to a get.
+
+    A majority has confirmed its leadership since the get arrived, it has committed an entry of its term, and
+    it has applied every entry that was committed when the get arrived.
+    """
+    response = _responds(node, request)
+    confirming_peers = [peer for peer, step in enumerate(node.echoes) if step >= read.step]
+    confirmed_by = [node.me, *confirming_peers]
     # The configuration may have changed between the round of heartbeats and the response.
-    if not any(is_majority(heard, members) for members in node.configurations[read.configuration :]):
-        text += f", but since the get arrived, its leadership was confirmed only by {names(heard)}"
-        raise RuleViolation("unconfirmed read", f"{text}; the members are {names(node.members)}")
-    if state.log.term_at(state.commit_index) < read.term:
-        raise RuleViolation("read index", f"{text} before it has committed an entry of term {read.term}")
+    configurations = node.configurations[read.configuration :]
+    if not any(is_majority(confirmed_by, members) for members in configurations):
+        raise RuleViolation(
+            "unconfirmed read",
+            f"{response}, but since the get arrived, its leadership was confirmed only by "
+            f"{names(confirmed_by)}; the members are {names(node.members)}",
+        )
+    if node.state.log.term_at(node.state.commit_index) < read.term:
+        raise RuleViolation("read index", f"{response} before it has committed an entry of term {read.term}")
     if node.applied < read.committed:
-        text += f" with last_applied {node.applied}, but entry {read.committed} was committed"
-        raise RuleViolation("read index", f"{text} when the get arrived")
+        raise RuleViolation(
+            "read index",
+            f"{response} with last_applied {node.applied}, but entry {read.committed} was committed "
+            "when the get arrived",
+        )
 
 
 def _responds(node: Incarnation, request: Request) -> str:
+    """Return the beginning of a violation's text about a response."""
     return f"n{node.me} responds to client {request.client}'s {describe_request(request)}"

@@ -45,19 +45,22 @@ class Clients:
     def __init__(self, check: HistoryCheck) -> None:
         self.calls: list[Call] = []
         self.pending: dict[int, Call] = {}
-        self._check = check
-        self._sequences: dict[int, int] = {}
-        self._requests: set[Request] = set()
-        self._clock = 0
+        self._check = check  # the linearizability checker
+        self._sequences: dict[int, int] = {}  # by client, the sequence number of its latest request
+        self._requests: set[Request] = set()  # every request so far
+        self._clock = 0  # logical time: counts invocations and returns
 
     def begin(self, client: int, operation: str, key: str) -> Call:
         """Start the next call of a client that has none pending."""
-        self._sequences[client] = sequence = self._sequences.get(client, 0) + 1
-        value = "" if operation == "get" else f"{len(self.calls) + 1};"
+        sequence = self._sequences.get(client, 0) + 1
+        self._sequences[client] = sequence
+        value = "" if operation == "get" else f"{len(self.calls) + 1};"  # unique within the run
+        request = Request(client, sequence, operation, key, value)
         self._clock += 1
-        call = self.pending[client] = Call(Request(client, sequence, operation, key, value), self._clock)
+        call = Call(request, invoked=self._clock)
+        self.pending[client] = call
         self.calls.append(call)
-        self._requests.add(call.request)
+        self._requests.add(request)
         return call
 
     def waiting_for(self, request: Request) -> Call | None:
@@ -75,18 +78,27 @@ class Clients:
         """Record a response. Raise ``RuleViolation`` if the history is no longer linearizable."""
         request = call.request
         self._clock += 1
-        call.returned, call.result = self._clock, result
+        call.returned = self._clock
+        call.result = result
         del self.pending[request.client]
-        same_key = [each for each in self.calls if each.request.key == request.key]
-        values = [f"{value};" for value in result.split(";")]
-        for other in same_key if len(set(values)) < len(values) else ():
-            if other.request.value and values.count(other.request.value) > 1:
-                text = f'client {request.client} gets "{result}" from {describe_request(request)}, so '
-                text += (
-                    f"client {other.request.client}'s {describe_request(other.request)} was executed twice"
-                )
-                raise RuleViolation("exactly once", text)
-        self._check(same_key, call)
+        calls_on_key = [other for other in self.calls if other.request.key == request.key]
+        _check_no_repeated_write(request, result, calls_on_key)
+        self._check(calls_on_key, call)
+
+
+def _check_no_repeated_write(request: Request, result: str, calls_on_key: Sequence[Call]) -> None:
+    """Raise ``RuleViolation`` if ``result`` contains the unique value of a write twice, as in "3;7;3;"."""
+    values = [f"{value};" for value in result.split(";")]
+    if len(set(values)) == len(values):
+        return
+    for call in calls_on_key:
+        write = call.request
+        if write.value and values.count(write.value) > 1:
+            raise RuleViolation(
+                "exactly once",
+                f'client {request.client} gets "{result}" from {describe_request(request)}, so '
+                f"client {write.client}'s {describe_request(write)} was executed twice",
+            )
 
 
 def describe_request(request: Request) -> str:

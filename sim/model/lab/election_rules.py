@@ -21,7 +21,9 @@ __all__ = ["MAX_IDLE_TIMEOUTS", "ElectionRules"]
 
 #: The number of election timeouts in a row that a member may skip.
 MAX_IDLE_TIMEOUTS = 10
-_FOLLOWER, _CANDIDATE, _LEADER = Role.FOLLOWER, Role.CANDIDATE, Role.LEADER
+_FOLLOWER = Role.FOLLOWER
+_CANDIDATE = Role.CANDIDATE
+_LEADER = Role.LEADER
 
 
 class ElectionRules:
@@ -31,32 +33,39 @@ class ElectionRules:
     """
 
     def __init__(self, *, strict: bool, crashes: bool) -> None:
-        self._strict, self._crashes = strict, crashes
-        self._votes: dict[tuple[int, int], int] = {}  # by voter and term
-        self._counting: dict[Incarnation, int] = {}  # the term of an election whose timeout has not expired
-        self._voting: dict[Incarnation, int] = {}  # the latest term that it has adopted from RequestVote
+        self._strict = strict  # report a broken rule before it causes damage
+        self._crashes = crashes  # servers must save their votes
+        self._votes: dict[tuple[int, int], int] = {}  # by voter and term, the candidate
+        # By candidate, the term of its election, until its election timeout expires.
+        self._election_terms: dict[Incarnation, int] = {}
+        # By server, the latest term that it has adopted from RequestVote.
+        self._terms_from_vote_request: dict[Incarnation, int] = {}
         # A solution may never reset the timer, and instead skip the timeout that follows a heartbeat or vote.
-        self._resets_timer = False
-        self._must_skip: set[Incarnation] = set()
+        self._resets_timer = False  # the solution has shown that it is not of that style
+        self._must_skip: set[Incarnation] = set()  # the servers that must ignore their next timeout
 
     # --- sending --------------------------------------------------------------------------------------------
 
     def requesting(self, node: Incarnation, request: RequestVote) -> None:
-        """Check RequestVote at the moment when a server sends it."""
+        """Check RequestVote at the moment when a server sends it. It must describe the server's log."""
         self._check_vote(node, node.me, request.term)
-        log, snapshot = node.server.log, node.server.snapshot
-        actual = (snapshot.last_index + len(log), log[-1].term if log else snapshot.last_term)
-        if self._strict and request[1:] != actual:
-            text = f"n{node.me} sends {request}, but its last entry has index {actual[0]}"
-            raise RuleViolation("election restriction", f"{text} and term {actual[1]}")
+        log = node.server.log
+        snapshot = node.server.snapshot
+        last_index = snapshot.last_index + len(log)
+        last_term = log[-1].term if log else snapshot.last_term
+        if self._strict and (request.last_log_index, request.last_log_term) != (last_index, last_term):
+            text = f"n{node.me} sends {request}, but its last entry has index {last_index}"
+            raise RuleViolation("election restriction", f"{text} and term {last_term}")
 
     def granting(self, node: Incarnation, candidate: int, term: int) -> None:
         """Check a vote at the moment when a server sends it."""
-        request, state = node.received and node.received.message, node.state
+        request = node.received.message if node.received else None
+        state = node.state
         if self._strict and isinstance(request, RequestVote):
             if request.term < state.current_term:
                 text = f"n{node.me} in term {state.current_term} grants a request from term {request.term}"
                 raise RuleViolation("stale request", text)
+            # A voter may repeat its vote for a duplicate request, even if its log has grown since.
             is_repeated = self._votes.get((node.me, request.term)) == candidate
             if not _is_up_to_date(request, state) and not is_repeated:
                 end = f"index {state.log.last_index}, term {state.log.last_term}"
@@ -65,12 +74,15 @@ class ElectionRules:
         self._check_vote(node, candidate, term)
 
     def _check_vote(self, node: Incarnation, candidate: int, term: int) -> None:
-        earlier = self._votes.setdefault((node.me, term), candidate)
-        if self._strict and earlier != candidate:
-            text = f"n{node.me} votes for n{earlier} and for n{candidate} in term {term}"
+        """Record a vote. Check that it is the server's only one in the term, and that it has been saved."""
+        first_candidate = self._votes.setdefault((node.me, term), candidate)
+        if self._strict and first_candidate != candidate:
+            text = f"n{node.me} votes for n{first_candidate} and for n{candidate} in term {term}"
             raise RuleViolation("one vote", text)
         saved = node.saved
-        if self._crashes and saved.term <= term and (saved.term, saved.vote) != (term, candidate):
+        # A saved later term also prevents a second vote in this term after a restart.
+        is_durable = saved.term > term or (saved.term == term and saved.vote == candidate)
+        if self._crashes and not is_durable:
             text = f"n{node.me} votes for n{candidate} in term {term}, but has saved term {saved.term} and "
             vote = f"a vote for n{saved.vote}" if saved.vote else "no vote"
             raise RuleViolation("promise before disk", text + vote)
@@ -78,63 +90,87 @@ class ElectionRules:
     # --- receiving ------------------------------------------------------------------------------------------
 
     def received(self, node: Incarnation, before: RaftState, message: Any, timer_reset: bool) -> None:
-        """Check the reaction to one of the lab's messages, at the end of its step."""
-        kind, term, after = type(message), before.current_term, node.state
-        if kind is AppendReply or kind is VoteReply:
-            if before.role != (_LEADER if kind is AppendReply else _CANDIDATE):
-                return  # to ignore a reply that the server no longer waits for is the same as to lose it
-            if kind is VoteReply:
-                self._check_count(node)
-        elif message.term < term:
+        """Check the reaction to one of the lab's messages, at the end of its step.
+
+        Args:
+            before: The server's state before the step.
+            timer_reset: The handler has reset the election timer.
+        """
+        kind = type(message)
+        # Ignoring a reply that the server no longer waits for is the same as losing it.
+        if kind is AppendReply:
+            if before.role != _LEADER:
+                return
+        elif kind is VoteReply:
+            if before.role != _CANDIDATE:
+                return
+            self._check_majority_wins(node)
+        elif message.term < before.current_term:
             _check_stale_request(node, before, message, timer_reset)
         elif kind is RequestVote:
             self._check_voter(node, before, message, timer_reset)
-            if after.current_term == term and _may_have_leader(before):
-                return
+            if node.state.current_term == before.current_term and _may_have_leader(before):
+                return  # a server that trusts its leader may ignore the candidate's term
         else:
             self._check_follower(node, message, timer_reset)
-        if message.term > term and (after.current_term != message.term or after.role != _FOLLOWER):
-            text = f"n{node.me} receives {kind.__name__} from term {message.term}, and is then a "
-            raise RuleViolation("higher term", f"{text}{_role(after)} in term {after.current_term}")
+        if message.term > before.current_term:
+            _check_term_adopted(node, message)
 
-    def _check_count(self, node: Incarnation) -> None:
+    def _check_majority_wins(self, node: Incarnation) -> None:
+        """Check that a member does not remain a candidate once a majority has voted for it."""
         term = node.state.current_term
-        if node.state.role == _CANDIDATE and self._counting.get(node) == term and node.me in node.members:
-            voters = {node.me, *node.voters.get(term, ())}
-            if is_majority(voters, node.members):
-                text = f"n{node.me} has the votes of {names(voters)} in term {term}, but remains a candidate"
-                raise RuleViolation("election won", f"{text}; the members are {names(node.members)}")
+        is_campaigning = node.state.role == _CANDIDATE and self._election_terms.get(node) == term
+        if not is_campaigning or node.me not in node.members:
+            return
+        voters = {node.me, *node.voters.get(term, ())}
+        if is_majority(voters, node.members):
+            text = f"n{node.me} has the votes of {names(voters)} in term {term}, but remains a candidate"
+            raise RuleViolation("election won", f"{text}; the members are {names(node.members)}")
 
-    def _check_voter(self, node: Incarnation, before: RaftState, request: RequestVote, reset: bool) -> None:
+    def _check_voter(
+        self, node: Incarnation, before: RaftState, request: RequestVote, timer_reset: bool
+    ) -> None:
+        """Check the vote and the election timer of a server that has handled a current RequestVote."""
         after = node.state
-        is_new_term = before.current_term < request.term == after.current_term
-        if is_new_term:
-            self._voting[node] = request.term
+        has_adopted_term = before.current_term < request.term and after.current_term == request.term
+        if has_adopted_term:
+            self._terms_from_vote_request[node] = request.term
+        had_not_voted = has_adopted_term or not before.voted_for
+
         if any(reply.vote_granted for reply in node.sent(VoteReply)):
             if not after.voted_for:
                 raise RuleViolation("one vote", f"n{node.me} grants its vote, but voted_for is None")
-            if (is_new_term or not before.voted_for) and not reset:
+            if had_not_voted and not timer_reset:
                 self._missed_reset(node, "when it grants its vote")
             return
-        if reset and request.term == before.current_term:
+
+        if timer_reset and request.term == before.current_term:
             raise RuleViolation("election timer", f"n{node.me} resets its timer, but denies its vote")
-        is_free = is_new_term or not (before.voted_for or before.leader_id)
-        if is_free and self._voting.get(node) == request.term and _is_up_to_date(request, before):
+        knows_no_leader = has_adopted_term or not before.leader_id
+        # A server that has adopted this term from a candidate has shown that it trusts no earlier leader.
+        takes_part = self._terms_from_vote_request.get(node) == request.term
+        if had_not_voted and knows_no_leader and takes_part and _is_up_to_date(request, before):
             text = f"n{node.me} does not vote for {request}, although its own log is not more up-to-date"
             raise RuleViolation("vote denied", text)
 
     def _check_follower(
-        self, node: Incarnation, request: AppendEntries | InstallSnapshot, reset: bool
+        self, node: Incarnation, request: AppendEntries | InstallSnapshot, timer_reset: bool
     ) -> None:
+        """Check that a request from the current leader ends a candidacy and resets the election timer."""
         if node.state.role == _CANDIDATE:
             text = f"n{node.me} remains a candidate after a request from the leader of term {request.term}"
             raise RuleViolation("higher term", text)
-        if reset:
+        if timer_reset:
             self._resets_timer = True
         else:
             self._missed_reset(node, f"for {type(request).__name__} from its leader")
 
     def _missed_reset(self, node: Incarnation, occasion: str) -> None:
+        """Handle a server that did not reset its election timer on an occasion that calls for it.
+
+        That is a mistake in a solution that resets the timer elsewhere. Any other solution must ignore the
+        server's next timeout instead.
+        """
         if self._resets_timer:
             raise RuleViolation("election timer", f"n{node.me} does not reset its timer {occasion}")
         self._must_skip.add(node)
@@ -144,7 +180,7 @@ class ElectionRules:
     def timed_out(self, node: Incarnation, before: RaftState) -> None:
         """Check the reaction to an election timeout, at the end of its step."""
         if node.state.current_term == before.current_term:
-            self._counting.pop(node, None)  # a candidate that returns to PreVote may discard its votes
+            self._election_terms.pop(node, None)  # a candidate that returns to PreVote may discard its votes
         if node in self._must_skip and node.outbox:
             text = f"n{node.me} acts on a timer that it did not reset for its vote or its leader's request"
             raise RuleViolation("election timer", text)
@@ -153,74 +189,118 @@ class ElectionRules:
             text = f"n{node.me} has sent nothing during {node.idle_timeouts} election timeouts"
             raise RuleViolation("election start", f"{text}; the members are {names(node.members)}")
 
-    def changed(self, node: Incarnation, before: RaftState, was: Persistent) -> None:
-        """Check a step that changed the server's state from ``before`` and ``was``."""
-        after, term = node.state, node.state.current_term
+    def changed(self, node: Incarnation, before: RaftState, persistent_before: Persistent) -> None:
+        """Check the term, the vote and the role of a server after a step that changed its state."""
+        after = node.state
+        term = after.current_term
         if term != before.current_term:
             self._check_new_term(node, before)
         elif before.voted_for and not after.voted_for:
             raise RuleViolation("one vote", f"n{node.me} forgets its vote within term {term}")
         if after.voted_for:
             self._votes.setdefault((node.me, term), after.voted_for)
-        if after.role == _LEADER and (before.role != _LEADER or before.current_term != term):
-            if before.role == _FOLLOWER:
-                text = f"n{node.me} becomes leader of term {term}, but was not a candidate"
-                raise RuleViolation("not candidate", text)
-            members = members_in(was.log, was.snapshot)
-            voters = set(node.voters.get(term, ()))
-            if after.voted_for == node.me:
-                voters.add(node.me)
-            if not is_majority(voters, members):
-                text = f"n{node.me} becomes leader of term {term} with the votes of {names(voters)}"
-                raise RuleViolation("election quorum", f"{text}; the members are {names(members)}")
+        was_leader_of_term = before.role == _LEADER and before.current_term == term
+        if after.role == _LEADER and not was_leader_of_term:
+            _check_elected(node, before, persistent_before)
 
     def _check_new_term(self, node: Incarnation, before: RaftState) -> None:
-        after, term, cause = node.state, node.state.current_term, node.received
-        asked = {sent.to for sent in node.outbox if type(sent.message) is RequestVote}
-        if cause is not None and (type(cause.message) in MESSAGES or not asked):
-            if after.role == _FOLLOWER and after.voted_for not in (0, cause.sender):
-                text = f"n{node.me} enters term {term} with a vote for n{after.voted_for}"
-                raise RuleViolation("old vote", text)
-            return
-        self._counting[node] = term
-        text = f"n{node.me} starts an election in term {term}"
-        if cause is None and term != before.current_term + 1:
-            raise RuleViolation("election start", f"{text}, but its term was {before.current_term}")
-        if after.role == _FOLLOWER:
-            raise RuleViolation("election start", f"{text}, but remains a follower")
-        if after.voted_for != node.me and node.me in node.members:
-            raise RuleViolation("election start", f"{text}, but does not vote for itself")
-        if missing := set(node.members) - asked - {node.me}:
-            text += f", but sends no RequestVote to {names(missing)}"
-            raise RuleViolation("election start", f"{text}; the members are {names(node.members)}")
+        """Check a server that has entered a new term: it has either started an election or adopted a term."""
+        after = node.state
+        received = node.received
+        vote_request_receivers = {sent.to for sent in node.outbox if type(sent.message) is RequestVote}
+        if received is not None:
+            # With PreVote, one of the student's own messages starts the election.
+            has_won_pre_vote = type(received.message) not in MESSAGES and bool(vote_request_receivers)
+            if not has_won_pre_vote:
+                if after.role == _FOLLOWER and after.voted_for not in (0, received.sender):
+                    text = f"n{node.me} enters term {after.current_term} with a vote for n{after.voted_for}"
+                    raise RuleViolation("old vote", text)
+                return
+        self._election_terms[node] = after.current_term
+        _check_election_start(node, before, vote_request_receivers)
+
+
+def _check_election_start(node: Incarnation, before: RaftState, vote_request_receivers: set[int]) -> None:
+    """Check that a new candidate increments its term, votes for itself and requests the members' votes."""
+    after = node.state
+    text = f"n{node.me} starts an election in term {after.current_term}"
+    if node.received is None and after.current_term != before.current_term + 1:
+        raise RuleViolation("election start", f"{text}, but its term was {before.current_term}")
+    if after.role == _FOLLOWER:
+        raise RuleViolation("election start", f"{text}, but remains a follower")
+    if after.voted_for != node.me and node.me in node.members:
+        raise RuleViolation("election start", f"{text}, but does not vote for itself")
+    omitted = set(node.members) - vote_request_receivers - {node.me}
+    if omitted:
+        text += f", but sends no RequestVote to {names(omitted)}"
+        raise RuleViolation("election start", f"{text}; the members are {names(node.members)}")
+
+
+def _check_elected(node: Incarnation, before: RaftState, persistent_before: Persistent) -> None:
+    """Check that a new leader was a candidate, and has the votes of a majority of its configuration."""
+    term = node.state.current_term
+    if before.role == _FOLLOWER:
+        text = f"n{node.me} becomes leader of term {term}, but was not a candidate"
+        raise RuleViolation("not candidate", text)
+    members = members_in(persistent_before.log, persistent_before.snapshot)
+    voters = set(node.voters.get(term, ()))
+    if node.state.voted_for == node.me:
+        voters.add(node.me)
+    if not is_majority(voters, members):
+        text = f"n{node.me} becomes leader of term {term} with the votes of {names(voters)}"
+        raise RuleViolation("election quorum", f"{text}; the members are {names(members)}")
+
+
+def _check_term_adopted(node: Incarnation, message: Any) -> None:
+    """Check that a message from a later term has made the server a follower in that term."""
+    after = node.state
+    if after.current_term != message.term or after.role != _FOLLOWER:
+        text = f"n{node.me} receives {type(message).__name__} from term {message.term}, and is then a "
+        raise RuleViolation("higher term", f"{text}{_role(after)} in term {after.current_term}")
 
 
 def _check_stale_request(node: Incarnation, before: RaftState, request: Any, timer_reset: bool) -> None:
-    after, term, is_vote = node.state, before.current_term, type(request) is RequestVote
-    replies = node.sent(VoteReply if is_vote else AppendReply)
-    has_changed = after.log is not before.log or any(
-        getattr(after, name) != getattr(before, name) for name in ("role", "voted_for", "commit_index")
+    """Check that a server rejects a request from an earlier term with its own term, and does nothing else."""
+    after = node.state
+    term = before.current_term
+    if type(request) is RequestVote:
+        replies = node.sent(VoteReply)
+        has_accepted = any(reply.vote_granted for reply in replies)
+        may_ignore = _may_have_leader(before)
+    else:
+        replies = node.sent(AppendReply)
+        has_accepted = any(reply.success for reply in replies)
+        may_ignore = False
+    has_changed = (
+        after.log is not before.log
+        or after.role != before.role
+        or after.voted_for != before.voted_for
+        or after.commit_index != before.commit_index
     )
-    if has_changed or any(accepted for _, accepted, *_ in replies):
-        what = "acts on"
+    if has_changed or has_accepted:
+        mistake = "acts on"
     elif timer_reset:
-        what = "resets its election timer for"
+        mistake = "resets its election timer for"
     elif any(reply.term != term for reply in replies):
-        what = f"replies with term {replies[0].term} to"
-    elif not replies and not (is_vote and _may_have_leader(before)):
-        what = "sends no rejection for"
+        mistake = f"replies with term {replies[0].term} to"
+    elif not replies and not may_ignore:
+        mistake = "sends no rejection for"
     else:
         return
-    text = f"n{node.me} in term {term} {what} {type(request).__name__} from term {request.term}"
+    text = f"n{node.me} in term {term} {mistake} {type(request).__name__} from term {request.term}"
     raise RuleViolation("stale request", text)
 
 
 def _may_have_leader(state: RaftState) -> bool:
-    """Solutions differ in how long they trust a leader. Only a candidate has certainly stopped."""
+    """Return whether a server may still trust a leader, and may therefore ignore RequestVote.
+
+    Solutions differ in how long they trust a leader. Only a candidate has certainly stopped.
+    """
     return state.role != _CANDIDATE
 
 
 def _is_up_to_date(request: RequestVote, voter: RaftState) -> bool:
+    """Return whether the candidate's log is at least as up-to-date as the voter's (section 5.4.1)."""
     return (request.last_log_term, request.last_log_index) >= (voter.log.last_term, voter.log.last_index)
 
 

@@ -16,7 +16,7 @@ from tercet.sim.checkers.invariants import RuleViolation
 
 from ..random.schedule import ActionKind, members_of
 from ..random.world import TICK_US
-from .actions import CLIENTS, LabAction
+from .actions import CLIENTS, LabAction, node_mask
 from .adapter import names
 from .clients import KEYS, describe_request
 from .world import MIN_MEMBERS, LabWorld
@@ -25,8 +25,9 @@ __all__ = ["check_liveness"]
 
 _TERM_TICKS = 600  # for one goal, unless the term changes
 _MAX_TERMS = 150  # for one goal; a voter whose log is too short to win can raise the term again and again
-_RETRY_TICKS = 3
-_STEP_DOWN_TICKS = 5
+_RETRY_TICKS = 3  # the shortest interval between the attempts of a request
+_STEP_DOWN_TICKS = 5  # for a leader whose removal is committed
+_STABILITY_ATTEMPTS = 3  # elections that began during the fault phase may still replace two leaders
 _READER = CLIENTS + 1  # a client that has no call pending
 
 
@@ -50,30 +51,53 @@ def check_liveness(world: LabWorld) -> None:
     phase.commit()
 
 
+def _is_retry_due(ticks: int) -> bool:
+    """Return whether a request is sent after this many ticks of waiting: after 0, 3, 4, 8, 16 and so on.
+
+    The intervals grow, so that retries do not outpace a leader that sends one entry per heartbeat.
+    """
+    is_power_of_two = ticks.bit_count() == 1
+    return ticks in (0, _RETRY_TICKS) or (ticks > _RETRY_TICKS and is_power_of_two)
+
+
 class _Phase:
+    """The goals of the liveness phase. Creating it ends all faults, and leaves a majority running."""
+
     def __init__(self, world: LabWorld) -> None:
         self._world = world
-        self._changes = LabAction.RECONFIGURE in world.acts
-        action = world.choices.liveness_phase(world.now)
-        chosen = tuple([each for each in members_of(action.node) if each in world.ids])
-        if self._changes:
-            chosen = self._members()
-        elif 2 * len(chosen) <= len(world.ids):  # the shrinker has removed a server
-            chosen = world.ids
-        world.note(replace(action, node=sum(1 << each for each in chosen)))
+        self._has_membership_changes = LabAction.RECONFIGURE in world.acts
+        self._running: tuple[int, ...] = ()  # the servers that must reach each goal
+        self._configuration = self._members()  # the one that ``_running`` was chosen for
+        finale = world.choices.liveness_phase(world.now)
+        survivors = self._survivors(members_of(finale.node))
+        world.note(replace(finale, node=node_mask(survivors)))
+        self._end_faults()
+        self._run_only(survivors)
+
+    def _survivors(self, planned: tuple[int, ...]) -> tuple[int, ...]:
+        """Return the servers that keep running, given those that the schedule names."""
+        if self._has_membership_changes:
+            return self._members()
+        all_servers = self._world.ids
+        survivors = tuple([server for server in planned if server in all_servers])
+        if 2 * len(survivors) <= len(all_servers):  # no majority, because the shrinker has removed a server
+            return all_servers
+        return survivors
+
+    def _end_faults(self) -> None:
+        world = self._world
         world.faults = False
         world.links.heal()
         world.drop_in_flight(lambda event: True)
         for node in world.nodes:
             node.paused_until = 0
-        self._running: tuple[int, ...] = ()
-        self._configuration = self._members()  # the one that ``_running`` was chosen for
-        self._keep(chosen)
 
     def _members(self) -> tuple[int, ...]:
-        return self._world.rules.configurations[-1][1]
+        """Return the latest committed configuration."""
+        return self._world.rules.configurations[-1].members
 
-    def _keep(self, servers: tuple[int, ...]) -> None:
+    def _run_only(self, servers: tuple[int, ...]) -> None:
+        """Start those of these servers that are down, and stop all other servers."""
         world = self._world
         self._running = servers
         for node in world.nodes[1:]:
@@ -85,71 +109,101 @@ class _Phase:
                 world.start(node)
 
     def _leader(self) -> int:
-        return next(iter(self._world.leaders()), 0)
+        """Return the running leader with the highest term, or 0 if there is none."""
+        leaders = self._world.leaders()
+        return leaders[0] if leaders else 0
 
     def _term(self) -> int:
-        return max(self._world.servers[each].state.current_term for each in self._running)
+        """Return the highest term of a running server."""
+        return max(self._world.servers[server].state.current_term for server in self._running)
 
     def wait(
-        self, rule: str, failure: str, is_done: Callable[[], bool], ask: Callable[[int], None] | None = None
+        self,
+        rule: str,
+        failure: str,
+        is_done: Callable[[], bool],
+        send_request: Callable[[int], None] | None = None,
     ) -> None:
-        """Run until ``is_done``. ``ask`` sends a request to the leader, and is repeated now and then."""
+        """Run the cluster until ``is_done`` returns True.
+
+        Args:
+            rule: The rule that is violated if one term lasts too long. Too many terms violate "liveness".
+            failure: Completes the violation's text: "{n1, n2} are connected, but ...".
+            send_request: Sends a request to the given leader. It is called at growing intervals.
+        """
         world = self._world
-        start, first = world.now, self._term()
-        term, ticks = first, 0
+        start_us = world.now
+        first_term = self._term()
+        term = first_term
+        ticks_in_term = 0
         while not is_done():
             if self._term() != term:
-                term, ticks = self._term(), 0
-            if ticks >= _TERM_TICKS or term - first >= _MAX_TERMS:
-                servers = names(self._running)
-                text = f"{servers} are connected, but {failure} in {(world.now - start) // 1000} ms"
-                raise RuleViolation(rule if term - first < _MAX_TERMS else "liveness", text)
-            # The intervals grow, so that retries do not outpace a leader that sends one entry per heartbeat.
-            if ask is not None and ticks % max(_RETRY_TICKS, 1 << ticks.bit_length() >> 1) == 0:
-                if leader := self._leader():
-                    ask(leader)
-            ticks += 1
+                term = self._term()
+                ticks_in_term = 0
+            has_too_many_terms = term - first_term >= _MAX_TERMS
+            if has_too_many_terms or ticks_in_term >= _TERM_TICKS:
+                elapsed_ms = (world.now - start_us) // 1000
+                text = f"{names(self._running)} are connected, but {failure} in {elapsed_ms} ms"
+                raise RuleViolation("liveness" if has_too_many_terms else rule, text)
+            if send_request is not None and _is_retry_due(ticks_in_term):
+                leader = self._leader()
+                if leader:
+                    send_request(leader)
+            ticks_in_term += 1
             world.run_until(world.now + TICK_US)
-            if self._changes and self._members() != self._configuration:
+            if self._has_membership_changes and self._members() != self._configuration:
                 self._follow_configuration()
 
     def _follow_configuration(self) -> None:
-        world, members = self._world, self._members()
+        """Run exactly the members of a configuration that has just been committed."""
+        members = self._members()
         leader = self._leader()
-        if leader and leader not in members and leader not in world.servers[leader].members:
-            term = world.servers[leader].state.current_term
-            world.run_until(world.now + _STEP_DOWN_TICKS * TICK_US + world.settings.apply_us)
-            state = world.servers[leader].state
-            applied = world.servers[leader].applied >= world.rules.configurations[-1][0]
-            if leader in world.leaders() and state.current_term == term and applied:
-                text = f"n{leader} still leads although the configuration {names(members)} is committed"
-                raise RuleViolation("removed leader", text)
+        if leader and leader not in members and leader not in self._world.servers[leader].members:
+            self._check_steps_down(leader, members)
         self._configuration = self._members()
-        self._keep(self._configuration)
+        self._run_only(self._configuration)
+
+    def _check_steps_down(self, leader: int, members: tuple[int, ...]) -> None:
+        """Check that a leader steps down once it has applied ``members``, a configuration without it."""
+        world = self._world
+        term = world.servers[leader].state.current_term
+        world.run_until(world.now + _STEP_DOWN_TICKS * TICK_US + world.settings.apply_us)
+        server = world.servers[leader]
+        still_leads = leader in world.leaders() and server.state.current_term == term
+        has_applied = server.applied >= world.rules.configurations[-1].log_index
+        if still_leads and has_applied:
+            text = f"n{leader} still leads although the configuration {names(members)} is committed"
+            raise RuleViolation("removed leader", text)
 
     def keep_majority(self) -> None:
         """Stop all but a majority of the members. No change may be in progress."""
         members = self._members()
         rng = random.Random(self._world.settings.seed)
-        self._keep(tuple(sorted(rng.sample(members, len(members) // 2 + 1))))
+        majority = rng.sample(members, len(members) // 2 + 1)
+        self._run_only(tuple(sorted(majority)))
 
     def has_leader(self) -> bool:
         """Return whether all running servers follow one of them."""
         leader = self._leader()
-        states = [self._world.servers[each].state for each in self._running]
+        if not leader:
+            return False
+        servers = self._world.servers
         term = self._term()
-        if self._changes:  # a leader sends nothing to a server whose removal is in progress
-            return bool(leader) and self._world.servers[leader].state.current_term == term
-        return bool(leader) and all(each.leader_id == leader and each.current_term == term for each in states)
+        if self._has_membership_changes:  # a leader sends nothing to a server whose removal is in progress
+            return servers[leader].state.current_term == term
+        states = [servers[server].state for server in self._running]
+        return all(state.leader_id == leader and state.current_term == term for state in states)
 
     def stay_stable(self) -> None:
-        """Check that a leader outlasts the longest election timeout. A late election may replace two."""
+        """Check that a leader keeps its role for longer than the longest election timeout."""
         world = self._world
-        for _ in range(3):
+        longest_timeout_ticks = 2 * world.settings.election_ticks
+        for _ in range(_STABILITY_ATTEMPTS):
             self.wait("liveness", "elect no leader that all of them follow", self.has_leader)
-            leader, term = self._leader(), self._term()
-            world.run_until(world.now + (2 * world.settings.election_ticks + 3) * TICK_US)
-            if (self._leader(), self._term()) == (leader, term):
+            leader = self._leader()
+            term = self._term()
+            world.run_until(world.now + (longest_timeout_ticks + 3) * TICK_US)
+            if self._leader() == leader and self._term() == term:
                 return
         raise RuleViolation(
             "stable leader", f"leader n{leader} of term {term} was replaced although no fault was active"
@@ -157,38 +211,43 @@ class _Phase:
 
     def is_replicated(self) -> bool:
         """Return whether all servers have committed the entries of the leader's term."""
-        if not (leader := self._leader()):
+        leader = self._leader()
+        if not leader:
             return False
         servers = self._world.servers
         state = servers[leader].state
-        return state.log.last_term != state.current_term or all(
-            servers[each].state.commit_index >= state.log.last_index for each in self._running
-        )
+        if state.log.last_term != state.current_term:
+            return True  # a leader cannot commit entries of earlier terms alone
+        return all(servers[server].state.commit_index >= state.log.last_index for server in self._running)
 
     def _call(self, client: int, operation: str, key: str, *, retries: bool = True) -> None:
         """Complete a client's pending call, or the given one if it has none.
 
         Args:
-            retries: False retries only in a later term, provided that the leader has committed in its term.
+            retries: If False, the client retries only if the first attempt may have been in vain: the leader
+                had not yet committed an entry of its term, or a later term has begun.
         """
         world = self._world
         self.wait("liveness", "elect no leader", lambda: bool(self._leader()))
-        state = world.servers[self._leader()].state
+        first_leader = world.servers[self._leader()].state
+        last_committed_term = first_leader.log.term_at(first_leader.commit_index)
 
         def retry(leader: int) -> None:
-            if retries or state.log.term_at(state.commit_index) != self._term():
+            if retries or last_committed_term != self._term():
                 world.call(leader, client, operation, key)
 
+        def has_response() -> bool:
+            return client not in world.clients.pending
+
         world.call(self._leader(), client, operation, key)
-        world.run_until(world.now + 4 * world.settings.latency_us)
-        if call := world.clients.pending.get(client):
-            is_read = call.request.operation == "get" and LabAction.READ in world.acts
-            self.wait(
-                "no read response" if is_read else "no response",
-                f"do not respond to client {client}'s {describe_request(call.request)}",
-                lambda: client not in world.clients.pending,
-                retry,
-            )
+        world.run_until(world.now + 4 * world.settings.latency_us)  # two round trips
+        if has_response():
+            return
+        request = world.clients.pending[client].request
+        uses_read_index = request.operation == "get" and LabAction.READ in world.acts
+        rule = "no read response" if uses_read_index else "no response"
+        failure = f"do not respond to client {client}'s {describe_request(request)}"
+        self.wait(rule, failure, has_response, retry)
 
     def read_without_writes(self) -> None:
         """Check that gets succeed, and that a leader needs at most one entry for any number of them."""
@@ -200,10 +259,12 @@ class _Phase:
         before = world.servers[leader].state
         self._call(_READER, "get", KEYS[1])
         after = world.servers[leader].state
-        is_settled = before.log.last_term == before.current_term == after.current_term == self._term()
-        log = after.log
-        added = log.entries(max(log.base_index, before.log.last_index) + 1, log.last_index)
-        if is_settled and any(not entry.data for entry in added):
+        had_entry_of_term = before.log.last_term == before.current_term
+        is_same_term = before.current_term == after.current_term == self._term()
+        first_added = max(after.log.base_index, before.log.last_index) + 1
+        added = after.log.entries(first_added, after.log.last_index)
+        has_added_no_op = any(not entry.data for entry in added)
+        if had_entry_of_term and is_same_term and has_added_no_op:
             raise RuleViolation("read in log", f"leader n{leader} appends another no-op entry to serve a get")
 
     def serve_clients(self) -> None:
@@ -216,57 +277,71 @@ class _Phase:
         self._call(CLIENTS, "get", KEYS[0], retries=False)
 
     def reconfigure(self) -> None:
-        """Check that a server can be added or removed. Every other run removes the leader, if possible."""
+        """Check that a server can be added or removed."""
         world = self._world
         self.commit()  # resolves a change that is in progress
         members = self._members()
-        spare = [each for each in world.ids if each not in members]
-        if spare and (len(members) == MIN_MEMBERS or world.settings.seed % 3 == 0):
-            server = spare[0]
-            self._keep((*members, server))
-        else:
-            server = (self._leader() if world.settings.seed % 2 else 0) or members[0]
-        adds = server not in members
-        leaving: list[int] = []  # the terms in which the server was asked to remove itself
+        server = self._server_to_change(members)
+        is_addition = server not in members
+        if is_addition:
+            self._run_only((*members, server))
+        self._running = members  # the new server runs too, but need not reach a goal yet
+        self_removal_terms: list[int] = []  # the terms in which the server was asked to remove itself
 
-        def ask(leader: int) -> None:
-            if (server in world.servers[leader].members) != adds:
+        def request_change(leader: int) -> None:
+            is_member = server in world.servers[leader].members
+            is_appended = is_member if is_addition else not is_member
+            if not is_appended:
                 world.reconfigure(leader, server)
                 if leader == server:
-                    leaving.append(world.servers[leader].state.current_term)
+                    self_removal_terms.append(world.servers[leader].state.current_term)
 
-        def is_done() -> bool:
-            node = world.servers[server]
+        def check_committed() -> bool:
+            """Return whether the change is committed. Until then, a leader that removes itself must lead."""
             if self._members() != members:
                 return True
-            if node.state.current_term in leaving and server not in (*node.members, *world.leaders()):
+            node = world.servers[server]
+            is_removing_itself = node.state.current_term in self_removal_terms and server not in node.members
+            if is_removing_itself and server not in world.leaders():
                 text = f"leader n{server} steps down before the configuration without it is committed"
                 raise RuleViolation("removed leader", text)
             return False
 
-        self._running = members  # the new server runs until the configuration changes
-        failure = f"do not {'add' if adds else 'remove'} n{server}"
-        self.wait("no change", failure, is_done, ask)
+        verb = "add" if is_addition else "remove"
+        self.wait("no change", f"do not {verb} n{server}", check_committed, request_change)
+
+    def _server_to_change(self, members: tuple[int, ...]) -> int:
+        """Return the server to add or remove. Every third seed adds one. Odd seeds remove the leader."""
+        seed = self._world.settings.seed
+        non_members = [server for server in self._world.ids if server not in members]
+        if non_members and (len(members) == MIN_MEMBERS or seed % 3 == 0):
+            return non_members[0]
+        leader = self._leader()
+        if leader and seed % 2 == 1:
+            return leader
+        return members[0]
 
     def commit(self) -> None:
         """Check that a new command is committed, and that every running server learns this."""
         world = self._world
-        commands: dict[tuple[int, int], bytes] = {}  # one for each leader and term
-        committed, base = world.invariants.committed, len(world.invariants.committed)
+        commands: dict[tuple[int, int], bytes] = {}  # by leader and term, the command that it was given
+        committed = world.invariants.committed  # grows while the cluster runs
+        committed_before = len(committed)
 
-        def ask(leader: int) -> None:
-            key = (leader, world.servers[leader].state.current_term)
-            if key not in commands:
-                commands[key] = world.propose(leader).encode()
+        def propose_once_per_term(leader: int) -> None:
+            term = world.servers[leader].state.current_term
+            if (leader, term) not in commands:
+                commands[leader, term] = world.propose(leader).encode()
 
         def is_committed() -> bool:
-            return any(entry.data in commands.values() for entry in committed[base:])
+            return any(entry.data in commands.values() for entry in committed[committed_before:])
 
-        self.wait("replication", "commit no new command", is_committed, ask)
+        self.wait("replication", "commit no new command", is_committed, propose_once_per_term)
         goal = len(committed)
-        self.wait(
-            "replication",
-            f"do not all learn that entry {goal} is committed",
-            lambda: all(world.servers[each].state.commit_index >= goal for each in self._running),
-            ask,  # a new leader without a no-op entry needs a command to commit
-        )
+
+        def is_known_to_all() -> bool:
+            return all(world.servers[server].state.commit_index >= goal for server in self._running)
+
+        # A new leader without a no-op entry needs another command before it can commit.
+        failure = f"do not all learn that entry {goal} is committed"
+        self.wait("replication", failure, is_known_to_all, propose_once_per_term)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from tercet.core import raft
 from tercet.core.raft import RaftState
@@ -36,10 +36,17 @@ from .server import (
 )
 from .validation import MESSAGES
 
-__all__ = ["MAX_SILENCE", "Rules"]
+__all__ = ["MAX_SILENCE", "CommittedConfiguration", "Rules"]
 
 _LEADER = Role.LEADER
 MAX_SILENCE = 10  # heartbeat intervals: twice the shortest election timeout
+
+
+class CommittedConfiguration(NamedTuple):
+    """A committed configuration and the index of its entry, which is 0 for the first configuration."""
+
+    log_index: int
+    members: tuple[int, ...]
 
 
 class Rules:
@@ -54,23 +61,33 @@ class Rules:
         read_index: Gets must not enter the log.
 
     Attributes:
-        configurations: The index and the members of every committed configuration.
+        configurations: Every committed configuration, in log order.
         clients: The checks of responses.
     """
 
     def __init__(
-        self, invariants: Invariants, members: tuple[int, ...], disks: Callable[[int], Persistent], *,
-        strict: bool, replicates: bool, crashes: bool, read_index: bool,
-    ) -> None:  # fmt: skip
-        self.configurations = [(0, members)]
-        self._invariants, self._disks = invariants, disks
+        self,
+        invariants: Invariants,
+        members: tuple[int, ...],
+        disks: Callable[[int], Persistent],
+        *,
+        strict: bool,
+        replicates: bool,
+        crashes: bool,
+        read_index: bool,
+    ) -> None:
+        self.configurations = [CommittedConfiguration(0, members)]
         self.clients = ClientRules(invariants, read_index=read_index)
+        self._invariants = invariants  # checks figure 3, and knows the leaders and the committed log
+        self._disks = disks
         self._elections = ElectionRules(strict=strict, crashes=crashes)
         self._followers = FollowerRules()
-        self._strict, self._strict_log, self._crashes = strict, strict and replicates, crashes
+        self._strict = strict
+        self._strict_log = strict and replicates  # the rules for log replication are strict too
+        self._crashes = crashes
         self._acknowledged: dict[tuple[int, int], int] = {}  # the highest index, by follower and term
-        self._acknowledging: list[tuple[tuple[int, int], int]] = []  # additions from the current step
-        self._snapshots: set[Snapshot] = set()
+        self._acknowledging: dict[tuple[int, int], int] = {}  # joins ``_acknowledged`` after the step
+        self._valid_snapshots: set[Snapshot] = set()  # already compared with the committed log
         self._overdue = Counter[int]()  # by term, the heartbeats at which its leader could have committed
 
     # --- messages -------------------------------------------------------------------------------------------
@@ -95,17 +112,26 @@ class Rules:
                 raise RuleViolation("not leader", text)
 
     def _check_acknowledgment(self, sender: Incarnation, reply: AppendReply) -> None:
-        index, server, saved = reply.match_index, sender.server, sender.saved
-        if index > self._acknowledged.get((sender.me, reply.term), -1):
-            if index > (last := server.snapshot.last_index + len(server.log)):
-                text = f"n{sender.me} acknowledges index {index}, but its log ends at "
-                raise RuleViolation("match index", f"{text}{last}")
-            term = Server.term_at(server, index)  # the student may have overridden the method
-            if self._crashes and not (saved.term >= reply.term and saved.holds(index, term)):
-                what = f"term {reply.term}" if saved.term < reply.term else f"the entries up to index {index}"
-                text = f"n{sender.me} accepts a leader's request, but has not saved {what}"
+        """Check that a follower has stored, and if necessary saved, the entries that it acknowledges."""
+        index = reply.match_index
+        if index <= self._acknowledged.get((sender.me, reply.term), -1):
+            return  # checked for an earlier reply
+        server = sender.server
+        last_index = server.snapshot.last_index + len(server.log)
+        if index > last_index:
+            text = f"n{sender.me} acknowledges index {index}, but its log ends at {last_index}"
+            raise RuleViolation("match index", text)
+        term = Server.term_at(server, index)  # the student may have overridden the method
+        if self._crashes:
+            unsaved = ""
+            if sender.saved.term < reply.term:
+                unsaved = f"term {reply.term}"
+            elif not sender.saved.holds(index, term):
+                unsaved = f"the entries up to index {index}"
+            if unsaved:
+                text = f"n{sender.me} accepts a leader's request, but has not saved {unsaved}"
                 raise RuleViolation("promise before disk", text)
-            self._acknowledging.append(((sender.me, reply.term), index))
+        self._acknowledging[sender.me, reply.term] = index
 
     def received(self, node: Incarnation, before: RaftState, timer_reset: bool) -> None:
         """Check the reaction to a message, at the end of its step."""
@@ -123,7 +149,8 @@ class Rules:
         if not self._strict_log:
             return
         if kind is AppendReply:
-            if node.state.role == _LEADER and (not message.success or message.term < before.current_term):
+            is_stale = message.term < before.current_term
+            if node.state.role == _LEADER and (is_stale or not message.success):
                 _check_reply(node, before, node.received.sender, message)
         elif message.term >= before.current_term:
             if kind is AppendEntries:
@@ -148,66 +175,89 @@ class Rules:
             self._check_first_commit(node)
 
     def _check_first_commit(self, node: Incarnation) -> None:
-        """Check that a leader begins to commit when it can. It may then advance by one entry per reply."""
-        log, term = node.state.log, node.state.current_term
-        if log.last_term != term or log.term_at(node.state.commit_index) == term:
-            return
-        index = next(
-            at for at in range(node.state.commit_index + 1, log.last_index + 1) if log.term_at(at) == term
-        )
-        holders = {each for each in node.members if node.server.match_index.get(each, 0) >= index} | {node.me}
-        self._overdue[term] += is_majority(holders, node.members)
+        """Check that a leader commits the first entry of its term soon after a majority has stored it.
+
+        Later entries are not checked, because a correct leader may advance by only one entry per reply.
+        """
+        state = node.state
+        log = state.log
+        term = state.current_term
+        if log.last_term != term or log.term_at(state.commit_index) == term:
+            return  # the leader has no entry of its term, or has committed one
+        uncommitted = range(state.commit_index + 1, log.last_index + 1)
+        first_of_term = next(index for index in uncommitted if log.term_at(index) == term)
+        match_index = node.server.match_index
+        holders = {member for member in node.members if match_index.get(member, 0) >= first_of_term}
+        holders.add(node.me)
+        if is_majority(holders, node.members):
+            self._overdue[term] += 1
         if self._overdue[term] > MAX_SILENCE:
-            text = (
-                f"leader n{node.me} knows that {names(holders)} store entry {index} of its term, but has not"
+            raise RuleViolation(
+                "replication",
+                f"leader n{node.me} knows that {names(holders)} store entry {first_of_term} of its term, "
+                f"but has not committed it for {MAX_SILENCE} heartbeat intervals",
             )
-            raise RuleViolation("replication", f"{text} committed it for {MAX_SILENCE} heartbeat intervals")
 
     # --- state ----------------------------------------------------------------------------------------------
 
     def changed(
-        self, node: Incarnation, before: RaftState, was: Persistent, entries: tuple[raft.Entry, ...]
+        self,
+        node: Incarnation,
+        before: RaftState,
+        persistent_before: Persistent,
+        entries: tuple[raft.Entry, ...],
     ) -> None:
-        """Check a step that changed the server's state from ``before`` and ``was``."""
-        after, committed = node.state, len(self._invariants.committed)
-        if node.seen.snapshot != was.snapshot:
-            self._check_snapshot(node, was)
+        """Check a step that changed the server's state.
+
+        Args:
+            before: Its ``state`` before the step.
+            persistent_before: Its ``seen`` before the step.
+            entries: The entries that the step has appended or replaced.
+        """
+        after = node.state
+        committed_before = len(self._invariants.committed)  # on any server
+        if node.seen.snapshot != persistent_before.snapshot:
+            self._check_snapshot(node, persistent_before)
         if after.log is not before.log:
             self._check_log(node, before, entries)
-        self._invariants.observe(
-            node.me, after, raft.Effects(entries=entries) if entries else raft.NO_EFFECTS
-        )
-        if after.commit_index > committed:
-            self._check_commit(node, before, was, committed)
+        effects = raft.Effects(entries=entries) if entries else raft.NO_EFFECTS
+        self._invariants.observe(node.me, after, effects)
+        if after.commit_index > committed_before:
+            self._check_commit(node, before, persistent_before)
+            self._record_commits(node, committed_before + 1)
         if after.leadership is not None:
-            for peer in after.leadership.progress:
-                if peer.match_index > after.log.last_index:
-                    text = f"leader n{node.me} has match index {peer.match_index} for n{peer.node_id}"
-                    raise RuleViolation(
-                        "match index", f"{text}, but its own log ends at {after.log.last_index}"
-                    )
+            _check_match_indexes(node, after.leadership)
         if self._strict:
-            self._elections.changed(node, before, was)
-        if self._strict_log and after.role == _LEADER != before.role:
+            self._elections.changed(node, before, persistent_before)
+        if self._strict_log and after.role == _LEADER and before.role != _LEADER:
             _check_new_leader(node)
 
     def _check_log(self, node: Incarnation, before: RaftState, entries: tuple[raft.Entry, ...]) -> None:
+        """Check a step that changed the log. ``entries`` are those that it has appended or replaced."""
         after = node.state
-        first = entries[0].index if entries else after.log.last_index + 1
-        if first <= before.log.last_index:
-            if first <= before.commit_index:
-                raise RuleViolation("commit undone", f"n{node.me} removes entry {first} from its log")
-            if first <= self._acknowledged.get((node.me, after.current_term), 0):
-                text = f"n{node.me} removes entry {first}, which it acknowledged to its current leader"
-                raise RuleViolation("acknowledgment undone", text)
-            if self._strict_log and after.role != _LEADER:
-                check_removal(node, before, first)
-        if after.role != _LEADER:
-            return
-        base = after.log.base_index
-        for index, (term, command) in enumerate(node.seen.log[first - base - 1 :], first):
-            if term != after.current_term:
-                text = f"leader n{node.me} of term {after.current_term} appends an entry of term {term}"
+        first_changed = entries[0].index if entries else after.log.last_index + 1
+        if first_changed <= before.log.last_index:
+            self._check_truncation(node, before, first_changed)
+        if after.role == _LEADER:
+            self._check_leader_entries(node, first_changed)
+
+    def _check_truncation(self, node: Incarnation, before: RaftState, first: int) -> None:
+        """Check that a server may remove the entries from index ``first`` on."""
+        if first <= before.commit_index:
+            raise RuleViolation("commit undone", f"n{node.me} removes entry {first} from its log")
+        if first <= self._acknowledged.get((node.me, node.state.current_term), 0):
+            text = f"n{node.me} removes entry {first}, which it acknowledged to its current leader"
+            raise RuleViolation("acknowledgment undone", text)
+        if self._strict_log and node.state.role != _LEADER:
+            check_removal(node, before, first)
+
+    def _check_leader_entries(self, node: Incarnation, first: int) -> None:
+        """Check the entries that a leader has appended, from index ``first`` on."""
+        current_term = node.state.current_term
+        new_entries = node.seen.log[first - node.state.log.base_index - 1 :]
+        for index, (term, command) in enumerate(new_entries, first):
+            if term != current_term:
+                text = f"leader n{node.me} of term {current_term} appends an entry of term {term}"
                 raise RuleViolation("log order", text)
             if type(command) is Configuration:
                 self._check_change(node, index, command.members)
@@ -215,121 +265,163 @@ class Rules:
                 self.clients.appended(node, index, command)
 
     def _check_change(self, node: Incarnation, index: int, members: tuple[int, ...]) -> None:
-        snapshot, state = node.seen.snapshot, node.state
-        earlier = node.seen.log[: index - snapshot.last_index - 1]
-        previous = members_in(earlier, snapshot)
-        text = f"leader n{node.me} appends the configuration {names(members)}"
-        if set(members) == set(previous):
+        """Check a configuration that a leader has appended at ``index`` (thesis 4.1).
+
+        It may differ from the previous one by one server. The previous one must be committed, and so must an
+        entry of the leader's term.
+        """
+        snapshot = node.seen.snapshot
+        state = node.state
+        earlier_entries = node.seen.log[: index - snapshot.last_index - 1]
+        previous = members_in(earlier_entries, snapshot)
+        changed_servers = set(members) ^ set(previous)
+        if not changed_servers:
             return
-        if len(set(members) ^ set(previous)) > 1:
+        text = f"leader n{node.me} appends the configuration {names(members)}"
+        if len(changed_servers) > 1:
             raise RuleViolation("one change", f"{text} after {names(previous)}")
-        uncommitted = earlier[state.commit_index - snapshot.last_index :]
-        if any(
-            type(command) is Configuration and set(command.members) == set(previous)
-            for _, command in uncommitted
-        ):
-            raise RuleViolation("one change", f"{text} before {names(previous)} is committed")
+        uncommitted_entries = earlier_entries[state.commit_index - snapshot.last_index :]
+        for _, command in uncommitted_entries:
+            if type(command) is Configuration and set(command.members) == set(previous):
+                raise RuleViolation("one change", f"{text} before {names(previous)} is committed")
         if state.log.term_at(state.commit_index) != state.current_term:
             raise RuleViolation("early change", f"{text} before it has committed an entry of its term")
 
-    def _check_commit(self, node: Incarnation, before: RaftState, was: Persistent, committed: int) -> None:
-        """Check the first commit of the entries after index ``committed``."""
-        after, snapshot = node.state, node.seen.snapshot
+    def _check_commit(self, node: Incarnation, before: RaftState, persistent_before: Persistent) -> None:
+        """Check that a server may commit the entry at its commit index, which no server has committed yet."""
+        after = node.state
         index = after.commit_index
         term = after.log.term_at(index)
-        # One handler may commit under one configuration, and append the next.
-        candidates = (node.members, members_in(was.log, was.snapshot))
-        holders = sorted(
-            each for each in {*candidates[0], *candidates[1]} if self._disks(each).holds(index, term)
-        )
+        # One handler may commit under one configuration, and append the next. A majority of either counts.
+        old_members = members_in(persistent_before.log, persistent_before.snapshot)
+        servers = sorted({*node.members, *old_members})
+        holders = [server for server in servers if self._disks(server).holds(index, term)]
         text = f"n{node.me} commits entry {index} of term {term}"
-        if _LEADER not in (before.role, after.role):
-            if not is_majority(holders, node.members) or (self._strict and term != after.current_term):
+
+        if before.role != _LEADER and after.role != _LEADER:
+            is_from_earlier_term = term != after.current_term
+            if not is_majority(holders, node.members) or (self._strict and is_from_earlier_term):
                 raise RuleViolation("follower commit", f"{text}, which no leader has committed")
-        elif not any(is_majority(holders, members) for members in candidates):
-            text += f", which is {'saved' if self._crashes else 'stored'} only on {names(holders)}"
-            raise RuleViolation("commit quorum", f"{text}; the members are {names(node.members)}")
-        elif self._strict and term != before.current_term and not set(node.members) <= set(holders):
-            # An entry that every server stores is safe to commit (section 5.4.2).
-            raise RuleViolation("earlier term", f"{text} by counting replicas in term {after.current_term}")
-        elif self._strict_log:
-            known = [
-                each for each in holders
-                if each == node.me or node.acknowledged.get((before.current_term, each), 0) >= index
-            ]  # fmt: skip
-            if not any(is_majority(known, members) for members in candidates):
-                text += (
-                    f", which it knows to be {'saved' if self._crashes else 'stored'} only on {names(known)}"
+            return
+
+        def require_quorum(replicas: list[int], claim: str) -> None:
+            if not is_majority(replicas, node.members) and not is_majority(replicas, old_members):
+                stored = "saved" if self._crashes else "stored"
+                raise RuleViolation(
+                    "commit quorum",
+                    f"{text}, which {claim} {stored} only on {names(replicas)}; "
+                    f"the members are {names(node.members)}",
                 )
-                raise RuleViolation("commit quorum", f"{text}; the members are {names(node.members)}")
-        for at in range(committed + 1, index + 1):
-            command = node.seen.log[at - snapshot.last_index - 1].command
+
+        require_quorum(holders, "is")
+        # An entry of an earlier term is safe to commit only if every server stores it (section 5.4.2).
+        if self._strict and term != before.current_term and not set(node.members) <= set(holders):
+            raise RuleViolation("earlier term", f"{text} by counting replicas in term {after.current_term}")
+        if self._strict_log:
+            known_holders = []
+            for server in holders:
+                if server == node.me or node.acknowledged.get((before.current_term, server), 0) >= index:
+                    known_holders.append(server)
+            require_quorum(known_holders, "it knows to be")
+
+    def _record_commits(self, node: Incarnation, first: int) -> None:
+        """Record the configurations and requests from index ``first`` up to the server's commit index."""
+        for index in range(first, node.state.commit_index + 1):
+            command = node.seen.command_at(index)
             if type(command) is Configuration:
-                self.configurations.append((at, command.members))
+                self.configurations.append(CommittedConfiguration(index, command.members))
             elif type(command) is Request:
                 self.clients.committed(command)
 
-    def _check_contents(self, node: Incarnation, snapshot: Snapshot, verb: str, applied: int) -> None:
-        """Check a snapshot against the committed log, unless it is known to be right."""
-        if snapshot in self._snapshots:
+    def _check_contents(self, node: Incarnation, snapshot: Snapshot, verb: str, max_index: int) -> None:
+        """Check the index, the term and the members of a snapshot against the committed log.
+
+        Args:
+            verb: "has" or "sends", for the text of the violation.
+            max_index: The highest index that the snapshot may have.
+        """
+        if snapshot in self._valid_snapshots:
             return
         index = snapshot.last_index
         text = f"n{node.me} {verb} a snapshot at index {index}"
-        if index > applied:
+        if index > max_index:
             raise RuleViolation("snapshot", f"{text}, but has applied only up to {node.applied}")
         term = self._invariants.committed[index - 1].term if index else 0
         if snapshot.last_term != term:
             raise RuleViolation("snapshot", f"{text} with term {snapshot.last_term} instead of {term}")
-        members = next(members for at, members in reversed(self.configurations) if at <= index)
+        covered = [configuration for configuration in self.configurations if configuration.log_index <= index]
+        members = covered[-1].members
         if set(snapshot.members) != set(members):
             text += f" with the members {names(snapshot.members)} instead of {names(members)}"
             raise RuleViolation("snapshot", text)
-        self._snapshots.add(snapshot)
+        self._valid_snapshots.add(snapshot)
 
-    def _check_snapshot(self, node: Incarnation, was: Persistent) -> None:
-        snapshot, log = node.seen.snapshot, node.seen.log
-        index, request = snapshot.last_index, node.received and node.received.message
+    def _check_snapshot(self, node: Incarnation, persistent_before: Persistent) -> None:
+        """Check a snapshot that a server has just taken or installed, and the log that remains after it."""
+        snapshot = node.seen.snapshot
+        index = snapshot.last_index
+        request = node.received.message if node.received else None
         is_installed = isinstance(request, InstallSnapshot) and request.snapshot.last_index == index
-        self._check_contents(node, snapshot, "has", index if is_installed else node.applied)
+        max_index = index if is_installed else node.applied
+        self._check_contents(node, snapshot, "has", max_index)
+
         text = f"n{node.me} has a snapshot at index {index}"
         if node.has_saved_without_prefix:
             raise RuleViolation("compaction", f"{text}, but saved the shortened log with the old snapshot")
-        covered = index - was.snapshot.last_index
-        if 0 < covered <= len(was.log) and log and log[0] is was.log[covered - 1]:
-            raise RuleViolation("compaction", f"{text}, but its log still starts with that entry")
-        rest = was.log[covered:]
-        if node.received is None and log[: len(rest)] != rest:
-            text += f", and its log should keep the {len(rest)} entries after it, but has {len(log)}"
+        log = node.seen.log
+        old_log = persistent_before.log
+        covered_count = index - persistent_before.snapshot.last_index  # entries of the old log
+        if 0 < covered_count <= len(old_log):
+            last_covered = old_log[covered_count - 1]
+            if log and log[0] is last_covered:  # an off-by-one error
+                raise RuleViolation("compaction", f"{text}, but its log still starts with that entry")
+        uncovered = old_log[covered_count:]
+        # Only a leader's request can justify the removal of entries that the snapshot does not cover.
+        if node.received is None and log[: len(uncovered)] != uncovered:
+            text += f", and its log should keep the {len(uncovered)} entries after it, but has {len(log)}"
             raise RuleViolation("compaction", text)
+
+
+def _check_match_indexes(node: Incarnation, leadership: raft.Leadership) -> None:
+    """Check that a leader has no ``match_index`` beyond the end of its own log."""
+    last_index = node.state.log.last_index
+    for peer in leadership.progress:
+        if peer.match_index > last_index:
+            text = f"leader n{node.me} has match index {peer.match_index} for n{peer.node_id}"
+            raise RuleViolation("match index", f"{text}, but its own log ends at {last_index}")
 
 
 def _check_new_leader(node: Incarnation) -> None:
     """Check that a server that has just won an election assumes nothing about its followers."""
-    last = node.state.log.last_index
+    last_index = node.state.log.last_index
+    text = f"n{node.me} begins term {node.state.current_term} with "
     for member in node.members:
         if member == node.me:
             continue
-        text = f"n{node.me} begins term {node.state.current_term} with "
-        if (match := node.server.match_index.get(member, 0)) > 0:
-            raise RuleViolation("match index", f"{text}match_index {match} for n{member}")
-        if (index := node.next_index(member)) > last + 1:
-            text += f"next_index {index} for n{member}"
-            raise RuleViolation("next index", f"{text}, but its log ends at {last}")
+        match_index = node.server.match_index.get(member, 0)
+        if match_index > 0:
+            raise RuleViolation("match index", f"{text}match_index {match_index} for n{member}")
+        next_index = node.next_index(member)
+        if next_index > last_index + 1:
+            text += f"next_index {next_index} for n{member}"
+            raise RuleViolation("next index", f"{text}, but its log ends at {last_index}")
 
 
 def _check_reply(node: Incarnation, before: RaftState, follower: int, reply: AppendReply) -> None:
     """Check a leader's reaction to a rejection, or to a reply from an earlier term."""
-    index, term = node.next_index(follower), before.current_term
+    index = node.next_index(follower)
+    term = before.current_term
     backs_up = index < node.previous_next_index
     if reply.term < term and (backs_up or _raises_match(before, node.state)):
-        what = "lowers next_index" if backs_up else "raises match_index"
-        text = f"leader n{node.me} of term {term} {what} after a reply from term {reply.term}"
+        mistake = "lowers next_index" if backs_up else "raises match_index"
+        text = f"leader n{node.me} of term {term} {mistake} after a reply from term {reply.term}"
         raise RuleViolation("stale reply", text)
     if backs_up and index < 1:
         raise RuleViolation("next index", f"leader n{node.me} lowers next_index for n{follower} to {index}")
 
 
 def _raises_match(before: RaftState, after: RaftState) -> bool:
+    """Return whether a step of a leader has raised its ``match_index`` for any follower."""
     if before.leadership is None or after.leadership is None:
         return False
     pairs = zip(before.leadership.progress, after.leadership.progress, strict=True)

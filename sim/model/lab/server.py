@@ -261,7 +261,9 @@ class Server:
         position = index - self.snapshot.last_index
         if position == 0:
             return self.snapshot.last_term
-        return self.log[position - 1].term if 0 < position <= len(self.log) else -1
+        if 0 < position <= len(self.log):
+            return self.log[position - 1].term
+        return -1
 
     def is_majority(self, count: int) -> bool:
         """Return whether ``count`` servers, including this one, are more than half of all servers."""

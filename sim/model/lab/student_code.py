@@ -15,8 +15,8 @@ from contextlib import contextmanager
 from copy import deepcopy
 from enum import Enum
 from pathlib import Path
-from types import FrameType
-from typing import Any
+from types import CodeType, FrameType
+from typing import Any, NamedTuple
 
 from tercet.net.real.user_code import raise_in_thread
 
@@ -35,6 +35,7 @@ __all__ = [
 ]
 
 _STEP_SECONDS = 1.0  # CPU time limit for one step, which normally takes microseconds
+_POLLS_PER_LIMIT = 4  # how often the watchdog looks at a step within ``_STEP_SECONDS``
 _MAX_POLLS = 120  # a step that sleeps uses no CPU time; it is interrupted after this many polls
 _MAX_OUTPUT = 2000  # characters of printed output that are kept per step
 _MAX_FRAMES = 8  # innermost frames shown of a traceback
@@ -53,16 +54,22 @@ def step_timeout(current_step: Callable[[], object]) -> Iterator[None]:
     Args:
         current_step: Returns a value that identifies the running handler, or None between handlers.
     """
-    done, thread = threading.Event(), threading.get_ident()
+    done = threading.Event()
+    thread = threading.get_ident()
 
     def watch() -> None:
-        seen, since, polls = None, 0.0, 0
-        while not done.wait(_STEP_SECONDS / 4):
+        watched_step = None
+        first_seen_at = 0.0  # the CPU time of the first poll that saw ``watched_step``
+        polls = 0  # since then
+        while not done.wait(_STEP_SECONDS / _POLLS_PER_LIMIT):
             polls += 1
-            if (step := current_step()) is None or step != seen:
-                seen, since, polls = step, time.process_time(), 0
-            elif time.process_time() - since >= _STEP_SECONDS or polls >= _MAX_POLLS:
-                seen = None
+            step = current_step()
+            if step is None or step != watched_step:
+                watched_step = step
+                first_seen_at = time.process_time()
+                polls = 0
+            elif time.process_time() - first_seen_at >= _STEP_SECONDS or polls >= _MAX_POLLS:
+                watched_step = None  # a handler that catches the exception gets another full period
                 raise_in_thread(thread, HandlerTimeout)
 
     threading.Thread(target=watch, name="step timeout", daemon=True).start()
@@ -76,7 +83,9 @@ class Output(io.StringIO):
     """A bounded buffer for printed output."""
 
     def write(self, text: str) -> int:
-        super().write(text[: max(0, _MAX_OUTPUT - self.tell())])
+        """Store as much of ``text`` as fits, and report that all of it was written."""
+        room = max(0, _MAX_OUTPUT - self.tell())
+        super().write(text[:room])
         return len(text)
 
     def take(self) -> str:
@@ -89,8 +98,10 @@ class Output(io.StringIO):
 
 def format_exception(error: BaseException) -> str:
     """Format the traceback of an exception without the lab's own frames. The result starts with a newline."""
-    frames = [each for each in traceback.extract_tb(error.__traceback__) if not _is_lab(each.filename)]
-    return f"\n{''.join(traceback.format_list(frames[-_MAX_FRAMES:]))}".rstrip()
+    frames = traceback.extract_tb(error.__traceback__)
+    student_frames = [frame for frame in frames if not _is_lab(frame.filename)]
+    lines = traceback.format_list(student_frames[-_MAX_FRAMES:])
+    return ("\n" + "".join(lines)).rstrip()
 
 
 def calling_line() -> str:
@@ -104,10 +115,13 @@ def calling_line() -> str:
 def defining_line(function: Any) -> str:
     """Format the first line of a student's function. The result starts with a newline, or is empty."""
     code = getattr(function, "__code__", None)
-    return "" if code is None or _is_lab(code.co_filename) else _format_line(code, code.co_firstlineno)
+    if code is None or _is_lab(code.co_filename):
+        return ""
+    return _format_line(code, code.co_firstlineno)
 
 
 def _format_line(code: Any, number: int) -> str:
+    """Format a line of a code object as a traceback does, after a newline."""
     source = linecache.getline(code.co_filename, number).strip()
     return f'\n  File "{code.co_filename}", line {number}, in {code.co_name}\n    {source}'
 
@@ -117,29 +131,52 @@ def _is_lab(filename: str) -> bool:
 
 
 def _student_classes(server_class: ServerClass) -> list[type]:
+    """Return the student's server class and those of its bases that the lab does not define."""
     return [kind for kind in server_class.__mro__ if kind not in Server.__mro__]
 
 
 def _student_namespaces(server_class: ServerClass) -> list[dict[str, Any]]:
-    """Return the globals of the modules that define the server, and of their imports from the same
-    directories.
+    """Return the globals of the student's modules.
+
+    These are the modules that define the server's methods, and their imports from the same directories.
     """
-    methods = [value for kind in _student_classes(server_class) for value in vars(kind).values()]
-    found = {id(each.__globals__): each.__globals__ for each in methods if inspect.isfunction(each)}
-    directories = {Path(each["__file__"]).parent for each in found.values() if "__file__" in each}
-    for value in [value for namespace in found.values() for value in namespace.values()]:
-        namespace = vars(value) if inspect.ismodule(value) else getattr(value, "__globals__", {})
-        if namespace.get("__file__") and Path(namespace["__file__"]).parent in directories:
-            found[id(namespace)] = namespace
-    return list(found.values())
+    namespaces: dict[int, dict[str, Any]] = {}  # by ``id``, because a dict is not hashable
+    for student_class in _student_classes(server_class):
+        for method in vars(student_class).values():
+            if inspect.isfunction(method):
+                namespaces[id(method.__globals__)] = method.__globals__
+    defining = list(namespaces.values())
+    directories = {Path(namespace["__file__"]).parent for namespace in defining if "__file__" in namespace}
+    for namespace in defining:
+        for value in namespace.values():
+            imported = _globals_of(value)
+            file = imported.get("__file__")
+            if file and Path(file).parent in directories:
+                namespaces[id(imported)] = imported
+    return list(namespaces.values())
+
+
+def _globals_of(value: object) -> dict[str, Any]:
+    """Return the globals of a module or a function, or an empty dict for any other value."""
+    if inspect.ismodule(value):
+        return vars(value)
+    return getattr(value, "__globals__", {})
 
 
 def copy_class_attributes(server: Server) -> None:
     """Copy mutable class attributes to the instance, because real servers share no memory."""
     for kind in _student_classes(type(server)):
         for name, value in vars(kind).items():
-            if isinstance(value, _CONTAINERS) and not name.startswith("_abc") and not name.startswith("__"):
+            if isinstance(value, _CONTAINERS) and not name.startswith(("_abc", "__")):
                 vars(server).setdefault(name, deepcopy(value))
+
+
+class _Variable(NamedTuple):
+    """Identifies a variable that the servers share."""
+
+    owner_id: int  # the ``id`` of its module's globals, of its class, or of the function with this default
+    name: str  # as a report shows it
+    position: int = 0  # among the default arguments of a function
 
 
 class SharedState:
@@ -149,73 +186,112 @@ class SharedState:
     """
 
     def __init__(self, server_class: ServerClass) -> None:
-        self._namespaces = _student_namespaces(server_class)
-        self._modules = {each.get("__name__") for each in self._namespaces}
-        own = [each for space in self._namespaces for each in space.values() if self._is_own_class(each)]
-        self._classes = list(dict.fromkeys(_student_classes(server_class) + own))
-        self._bound = dict(self._variables())
-        self._contents = {key: self._copy(value) for key, value in self._bound.items()}
-        self._texts = self._current()
+        self._namespaces = _student_namespaces(server_class)  # the globals of the student's modules
+        self._modules = {namespace.get("__name__") for namespace in self._namespaces}  # their names
+        classes = _student_classes(server_class)
+        for namespace in self._namespaces:
+            classes += [value for value in namespace.values() if self._is_own_class(value)]
+        self._classes = list(dict.fromkeys(classes))  # the student's classes, without duplicates
+        self._original_values = dict(self._variables())  # the object that each variable was bound to
+        # A deep copy of what each of those objects contained; None if it is immutable or cannot be copied.
+        self._original_contents = {
+            variable: self._copy_contents(value) for variable, value in self._original_values.items()
+        }
+        self._fingerprints = self._current_fingerprints()  # of the unchanged variables
 
     def changed(self) -> str:
         """Return the name of a variable that has changed, or "" if there is none."""
-        now = self._current()
-        return next((key[1] for key, text in now.items() if self._texts.get(key) != text), "")
+        variables = self._changed_variables()
+        return variables[0].name if variables else ""
 
     def restore(self) -> None:
         """Undo all changes, so that the next run does not depend on this one."""
-        owners = {id(each): each for each in (*self._namespaces, *self._classes)}
-        for key, text in self._current().items():
-            if self._texts.get(key) == text:
-                continue
-            owner, name = owners.get(key[0]), key[1]
-            if isinstance(owner, dict):
-                owner.update({name: self._bound[key]}) if key in self._bound else owner.pop(name)
-            elif owner is not None:
-                setattr(owner, name, self._bound[key]) if key in self._bound else delattr(owner, name)
-            if (contents := self._contents.get(key)) is not None:
-                target = self._mutable_part(self._bound[key])
-                target.clear()
-                (target.update if isinstance(target, dict | set) else target.extend)(deepcopy(contents))
-        self._texts = self._current()
+        owners = {id(owner): owner for owner in (*self._namespaces, *self._classes)}
+        for variable in self._changed_variables():
+            if variable.owner_id in owners:  # not for a default argument, which changes only in place
+                self._restore_binding(owners[variable.owner_id], variable)
+            self._restore_contents(variable)
+        self._fingerprints = self._current_fingerprints()
 
-    def _current(self) -> dict[tuple[int, str], str]:
-        return {key: self._text(value) for key, value in self._variables()}
+    def _restore_binding(self, owner: object, variable: _Variable) -> None:
+        """Bind a global or a class attribute to its original object, or delete it if it is new."""
+        is_new = variable not in self._original_values
+        if isinstance(owner, dict):
+            if is_new:
+                del owner[variable.name]
+            else:
+                owner[variable.name] = self._original_values[variable]
+        elif is_new:
+            delattr(owner, variable.name)
+        else:
+            setattr(owner, variable.name, self._original_values[variable])
 
-    def _variables(self) -> Iterator[tuple[tuple[int, str], Any]]:
-        owners = [(id(each), each) for each in self._namespaces]
-        for owner, namespace in owners + [(id(kind), dict(vars(kind))) for kind in self._classes]:
-            for name, value in list(namespace.items()):
-                if name.startswith("__") and not inspect.isfunction(value):
-                    continue
-                if inspect.isfunction(value):
-                    for position, default in enumerate(value.__defaults__ or ()):
-                        yield (id(value) + position, f"a default argument of {name}"), default
-                elif not callable(value) and not inspect.ismodule(value):
-                    yield (owner, name), value
+    def _restore_contents(self, variable: _Variable) -> None:
+        """Refill a variable's original object in place, because other names may refer to it too."""
+        contents = self._original_contents.get(variable)
+        if contents is None:
+            return
+        container = self._mutable_part(self._original_values[variable])
+        container.clear()
+        if isinstance(container, dict | set):
+            container.update(deepcopy(contents))
+        else:
+            container.extend(deepcopy(contents))
+
+    def _changed_variables(self) -> list[_Variable]:
+        current = self._current_fingerprints()
+        return [variable for variable in current if current[variable] != self._fingerprints.get(variable)]
+
+    def _current_fingerprints(self) -> dict[_Variable, str]:
+        return {variable: self._fingerprint(value) for variable, value in self._variables()}
+
+    def _variables(self) -> Iterator[tuple[_Variable, Any]]:
+        """Yield every shared variable with its current value."""
+        for namespace in self._namespaces:
+            yield from _variables_in(id(namespace), dict(namespace))
+        for student_class in self._classes:
+            yield from _variables_in(id(student_class), dict(vars(student_class)))
 
     def _is_own_class(self, value: object) -> bool:
+        """Return whether a value is a class that the student has defined, other than an enum."""
         return isinstance(value, type) and value.__module__ in self._modules and not issubclass(value, Enum)
 
     def _mutable_part(self, value: Any) -> Any:
+        """Return a container itself, the attributes of an instance of a student's class, or else None."""
         if isinstance(value, _CONTAINERS):
             return value
-        return getattr(value, "__dict__", None) if self._is_own_class(type(value)) else None
+        if self._is_own_class(type(value)):
+            return getattr(value, "__dict__", None)
+        return None
 
-    def _copy(self, value: Any) -> Any:
+    def _copy_contents(self, value: Any) -> Any:
+        """Return a deep copy of a value's mutable part, or None if it has none or cannot be copied."""
         try:
             return deepcopy(self._mutable_part(value))
         except Exception:  # it holds a file or a lock, for example
             return None
 
-    def _text(self, value: Any) -> str:
-        part = self._mutable_part(value)
-        if part is None and not isinstance(value, int | float | str | bytes | tuple | frozenset | None):
-            return str(id(value))  # a logger or an open file may change
+    def _fingerprint(self, value: Any) -> str:
+        """Return a text that changes when a server changes the value or replaces it."""
+        mutable_part = self._mutable_part(value)
+        if mutable_part is not None:
+            value = mutable_part
+        elif not isinstance(value, int | float | str | bytes | tuple | frozenset | None):
+            return str(id(value))  # a logger or an open file may change internally
         try:
-            return repr(value if part is None else part)
-        except Exception:
+            return repr(value)
+        except Exception:  # from the student's ``__repr__``
             return ""
+
+
+def _variables_in(owner_id: int, attributes: dict[str, Any]) -> Iterator[tuple[_Variable, Any]]:
+    """Yield the data among the attributes of a module or class, and the defaults of its functions."""
+    for name, value in attributes.items():
+        if inspect.isfunction(value):
+            for position, default in enumerate(value.__defaults__ or ()):
+                yield _Variable(id(value), f"a default argument of {name}", position), default
+        elif not name.startswith("__") and not callable(value) and not inspect.ismodule(value):
+            yield _Variable(owner_id, name), value
 
 
 class LineFinder:
@@ -227,10 +303,12 @@ class LineFinder:
 
     def __init__(self, server_class: ServerClass, is_broken: Callable[[], object], *, first: bool) -> None:
         self.line = ""  # formatted, with a leading newline; "" if none was found
-        self._namespaces = {id(each) for each in _student_namespaces(server_class)}
-        self._is_broken, self._first = is_broken, first
-        self._broken = False
-        self._latest: tuple[Any, int] | None = None
+        # The ``id`` of the globals of each of the student's modules.
+        self._namespaces = {id(namespace) for namespace in _student_namespaces(server_class)}
+        self._is_broken = is_broken
+        self._stops_at_first = first
+        self._was_broken = False  # at the previous trace event
+        self._previous_line: tuple[CodeType, int] | None = None  # the student's line that has run since then
 
     @contextmanager
     def tracing(self) -> Iterator[None]:
@@ -243,12 +321,16 @@ class LineFinder:
             sys.settrace(previous)
 
     def _trace(self, frame: FrameType, event: str, _: object) -> Any:
-        if id(frame.f_globals) not in self._namespaces or (self._first and self.line):
+        """The trace function for ``sys.settrace``: blame the previous line if it has broken the condition."""
+        if id(frame.f_globals) not in self._namespaces:
             return None
-        was, self._broken = self._broken, bool(self._is_broken())
-        if self._broken and not was and self._latest is not None:
-            self.line = _format_line(*self._latest)
+        if self._stops_at_first and self.line:
+            return None
+        is_broken = bool(self._is_broken())
+        if is_broken and not self._was_broken and self._previous_line is not None:
+            self.line = _format_line(*self._previous_line)
+        self._was_broken = is_broken
         running = frame.f_back if event == "return" else frame  # the caller's line continues after a return
         if running is not None and id(running.f_globals) in self._namespaces:
-            self._latest = running.f_code, running.f_lineno
+            self._previous_line = (running.f_code, running.f_lineno)
         return self._trace

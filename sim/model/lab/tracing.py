@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from typing import Any, cast
 
+from msgspec.structs import replace
+
 from tercet.core import raft
 from tercet.core.raft import Effects, Event, RaftState
 
 from ..random.schedule import Action, ActionKind, Settings
 from ..random.tracing import ScheduleRecorder
 from . import LAB_WORLD, OWN_MESSAGE
-from .actions import LabAction, unpack_groups
+from .actions import Probe, Replay, Split
 from .adapter import Envelope, Incarnation, Persistent, members_in, to_entries
 from .clients import describe_request
 from .server import AppendEntries, AppendReply, InstallSnapshot, Request, RequestVote, Snapshot, VoteReply
@@ -30,48 +32,82 @@ class LabRecorder(ScheduleRecorder):
 
     def __init__(self, settings: Settings, *, program: str, comment: str, applies: bool) -> None:
         super().__init__(settings, program=program, world=LAB_WORLD, comment=comment)
-        self.output = Output()
-        self._applies = applies
-        self._ids = range(1, settings.nodes + 1)
-        self._responses: list[str] = []  # of the current step
+        self.output = Output()  # what the current step has printed
+        self._applies = applies  # the servers have a state machine
+        self._ids = range(1, settings.nodes + 1)  # of all servers
+        self._responses: list[str] = []  # descriptions of the current step's responses to clients
 
     def handled(
-        self, now_us: int, event: Event | None, server: Incarnation, before: RaftState, was: Persistent,
+        self,
+        now_us: int,
+        event: Event | None,
+        server: Incarnation,
+        before: RaftState,
+        persistent_before: Persistent,
         entries: tuple[raft.Entry, ...],
-    ) -> None:  # fmt: skip
-        """Record a step of a server whose state was ``before`` and ``was``. ``event`` is None for a start."""
-        after, snapshot = server.state, server.seen.snapshot
-        is_new = snapshot.last_index > was.snapshot.last_index
-        installs = is_new and snapshot.last_index > server.applied
-        log = after.log
-        if installs:
-            entries = log.entries(log.base_index + 1, log.last_index)
-        soft = _soft_state(after)
-        hard = _hard_state(after)
-        applied = before.log.entries(event.index, event.index) if isinstance(event, raft.Applied) else ()
-        members = raft.SnapshotMeta(log.last_index, log.last_term, tuple(sorted(server.members)))
-        effects = Effects(
-            hard_state=None if hard == _hard_state(before) else hard,
-            entries=entries,
-            send=tuple(map(self._message, server.outbox)),
-            committed=applied if self._applies else (),
-            soft_state=None if soft == _soft_state(before) else soft,
-            install=_meta(snapshot) if installs else None,
-            configuration=None if set(server.members) == set(members_in(was.log, was.snapshot)) else members,
-        )
+    ) -> None:
+        """Record a step of a server, followed by what it has printed and by its responses to clients.
+
+        Args:
+            event: The cause of the step. None for a start.
+            before: The server's ``state`` before the step.
+            persistent_before: Its ``seen`` before the step.
+            entries: The entries that the step has appended or replaced.
+        """
+        after = server.state
+        snapshot = server.seen.snapshot
+        has_new_snapshot = snapshot.last_index > persistent_before.snapshot.last_index
+        # A server's own snapshot covers only applied entries, so any other one comes from the leader.
+        has_installed = has_new_snapshot and snapshot.last_index > server.applied
+
+        effects = self._effects(event, server, before, persistent_before, entries)
+        if has_installed:
+            whole_log = after.log.entries(after.log.base_index + 1, after.log.last_index)
+            effects = replace(effects, install=_meta(snapshot), entries=whole_log)
         if isinstance(event, raft.Receive):
             event = raft.Receive(self._message(cast(Envelope, event.message)))
-        if event is not None or effects != raft.NO_EFFECTS:
-            self.step(now_us, event or raft.Tick(), effects, after)
-        if is_new and not installs:
-            self.step(
-                now_us, raft.SnapshotReady(_meta(snapshot), snapshot.last_index), raft.NO_EFFECTS, after
-            )
-        if printed := self.output.take().rstrip():
+        if event is not None:
+            self.step(now_us, event, effects, after)
+        elif effects != raft.NO_EFFECTS:  # the core has no event for ``on_start``
+            self.step(now_us, raft.Tick(), effects, after)
+        if has_new_snapshot and not has_installed:
+            compaction = raft.SnapshotReady(_meta(snapshot), snapshot.last_index)
+            self.step(now_us, compaction, raft.NO_EFFECTS, after)
+
+        printed = self.output.take().rstrip()
+        if printed:
             self.annotate(now_us, f"prints: {_printable(printed)}", server.me)
         for text in self._responses:
             self.client(now_us, text, server.me)
         self._responses.clear()
+
+    def _effects(
+        self,
+        event: Event | None,
+        server: Incarnation,
+        before: RaftState,
+        persistent_before: Persistent,
+        entries: tuple[raft.Entry, ...],
+    ) -> Effects:
+        """Express a step as the core's ``Effects``, without a snapshot. The arguments are ``handled``'s."""
+        after = server.state
+        applied: tuple[raft.Entry, ...] = ()
+        if self._applies and isinstance(event, raft.Applied):
+            applied = before.log.entries(event.index, event.index)
+        configuration = None
+        if set(server.members) != set(members_in(persistent_before.log, persistent_before.snapshot)):
+            members = tuple(sorted(server.members))
+            configuration = raft.SnapshotMeta(after.log.last_index, after.log.last_term, members)
+        hard_state = _hard_state(after)
+        soft_state = _soft_state(after)
+        return Effects(
+            hard_state=hard_state if hard_state != _hard_state(before) else None,
+            entries=entries,
+            send=tuple([self._message(envelope) for envelope in server.outbox]),
+            committed=applied,
+            soft_state=soft_state if soft_state != _soft_state(before) else None,
+            configuration=configuration,
+        )
 
     def client(self, now_us: int, text: str, server: int) -> None:
         """Record a client's call or result."""
@@ -86,36 +122,45 @@ class LabRecorder(ScheduleRecorder):
             self._responses.append(f'client {request.client} gets "{result[:_MAX_TEXT]}" from {call}')
 
     def note(self, now_us: int, action: Action) -> None:
-        act, node = action.act, action.node
-        if act == LabAction.SPLIT:
-            groups = unpack_groups(action.amount, self._ids)
-            sides = " | ".join(" ".join(f"n{each}" for each in group) for group in groups)
-            if groups[1:]:
-                self._note(now_us, "fault", "partition: {0}", arguments=(sides,))
-            else:
-                self._note(now_us, "heal", "all links work")
-        elif act == LabAction.REPLAY:
-            text = f"the network delivers an old message from n{node // 16} to n{node % 16}"
+        """Record that an action takes effect, in the lab's terms."""
+        node = action.node
+        if isinstance(action, Split):
+            self._note_split(now_us, action.sides(self._ids))
+        elif isinstance(action, Replay):
+            text = f"the network delivers an old message from n{action.sender} to n{action.receiver}"
             self._note(now_us, "fault", text)
-        elif act == LabAction.PROBE:
-            text = f"the lab sends n{node % 16} a valid request on behalf of leader n{node // 16}"
+        elif isinstance(action, Probe):
+            text = f"the lab sends n{action.follower} a valid request on behalf of leader n{action.leader}"
             self._note(now_us, "fault", text)
-        elif act == ActionKind.HURRY:
-            both = f" and n{action.extra}" if action.extra not in (0, node) else ""
-            self._note(now_us, "fault", f"the timer of n{node}{both} expires early")
-        elif act in (ActionKind.CRASH, ActionKind.CRASH_WRITE):
-            when = " after save(), before its messages leave" if act == ActionKind.CRASH_WRITE else ""
-            self._note(now_us, "crash", f"n{node} crashes for {action.amount / 1000:g} ms{when}", node)
+        elif action.act == ActionKind.HURRY:
+            second_node = f" and n{action.extra}" if action.extra not in (0, node) else ""
+            self._note(now_us, "fault", f"the timer of n{node}{second_node} expires early")
+        elif action.act in (ActionKind.CRASH, ActionKind.CRASH_WRITE):
+            text = f"n{node} crashes for {action.amount / 1000:g} ms"
+            if action.act == ActionKind.CRASH_WRITE:
+                text += " after save(), before its messages leave"
+            self._note(now_us, "crash", text, node)
         else:
             super().note(now_us, action)
-            if act == ActionKind.FINALE:
+            if action.act == ActionKind.FINALE:
                 self._note(now_us, "heal", "all links work")
+
+    def _note_split(self, now_us: int, sides: list[list[int]]) -> None:
+        """Record a partition such as ``n1 n2 | n3``, or the end of all partitions if there is one side."""
+        if len(sides) == 1:
+            self._note(now_us, "heal", "all links work")
+            return
+        side_texts = []
+        for side in sides:
+            side_texts.append(" ".join(f"n{server}" for server in side))
+        self._note(now_us, "fault", "partition: {0}", arguments=(" | ".join(side_texts),))
 
     def stopped(self, now_us: int, node: int, reason: str) -> None:
         """Record that the liveness phase stops a server."""
         self._note(now_us, "crash", "{0} stops: {1}", node, (f"n{node}", reason))
 
     def _message(self, envelope: Envelope) -> raft.Message:
+        """Translate a message to the core's equivalent. A student's own message becomes its ``repr``."""
         message = envelope.message
         link: dict[str, Any] = {"sender": envelope.sender, "to": envelope.to}
         match message:
@@ -123,18 +168,25 @@ class LabRecorder(ScheduleRecorder):
                 return raft.VoteRequest(**link, term=term, last_log_index=index, last_log_term=last_term)
             case VoteReply(term, granted):
                 return raft.VoteReply(**link, term=term, vote_granted=granted)
-            case AppendEntries(term, index, previous, entries, commit, number):
+            case AppendEntries(term, prev_log_index, prev_log_term, entries, leader_commit, read_round):
                 return raft.AppendRequest(
-                    **link, term=term, prev_log_index=index, prev_log_term=previous, leader_commit=commit,
-                    entries=to_entries(entries, index + 1), session=number,
-                )  # fmt: skip
-            case AppendReply(term, success, index, number):
-                return raft.AppendReply(**link, term=term, success=success, match_index=index, session=number)
+                    **link,
+                    term=term,
+                    prev_log_index=prev_log_index,
+                    prev_log_term=prev_log_term,
+                    leader_commit=leader_commit,
+                    entries=to_entries(entries, prev_log_index + 1),
+                    session=read_round,
+                )
+            case AppendReply(term, success, match_index, read_round):
+                return raft.AppendReply(
+                    **link, term=term, success=success, match_index=match_index, session=read_round
+                )
             case InstallSnapshot(term, snapshot):
                 return raft.SnapshotRequest(**link, term=term, meta=_meta(snapshot))
         try:
             text = repr(message)[:_MAX_TEXT]
-        except Exception:
+        except Exception:  # from the student's ``__repr__``
             text = type(message).__name__
         data = OWN_MESSAGE + text.encode(errors="replace")
         return raft.ProposeRequest(**link, term=0, entries=(data,))

@@ -37,27 +37,45 @@ _REQUEST_TYPES = (int, int, str, str, str)
 def checked_message(message: Any, servers: tuple[int, ...]) -> Any:
     """Return a valid message that shares no mutable object with the sender."""
     kind = type(message)
-    if kind is AppendEntries:  # fast paths for nearly all messages
-        term, index, previous, entries, commit, number = message
-        if type(term) is type(index) is type(previous) is type(commit) is type(number) is int:
-            if 0 <= term | index | previous | commit | number < _LIMIT and type(entries) is tuple:
-                for entry in entries:
-                    if type(entry) is not Entry or type(entry[0]) is not int or type(entry[1]) is not str:
-                        check_entry(entry, servers)
-                return message
-    elif kind is AppendReply:
-        term, success, index, number, conflict, conflict_term = message
-        if type(term) is type(index) is type(number) is type(conflict) is type(conflict_term) is int:
-            if 0 <= term | index | number < _LIMIT and type(success) is bool:
-                return message
-    elif kind not in MESSAGES:
+    # Nearly all messages take one of these two fast paths, which cannot say what is wrong with a message.
+    if kind is AppendEntries and _has_valid_header(message):
+        for entry in message.entries:
+            is_plain = type(entry) is Entry and type(entry.term) is int and type(entry.command) is str
+            if not is_plain:
+                check_entry(entry, servers)
+        return message
+    if kind is AppendReply and _is_valid_reply(message):
+        return message
+
+    if kind not in MESSAGES:
         return _own_message(message)
     for name, value in zip(message._fields, message, strict=True):
         _check_field(f"{kind.__name__}.{name}", value, servers)
-    return message._replace(entries=tuple(message.entries)) if kind is AppendEntries else message
+    if kind is AppendEntries:  # its entries may be in a list
+        return message._replace(entries=tuple(message.entries))
+    return message
+
+
+def _has_valid_header(request: AppendEntries) -> bool:
+    """Return whether all numbers in AppendEntries are valid, and its entries are in a tuple."""
+    term, prev_log_index, prev_log_term, entries, leader_commit, read_round = request
+    for number in (term, prev_log_index, prev_log_term, leader_commit, read_round):
+        if type(number) is not int or not 0 <= number < _LIMIT:
+            return False
+    return type(entries) is tuple
+
+
+def _is_valid_reply(reply: AppendReply) -> bool:
+    """Return whether all fields of an AppendReply are valid. Its conflict hints may be negative."""
+    term, success, match_index, read_round, conflict_index, conflict_term = reply
+    for number in (term, match_index, read_round):
+        if type(number) is not int or not 0 <= number < _LIMIT:
+            return False
+    return type(success) is bool and type(conflict_index) is int and type(conflict_term) is int
 
 
 def _own_message(message: Any) -> Any:
+    """Check a message of a class that the student has defined, and return a deep copy."""
     if isinstance(message, MESSAGES):
         raise TypeError(f"{type(message).__name__} must not be a subclass of one of the lab's messages")
     is_record = hasattr(message, "_fields") or dataclasses.is_dataclass(message)
@@ -70,6 +88,7 @@ def _own_message(message: Any) -> Any:
 
 
 def _check_field(name: str, value: Any, servers: tuple[int, ...]) -> None:
+    """Check a field of one of the lab's messages. ``name`` includes the class, as in "VoteReply.term"."""
     field = name.partition(".")[2]
     if field in ("vote_granted", "success"):
         _require(type(value) is bool, name, "True or False", value)
@@ -94,7 +113,8 @@ def check_entry(entry: Any, servers: tuple[int, ...]) -> None:
     if type(command) is Configuration:
         _check_members("Configuration.members", command.members, servers)
     elif type(command) is Request:
-        _require(tuple(map(type, command)) == _REQUEST_TYPES, "a Request", "as the client sent it", command)
+        field_types = tuple(map(type, command))
+        _require(field_types == _REQUEST_TYPES, "a Request", "as the client sent it", command)
     else:
         expected = 'a str ("" for a no-op), a Request or a Configuration'
         _require(type(command) is str, "Entry.command", expected, command)
@@ -110,8 +130,9 @@ def _check_snapshot(name: str, snapshot: Any, servers: tuple[int, ...]) -> None:
 
 
 def _check_members(name: str, members: Any, servers: tuple[int, ...]) -> None:
-    known = type(members) is tuple and all(type(each) is int and each in servers for each in members)
-    _require(known and len(members) > 0, name, "a tuple of distinct server IDs", members)
+    """Check that a configuration is a tuple of one or more distinct IDs from ``servers``."""
+    are_ids = type(members) is tuple and all(type(member) is int and member in servers for member in members)
+    _require(are_ids and len(members) > 0, name, "a tuple of distinct server IDs", members)
     if len(set(members)) < len(members):
         raise TypeError(
             f"{name} must be a tuple of distinct server IDs, got {short_repr(members)}. The lab adds only a "
@@ -155,5 +176,6 @@ def _is_natural(value: object) -> bool:
 
 
 def _require(holds: bool, name: str, expected: str, value: object) -> None:
+    """Raise ``TypeError`` unless the condition holds. The message says what ``name`` must be, and is."""
     if not holds:
         raise TypeError(f"{name} must be {expected}, got {short_repr(value)}")

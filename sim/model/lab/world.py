@@ -7,31 +7,46 @@ clients, the lab's actions and the lab's rules.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Any, cast
 
+import msgspec
+
 from tercet.core import raft
-from tercet.core.raft import Applied, Config, Event, Receive, Tick
+from tercet.core.raft import Applied, Config, Event, RaftState, Receive, Tick
 from tercet.sim.checkers.invariants import RuleViolation
 
 from ..random.choices import Choices
 from ..random.schedule import Action, ActionKind, Settings
 from ..random.world import Node, World
-from .actions import LabAction, unpack_call, unpack_groups
+from .actions import ClientCall, LabAction, Probe, Reconfigure, Repeat, Replay, Split
 from .adapter import Envelope, Incarnation, Persistent, label
 from .clients import Clients, HistoryCheck, describe_request
 from .rules import Rules
 from .server import AppendEntries, InstallSnapshot, Request, Role, ServerClass, Snapshot
 from .tracing import LabRecorder
 
-__all__ = ["MIN_MEMBERS", "LabWorld"]
+__all__ = ["MIN_MEMBERS", "LabWorld", "SentMessage"]
 
 MIN_MEMBERS = 3
 # Limits on the messages of a run, and on those in a row that change nothing. Only a storm reaches them.
-_MAX_MESSAGES, _MAX_IDLE_MESSAGES = 150_000, 15_000
+_MAX_MESSAGES = 150_000
+_MAX_IDLE_MESSAGES = 15_000
 _FOREVER = 1 << 60
 _LEADER = Role.LEADER
 _TICK = Tick()
+
+
+class SentMessage(msgspec.Struct, gc=False):
+    """A message that a server has sent, and the time in microseconds at which it did."""
+
+    sent_at: int
+    envelope: Envelope
+
+
+def _link_number(sender: int, receiver: int) -> int:
+    """Return the position of a link in the tables of ``random.world.Links``."""
+    return sender * 16 + receiver
 
 
 class LabWorld(World):
@@ -44,14 +59,23 @@ class LabWorld(World):
         acts: The kinds of action of the part. They determine what the servers must implement.
 
     Attributes:
+        ids: The IDs of all servers, whether or not they are members.
+        clients: The clients of the key-value store.
+        rules: The lab's checks.
+        history: By sender and receiver, the messages of the fault phase, if the part replays messages.
         servers: By ID, the latest incarnation of each server.
         current: The server of the latest step.
     """
 
     def __init__(
-        self, settings: Settings, choices: Choices, server_class: ServerClass, acts: Collection[int],
-        check_history: HistoryCheck, recorder: LabRecorder | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        settings: Settings,
+        choices: Choices,
+        server_class: ServerClass,
+        acts: Collection[int],
+        check_history: HistoryCheck,
+        recorder: LabRecorder | None = None,
+    ) -> None:
         super().__init__(settings, choices, recorder)
         self.invariants.name = "n{}".format
         self.acts = acts
@@ -59,42 +83,61 @@ class LabWorld(World):
         self.servers: dict[int, Incarnation] = {}
         self.current: Incarnation | None = None
         self.clients = Clients(check_history)
-        self._server_class, self._trace = server_class, recorder
-        self._crashes = ActionKind.CRASH in acts
-        self._first_snapshot = Snapshot(0, 0, self.ids[: settings.voters or None], "")
-        self.rules = Rules(
-            self.invariants, self._first_snapshot.members, self._disk,
-            strict=settings.strict, replicates=ActionKind.PROPOSE in acts, crashes=self._crashes,
-            read_index=LabAction.READ in acts,
-        )  # fmt: skip
-        self.history: dict[int, list[tuple[int, Envelope]]] = {}  # by link, every message and its send time
-        self._delivered = self._last_change = 0  # in messages
+        self.history: dict[tuple[int, int], list[SentMessage]] = {}
+        first_members = self.ids[: settings.voters] if settings.voters else self.ids
+        self._first_snapshot = Snapshot(0, 0, first_members, "")  # on the disk of a new server
+        self._server_class = server_class  # the student's solution
+        self._trace = recorder  # None unless the run is recorded
+        self._crashes = ActionKind.CRASH in acts  # servers must save their state
+        self._delivered = 0  # the number of messages delivered so far
+        self._delivered_at_change = 0  # ``_delivered`` when a server's state last changed
         self._responses: list[tuple[Request, str]] = []  # of the current step, in a strict run
+        self.rules = Rules(
+            self.invariants,
+            first_members,
+            self._disk,
+            strict=settings.strict,
+            replicates=ActionKind.PROPOSE in acts,
+            crashes=self._crashes,
+            read_index=LabAction.READ in acts,
+        )
 
     def leaders(self) -> list[int]:
         """Return the running servers whose role is LEADER, the one with the highest term first."""
         states = [node.state for node in self.nodes if node.state is not None and node.state.role == _LEADER]
-        return [state.config.node_id for state in sorted(states, key=lambda state: -state.current_term)]
+        states.sort(key=lambda state: state.current_term, reverse=True)
+        return [state.config.node_id for state in states]
 
     def _log_limit(self, server: int) -> int:
-        """Return a server's ``max_log_entries``. The limits differ, so that the snapshots do too."""
+        """Return a server's ``max_log_entries``, or 0 if there is no limit.
+
+        Servers with even IDs get about half of the run's limit, so that snapshots are at different indexes.
+        """
         limit = self.settings.snapshot_every
-        return limit if server % 2 else min(limit, max(2, limit // 2 - 1))
+        if server % 2 == 1:
+            return limit
+        about_half = max(2, limit // 2 - 1)
+        return min(limit, about_half)
 
     def _disk(self, server: int) -> Persistent:
         """Return what a server would restart with. In a part without crashes, nothing needs saving."""
-        known = self.servers.get(server)
-        if known is None:
+        incarnation = self.servers.get(server)
+        if incarnation is None:
             return Persistent(0, None, self._first_snapshot, [])
-        return known.saved if self._crashes else known.seen
+        return incarnation.saved if self._crashes else incarnation.seen
 
     # --- steps ----------------------------------------------------------------------------------------------
 
     def start(self, node: Node) -> None:
-        settings, me = self.settings, node.node_id
+        """Start or restart a server from its disk."""
+        settings = self.settings
+        me = node.node_id
         config = Config(node_id=me, voters=(), seed=settings.seed, election_ticks=settings.election_ticks)
-        self.current = self.servers[me] = server = Incarnation(self, config, self.ids, self._disk(me))
-        node.state, node.apply_end = server.state, self.now
+        server = Incarnation(self, config, self.ids, self._disk(me))
+        self.servers[me] = server
+        self.current = server
+        node.state = server.state
+        node.apply_end = self.now
         self.invariants.restarted(me, server.state)
         if self._trace is not None:
             self._trace.step(self.now, None, raft.NO_EFFECTS, server.state)
@@ -107,69 +150,92 @@ class LabWorld(World):
         self.stop(node, 0)
 
     def step(self, node: Node, event: Event) -> None:
+        """Deliver a message or a clock tick to a server. Other events do not concern lab servers."""
         if type(event) is Receive:
             self._delivered += 1
-            if self._delivered > min(_MAX_MESSAGES, self._last_change + _MAX_IDLE_MESSAGES):
+            idle_messages = self._delivered - self._delivered_at_change
+            if self._delivered > _MAX_MESSAGES or idle_messages > _MAX_IDLE_MESSAGES:
                 text = f"{self._delivered} messages so far, the last one to n{node.node_id}"
                 raise RuleViolation("storm", text)
             self._run(node, event, Incarnation.receive, event.message)
-        elif type(event) is Tick and self.servers[node.node_id].tick():
-            self._run(node, event, Incarnation.expire_timer)
+        elif type(event) is Tick:
+            is_timer_due = self.servers[node.node_id].tick()
+            if is_timer_due:
+                self._run(node, event, Incarnation.expire_timer)
 
-    def _run(self, node: Node, event: Event | None, method: Any, *arguments: object) -> None:
-        """Call a method of a running server, check the outcome and start the effects."""
-        self.current = server = self.servers[node.node_id]
+    def _run(self, node: Node, event: Event | None, method: Callable[..., None], *arguments: object) -> None:
+        """Take one step of a running server: call a method of its ``Incarnation``, check it, and do its I/O.
+
+        Args:
+            event: The equivalent event of the Raft core, for the trace. None for a start.
+        """
+        server = self.servers[node.node_id]
+        self.current = server
         self.steps += 1
-        before, was, resets, saves = server.state, server.seen, server.timer_resets, server.saves
-        entries = None
+        before = server.state
+        persistent_before = server.seen
+        resets_before = server.timer_resets
+        saves_before = server.saves
+
+        new_entries = None  # stays None if the server's state does not change
         try:
             method(server, *arguments)
-            entries = server.observe()
-        finally:
+            new_entries = server.observe()
+        finally:  # the trace also shows a step that fails
             if self._trace is not None:
-                self._trace.handled(self.now, event, server, before, was, entries or ())
-        node.state = after = server.state
-        if entries is not None:
-            self._last_change = self._delivered
-            self.rules.changed(server, before, was, entries)
+                self._trace.handled(self.now, event, server, before, persistent_before, new_entries or ())
+        after = server.state
+        node.state = after
+
+        if new_entries is not None:
+            self._delivered_at_change = self._delivered
+            self.rules.changed(server, before, persistent_before, new_entries)
         if server.received is not None:
-            self.rules.received(server, before, server.timer_resets != resets)
+            self.rules.received(server, before, timer_reset=server.timer_resets != resets_before)
             server.received = None
         elif type(event) is Tick:
             self.rules.timer_expired(server, before)
         while self._responses:
-            self.rules.clients.responded(server, *self._responses.pop(0))
-        if server.saves != saves and self.faults and self._crashes_after_save(node):
-            return
+            request, result = self._responses.pop(0)
+            self.rules.clients.responded(server, request, result)
+
+        if server.saves != saves_before and self.faults:
+            fault = self.choices.write(node.node_id, self.now)
+            if fault is not None and fault.act == ActionKind.CRASH_WRITE:
+                # The server crashes after it has saved, and before its messages leave.
+                self.note(fault)
+                self._crash(node, fault)
+                return
         if server.outbox:
             self._send_all(server)
-        if entries is None:
-            return
-        if server.seen.snapshot.last_index > server.applied:
-            self._run(node, raft.SnapshotInstalled(server.seen.snapshot.last_index), Incarnation.restore)
-        if after.commit_index > before.commit_index and node.state is not None:
+        if new_entries is not None:
+            self._react_to_change(node, server, before, after)
+
+    def _react_to_change(self, node: Node, server: Incarnation, before: RaftState, after: RaftState) -> None:
+        """Restore an installed snapshot, schedule committed entries for applying, and announce a leader."""
+        snapshot_index = server.seen.snapshot.last_index
+        if snapshot_index > server.applied:
+            self._run(node, raft.SnapshotInstalled(snapshot_index), Incarnation.restore)
+        is_running = node.state is not None  # it may have crashed in that step
+        if after.commit_index > before.commit_index and is_running:
             self._schedule_apply(node, after.commit_index)
-        if after.role == _LEADER != before.role:
+        if after.role == _LEADER and before.role != _LEADER:
             self._elected(node)
 
-    def _crashes_after_save(self, node: Node) -> bool:
-        """Possibly crash a server after it has saved, and before its messages leave."""
-        action = self.choices.write(node.node_id, self.now)
-        if action is None or action.act != ActionKind.CRASH_WRITE:
-            return False
-        self.note(action)
-        self._crash(node, action)
-        return True
-
     def _send_all(self, sender: Incarnation) -> None:
-        envelopes, sender.outbox = sender.outbox, []
+        """Hand a server's outbox to the network, and remember the messages for ``Replay``."""
+        envelopes = sender.outbox
+        sender.outbox = []
         if self.faults and LabAction.REPLAY in self.acts:
             for envelope in envelopes:
-                self.history.setdefault(sender.me * 16 + envelope.to, []).append((self.now, envelope))
+                link_history = self.history.setdefault((sender.me, envelope.to), [])
+                link_history.append(SentMessage(self.now, envelope))
         self._send(sender.me, cast(Any, envelopes))  # the network reads only ``to``
 
     def _applied(self, node: Node, index: int) -> None:
-        server, limit = self.servers[node.node_id], self._log_limit(node.node_id)
+        """Apply the entries up to ``index`` one by one, and check that the server compacts its log."""
+        server = self.servers[node.node_id]
+        limit = self._log_limit(node.node_id)
         while server.applied < index and node.state is not None:
             self._run(node, Applied(server.applied + 1), Incarnation.apply_next)
             kept = server.applied - server.seen.snapshot.last_index
@@ -178,6 +244,7 @@ class LabWorld(World):
                 raise RuleViolation("log size", text)
 
     def _jump_clock(self, node: Node, ticks: int) -> None:
+        """Let the server's timer expire now, however far its clock jumps."""
         self._run(node, _TICK, Incarnation.expire_timer)
 
     # --- requests -------------------------------------------------------------------------------------------
@@ -186,20 +253,27 @@ class LabWorld(World):
         """Give a leader a new command, and return it."""
         self._proposals += 1
         command = str(self._proposals)
-        self._run(
-            self.nodes[leader], raft.Propose((label(command),)), Incarnation.call, "on_command", command
-        )
+        event = raft.Propose((label(command),))
+        self._run(self.nodes[leader], event, Incarnation.call, "on_command", command)
         return command
 
     def call(self, leader: int, client: int, operation: str, key: str, lost: bool = False) -> None:
-        """Let a client retry its pending call at a leader, or start the given one if it has none."""
-        call = self.clients.pending.get(client)
-        verb = "calls" if call is None else "retries"
-        call = call or self.clients.begin(client, operation, key)
+        """Let a client retry its pending call at a leader, or start the given one if it has none.
+
+        Args:
+            lost: Drop the responses until the client's next attempt.
+        """
+        if client in self.clients.pending:
+            call = self.clients.pending[client]
+            verb = "retries"
+        else:
+            call = self.clients.begin(client, operation, key)
+            verb = "calls"
         call.loses_responses = lost
         self._request(leader, call.request, f"client {client} {verb} {describe_request(call.request)}")
 
     def _request(self, leader: int, request: Request, text: str) -> None:
+        """Deliver a client's request to a leader. ``text`` describes it in the trace."""
         if self._trace is not None:
             self._trace.client(self.now, text, leader)
         node = self.nodes[leader]
@@ -229,87 +303,124 @@ class LabWorld(World):
     def reconfigure(self, leader: int, server: int) -> None:
         """Ask a leader to add a server, or to remove it if it is in the leader's latest configuration."""
         members = self.servers[leader].members
-        if server in members and len(members) <= MIN_MEMBERS:
+        if server not in members:
+            kind = raft.ChangeKind.ADD_VOTER
+            handler = "on_add_server"
+        elif len(members) > MIN_MEMBERS:
+            kind = raft.ChangeKind.REMOVE
+            handler = "on_remove_server"
+        else:
             return
-        kind = raft.ChangeKind.REMOVE if server in members else raft.ChangeKind.ADD_VOTER
         event = raft.ProposeConfChange(raft.ConfChange((raft.Change(kind, server),)))
-        handler = "on_remove_server" if server in members else "on_add_server"
         self._run(self.nodes[leader], event, Incarnation.call, handler, server)
 
     # --- actions --------------------------------------------------------------------------------------------
 
     def perform(self, action: Action) -> None:
-        act = action.act
-        if act == LabAction.SPLIT:
-            self.note(action)
-            self._split(unpack_groups(action.amount, self.ids))
-        elif act == LabAction.REPLAY:
+        """Let an action take effect now."""
+        if isinstance(action, Split):
+            self._split(action)
+        elif isinstance(action, Replay):
             self._replay(action)
-        elif act == LabAction.PROBE:
+        elif isinstance(action, Probe):
             self._probe(action)
-        elif act != ActionKind.PROPOSE and act < LabAction.SPLIT:
-            super().perform(action)
+        elif isinstance(action, ClientCall | Reconfigure | Repeat):
+            self._send_to_leader(action)
+        elif action.act == ActionKind.PROPOSE:
+            for _ in range(max(1, action.amount)):
+                self._send_to_leader(action)
         else:
-            for _ in range(max(1, action.amount) if act == ActionKind.PROPOSE else 1):
-                ready = [each for each in self.leaders() if self.nodes[each].paused_until <= self.now]
-                if ready:
-                    self._ask(min(ready, key=lambda each: (each - action.node) % len(self.ids)), action)
+            super().perform(action)
 
-    def _ask(self, leader: int, action: Action) -> None:
-        if action.act == ActionKind.PROPOSE:
+    def _send_to_leader(self, action: Action) -> None:
+        """Deliver the request of an action to a leader, or drop it if no leader is available."""
+        leader = self._next_leader(action.node)
+        if leader is None:
+            return
+        if isinstance(action, ClientCall):
+            self.call(leader, action.client, action.operation, action.key, action.loses_responses)
+        elif isinstance(action, Reconfigure):
+            self.reconfigure(leader, action.server)
+        elif isinstance(action, Repeat):
+            self._repeat_write(leader, action.writes_ago)
+        else:
             self.propose(leader)
-        elif action.act == LabAction.CALL:
-            self.call(leader, action.extra, *unpack_call(action.amount))
-        elif action.act == LabAction.RECONFIGURE:
-            self.reconfigure(leader, action.amount)
-        elif writes := [call.request for call in self.clients.calls if call.request.value]:
-            request = writes[-1 - action.amount % len(writes)]
+
+    def _next_leader(self, first: int) -> int | None:
+        """Return the first leader that is not paused, searching the IDs cyclically from ``first``."""
+        available = [leader for leader in self.leaders() if self.nodes[leader].paused_until <= self.now]
+        return min(available, key=lambda leader: (leader - first) % len(self.ids), default=None)
+
+    def _repeat_write(self, leader: int, writes_ago: int) -> None:
+        """Deliver a copy of an earlier write to a leader, if there is any."""
+        writes = [call.request for call in reversed(self.clients.calls) if call.request.value]
+        if writes:
+            request = writes[writes_ago % len(writes)]
             text = f"a delayed copy of client {request.client}'s {describe_request(request)} arrives"
             self._request(leader, request, text)
 
-    def _split(self, groups: list[list[int]]) -> None:
-        for group in groups:
-            for sender in group:
-                for to in self.ids:
-                    self.links.cut_until[sender * 16 + to] = 0 if to in group else _FOREVER
+    def _split(self, action: Split) -> None:
+        """Cut all links between the sides of a partition, and heal all links within each side."""
+        self.note(action)
+        for side in action.sides(self.ids):
+            for sender in side:
+                for receiver in self.ids:
+                    self.links.cut_until[_link_number(sender, receiver)] = 0 if receiver in side else _FOREVER
 
-    def _replay(self, action: Action) -> None:
+    def _replay(self, action: Replay) -> None:
         """Deliver an old message. To its receiver, this is a message or a duplicate with a long delay."""
-        sent = self.history.get(action.node, [])
-        position = bisect_right(sent, action.amount, key=lambda each: each[0]) - 1 - action.extra
+        messages = self.history.get((action.sender, action.receiver), [])
+        sent_in_time = bisect_right(messages, action.sent_by, key=lambda message: message.sent_at)
+        position = sent_in_time - 1 - action.skip
         if position >= 0:
-            self._deliver(action, sent[position][1])
+            self._deliver(action, messages[position].envelope)
 
-    def _probe(self, action: Action) -> None:
+    def _probe(self, action: Probe) -> None:
         """Deliver a request that a leader could send now, whether or not this solution would.
 
         A leader that always sends the rest of its log hides mistakes of its followers, and its own in figure
-        8. The request is InstallSnapshot if the leader has discarded the entries.
+        8.
         """
-        (leader, to), previous = divmod(action.node, 16), action.amount
-        if leader not in self.leaders() or to not in self.ids:  # the shrinker has changed the run
-            return
-        state, (term, _, snapshot, log) = self.servers[leader].state, self.servers[leader].seen
+        if action.leader not in self.leaders() or action.follower not in self.ids:
+            return  # the shrinker has changed the run
+        request = self._leader_request(action.leader, action.prev_log_index, action.max_entries)
+        if request is not None:
+            self._deliver(action, Envelope(action.leader, action.follower, request, step=0, echo=0))
+
+    def _leader_request(
+        self, leader: int, prev_log_index: int, max_entries: int
+    ) -> AppendEntries | InstallSnapshot | None:
+        """Return the request with a leader's entries after ``prev_log_index``.
+
+        It is InstallSnapshot if the leader has discarded those entries, and None if its log ends earlier.
+        """
+        state = self.servers[leader].state
+        term, _, snapshot, log = self.servers[leader].seen
+        if prev_log_index < snapshot.last_index:
+            return InstallSnapshot(term, snapshot)
         # A leader may rely on saving its entries before it sends them.
         disk = self._disk(leader)
-        log = [entry for at, entry in enumerate(log, snapshot.last_index + 1) if disk.holds(at, entry.term)]
-        position = previous - snapshot.last_index
-        if position < 0:
-            self._deliver(action, Envelope(leader, to, InstallSnapshot(term, snapshot), 0, 0))
-        elif position <= len(log):
-            entries = tuple(log[position : position + action.extra])
-            request = AppendEntries(term, previous, state.log.term_at(previous), entries, state.commit_index)
-            self._deliver(action, Envelope(leader, to, request, 0, 0))
+        numbered = enumerate(log, snapshot.last_index + 1)
+        saved_log = [entry for index, entry in numbered if disk.holds(index, entry.term)]
+        start = prev_log_index - snapshot.last_index
+        if start > len(saved_log):
+            return None
+        entries = tuple(saved_log[start : start + max_entries])
+        prev_log_term = state.log.term_at(prev_log_index)
+        return AppendEntries(term, prev_log_index, prev_log_term, entries, state.commit_index)
 
     def _deliver(self, action: Action, envelope: Envelope) -> None:
         """Deliver a message now. A link that is cut works for this one message, and the trace shows that."""
-        node, link = self.nodes[envelope.to], envelope.sender * 16 + envelope.to
-        if node.state is not None and node.paused_until <= self.now:
-            if self._trace is not None:  # an earlier partition must be recorded with this link cut
-                self._trace.update(self.now)
-            cut_until, self.links.cut_until[link] = self.links.cut_until[link], 0
-            self.note(action)
-            self.step(node, Receive(cast(Any, envelope)))
-            self.links.cut_until[link] = cut_until
-            if self._trace is not None:
-                self._trace.update(self.now)
+        node = self.nodes[envelope.to]
+        if node.state is None or node.paused_until > self.now:
+            return
+        if self._trace is not None:  # an earlier partition must be recorded with this link cut
+            self._trace.update(self.now)
+        link = _link_number(envelope.sender, envelope.to)
+        cut_until = self.links.cut_until[link]
+        self.links.cut_until[link] = 0
+        self.note(action)
+        self.step(node, Receive(cast(Any, envelope)))
+        self.links.cut_until[link] = cut_until
+        if self._trace is not None:
+            self._trace.update(self.now)

@@ -12,104 +12,121 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from itertools import takewhile
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from ...random.schedule import Action, ActionKind
+from ..actions import node_mask
 from ..world import LabWorld
 from . import elections, membership, replication, snapshots, store
 from .script import Abandoned, Script, ScriptedChoices, random_script
 
-__all__ = ["Scenario", "ScriptedChoices", "fixed_scenario_for", "play", "scenario_for"]
+__all__ = ["FixedScenario", "Scenario", "ScriptedChoices", "fixed_scenario_for", "play", "scenario_for"]
 
-#: A script, and the number of servers that it needs (0: any).
-Scenario = tuple[Callable[[Script], None], int]
+
+class Scenario(NamedTuple):
+    """A script, and the number of servers that it needs (0: any)."""
+
+    script: Callable[[Script], None]
+    servers: int = 0
+
+
+class FixedScenario(NamedTuple):
+    """A script that reaches its state every time, and the ``snapshot_every`` that it needs."""
+
+    script: Callable[[Script], None]
+    snapshot_every: int
 
 
 #: The scenarios that each part of the lab introduces.
 _SCENARIOS: dict[str, list[Scenario]] = {
     "election": [
-        (elections.split_vote, 0),
-        (elections.returning_leader, 0),
-        (elections.rival_candidates, 0),
-        (elections.late_votes, 0),
-        (elections.late_vote_requests, 0),
+        Scenario(elections.split_vote),
+        Scenario(elections.returning_leader),
+        Scenario(elections.rival_candidates),
+        Scenario(elections.late_votes),
+        Scenario(elections.late_vote_requests),
     ],
     "log": [
-        (replication.figure_8, 5),
-        (replication.divergent_logs, 0),
-        (replication.stale_replies, 5),
-        (replication.lost_replies, 0),
-        (replication.partial_requests, 0),
-        (replication.earlier_term_on_majority, 0),
-        (elections.votes_between_logs, 5),
-        (replication.idle_leader, 0),
-        (replication.uneven_followers, 5),
+        Scenario(replication.figure_8, servers=5),
+        Scenario(replication.divergent_logs),
+        Scenario(replication.stale_replies, servers=5),
+        Scenario(replication.lost_replies),
+        Scenario(replication.partial_requests),
+        Scenario(replication.earlier_term_on_majority),
+        Scenario(elections.votes_between_logs, servers=5),
+        Scenario(replication.idle_leader),
+        Scenario(replication.uneven_followers, servers=5),
     ],
-    "crashes": [(replication.divergent_logs, 0), (replication.partial_requests, 0)],
+    "crashes": [Scenario(replication.divergent_logs), Scenario(replication.partial_requests)],
     "network": [
-        (elections.stale_votes, 5),
-        (elections.duplicate_votes, 5),
-        (replication.stale_replies, 5),
-        (replication.stale_requests, 0),
-        (replication.repeated_rejections, 0),
-        (replication.lost_replies, 0),
+        Scenario(elections.stale_votes, servers=5),
+        Scenario(elections.duplicate_votes, servers=5),
+        Scenario(replication.stale_replies, servers=5),
+        Scenario(replication.stale_requests),
+        Scenario(replication.repeated_rejections),
+        Scenario(replication.lost_replies),
     ],
     "kv": [
-        (store.retry_at_new_leader, 0),
-        (store.deposed_leader, 5),
-        (store.replaced_requests, 0),
-        (store.repeated_writes, 0),
+        Scenario(store.retry_at_new_leader),
+        Scenario(store.deposed_leader, servers=5),
+        Scenario(store.replaced_requests),
+        Scenario(store.repeated_writes),
     ],
     "reads": [
-        (store.deposed_leader, 5),
-        (store.read_at_new_leader, 0),
-        (store.late_confirmation, 0),
-        (store.rounds_of_earlier_term, 0),
+        Scenario(store.deposed_leader, servers=5),
+        Scenario(store.read_at_new_leader),
+        Scenario(store.late_confirmation),
+        Scenario(store.rounds_of_earlier_term),
     ],
     "snapshots": [
-        (snapshots.snapshot_within_log, 0),
-        (store.retry_at_new_leader, 0),
-        (replication.lost_replies, 0),
-        (replication.repeated_rejections, 0),
-        (snapshots.snapshot_of_earlier_term, 0),
-        (snapshots.snapshot_at_candidate, 0),
+        Scenario(snapshots.snapshot_within_log),
+        Scenario(store.retry_at_new_leader),
+        Scenario(replication.lost_replies),
+        Scenario(replication.repeated_rejections),
+        Scenario(snapshots.snapshot_of_earlier_term),
+        Scenario(snapshots.snapshot_at_candidate),
     ],
     "membership": [
-        (membership.changed_majority, 0),
-        (membership.overwritten_change, 0),
-        (membership.discarded_change, 0),
-        (membership.change_in_snapshot, 0),
-        (membership.change_after_snapshot, 0),
-        (membership.restart_after_change, 0),
-        (membership.leader_removes_itself, 0),
-        (membership.unknown_member, 0),
-        (membership.minority_becomes_majority, 5),
+        Scenario(membership.changed_majority),
+        Scenario(membership.overwritten_change),
+        Scenario(membership.discarded_change),
+        Scenario(membership.change_in_snapshot),
+        Scenario(membership.change_after_snapshot),
+        Scenario(membership.restart_after_change),
+        Scenario(membership.leader_removes_itself),
+        Scenario(membership.unknown_member),
+        Scenario(membership.minority_becomes_majority, servers=5),
     ],
 }
 
-#: Scripts that reach their state every time, so a few runs suffice. Each has its ``snapshot_every``.
-_FIXED_SCENARIOS: dict[str, list[tuple[Callable[[Script], None], int]]] = {
-    "kv": [(store.many_clients, 0)],
+#: The scenarios for which a few runs suffice, by part.
+_FIXED_SCENARIOS: dict[str, list[FixedScenario]] = {
+    "kv": [FixedScenario(store.many_clients, snapshot_every=0)],
     "membership": [
-        (membership.duplicate_change, 16),
-        (membership.truncation_after_change, 16),
-        (partial(membership.rejected_change, is_stale=False), 16),
-        (partial(membership.rejected_change, is_stale=True), 16),
-        (partial(membership.snapshot_before_change, is_stale=False), 4),
-        (partial(membership.snapshot_before_change, is_stale=True), 4),
+        FixedScenario(membership.duplicate_change, snapshot_every=16),
+        FixedScenario(membership.truncation_after_change, snapshot_every=16),
+        FixedScenario(partial(membership.rejected_change, is_stale=False), snapshot_every=16),
+        FixedScenario(partial(membership.rejected_change, is_stale=True), snapshot_every=16),
+        FixedScenario(partial(membership.snapshot_before_change, is_stale=False), snapshot_every=4),
+        FixedScenario(partial(membership.snapshot_before_change, is_stale=True), snapshot_every=4),
     ],
 }
-_FIXED_START, _FIXED_CYCLE = 40, 100  # these seeds are strict
+_FIXED_START = 40  # the first seed with a fixed scenario; the seeds from here on are strict
+_FIXED_CYCLE = 100  # seeds until the fixed scenarios repeat
+_SEED_CYCLE = 7
+_OWN_POSITIONS = (1, 3, 5)  # the seeds of a cycle that run a scenario of the part itself
+_EARLIER_POSITION = 6  # the seed of a cycle that runs a scenario of an earlier part
 
 
-def fixed_scenario_for(part: str, seed: int) -> tuple[Callable[[Script], None], int] | None:
-    """Return the script and the ``snapshot_every`` of a seed's second run, or None if it has only one.
+def fixed_scenario_for(part: str, seed: int) -> FixedScenario | None:
+    """Return the scenario of a seed's second run, or None if the seed has only one run.
 
     Each script runs once per 100 seeds, and needs a first configuration of three servers.
     """
-    scenarios, position = _FIXED_SCENARIOS.get(part, []), (seed - _FIXED_START) % _FIXED_CYCLE
+    scenarios = _FIXED_SCENARIOS.get(part, [])
+    position = (seed - _FIXED_START) % _FIXED_CYCLE
     return scenarios[position] if position < len(scenarios) else None
 
 
@@ -118,23 +135,43 @@ def scenario_for(part: str, seed: int) -> Scenario | None:
 
     Of every 7 seeds, 3 have random faults, 3 a scenario that the part introduces, and 1 an earlier scenario.
     """
-    cycle, position = divmod(seed, 7)
-    earlier = [each for name in takewhile(part.__ne__, _SCENARIOS) for each in _SCENARIOS[name]]
-    if position % 2:
-        own = _SCENARIOS[part] + [(random_script, 0)] * bool(earlier)  # part 1 has no commands
-        return own[(3 * cycle + position // 2) % len(own)]
-    return earlier[cycle % len(earlier)] if position == 6 and earlier else None
+    cycle, position = divmod(seed, _SEED_CYCLE)
+    earlier = _scenarios_before(part)
+    if position in _OWN_POSITIONS:
+        own = list(_SCENARIOS[part])
+        if earlier:  # the random script needs commands, which the first part does not have
+            own.append(Scenario(random_script))
+        earlier_runs = cycle * len(_OWN_POSITIONS) + _OWN_POSITIONS.index(position)
+        return own[earlier_runs % len(own)]
+    if position == _EARLIER_POSITION and earlier:
+        return earlier[cycle % len(earlier)]
+    return None
+
+
+def _scenarios_before(part: str) -> list[Scenario]:
+    """Return the scenarios of all parts before the named one."""
+    scenarios = []
+    for name, introduced in _SCENARIOS.items():
+        if name == part:
+            break
+        scenarios += introduced
+    return scenarios
 
 
 def play(world: LabWorld, scenario: Scenario) -> None:
-    """Run a scenario as the fault phase of a world that has ``ScriptedChoices`` and has just started."""
+    """Run a scenario as the fault phase of a world that has ``ScriptedChoices`` and has just started.
+
+    This sets ``world.settings.duration_us``, so that the fault phase of a replay ends at the same point.
+    """
     script = Script(world)
     try:
         with suppress(Abandoned):
-            scenario[0](script)
-        world.run_until((world.now | 1) + 1)
-        mask = sum(1 << server for server in script.survivors)
-        world.choices.taken.append(Action(ActionKind.FINALE, world.now, mask))
-    finally:  # the fault phase of a replay must end at the same time
-        has_ended = bool(world.choices.taken) and world.choices.taken[-1].act == ActionKind.FINALE
-        world.settings = replace(world.settings, duration_us=world.now + 2 * (not has_ended))
+            scenario.script(script)
+        next_even_time = (world.now // 2 + 1) * 2  # actions happen at odd times
+        world.run_until(next_even_time)
+        world.choices.taken.append(Action(ActionKind.FINALE, world.now, node_mask(script.survivors)))
+    except BaseException:
+        # A violation has ended the script. The fault phase of a replay must include this moment.
+        world.settings = replace(world.settings, duration_us=world.now + 2)
+        raise
+    world.settings = replace(world.settings, duration_us=world.now)

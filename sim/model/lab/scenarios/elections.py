@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from ..actions import LabAction
 from ..server import VoteReply
 from .script import HELD, Script
 
@@ -22,32 +21,36 @@ def split_vote(script: Script) -> None:
     """All servers campaign at the same moment, so only another election can succeed."""
     for server in script.servers:
         script.expire_timer(server)
-    script.wait(6)
+    script.wait(delays=6)
 
 
 def late_votes(script: Script) -> None:
     """Some votes arrive after their candidate has started the next election. Then one new vote arrives."""
     candidate, *voters = script.servers
     script.request_votes(candidate, voters)
-    script.slow([candidate], script.rng.choice((0, 3 * HELD)))
-    script.connect([candidate, *voters[: script.rng.choice((1, len(voters)))]])
-    script.wait(HELD + 3)
-    script.slow([candidate], 0)
-    script.request_votes(candidate, voters, 2 * HELD)
+    # One voter or all of them can reply, and their votes may be delayed beyond the next election's start.
+    script.slow([candidate], delays=script.rng.choice((0, 3 * HELD)))
+    replying_count = script.rng.choice((1, len(voters)))
+    script.connect([candidate, *voters[:replying_count]])
+    script.wait(delays=HELD + 3)
+    script.slow([candidate], delays=0)
+    # In the next election, only the third voter can reply, if there is one.
+    script.request_votes(candidate, voters, held_delays=2 * HELD)
     script.connect([candidate, *voters[2:3]])
-    script.wait(4 * HELD)
+    script.wait(delays=4 * HELD)
 
 
 def late_vote_requests(script: Script) -> None:
     """A candidate's requests arrive after another election has begun, in the same term or a later one."""
     first, *others = script.servers
-    script.request_votes(first, others, 2 * HELD)
+    script.request_votes(first, others, held_delays=2 * HELD)
+    # The same server or another one campaigns while those requests are in flight.
     second = script.rng.choice((first, others[0], others[0]))
     for _ in range(script.rng.randint(1, 2)):
-        script.request_votes(second, [each for each in others if each != second], 0)
-        script.wait(2)
+        script.request_votes(second, [server for server in others if server != second], held_delays=0)
+        script.wait(delays=2)
     script.connect(script.servers)
-    script.wait(2 * HELD)
+    script.wait(delays=2 * HELD)
 
 
 def returning_leader(script: Script) -> None:
@@ -64,52 +67,60 @@ def returning_leader(script: Script) -> None:
 def rival_candidates(script: Script) -> None:
     """A candidate receives a heartbeat from the winner of its term, and then the replies to its requests."""
     winner, loser, *rest = script.servers
-    script.request_votes(loser, rest, 2 * HELD)
+    script.request_votes(loser, rest, held_delays=2 * HELD)
     script.elect(winner, rest)
     script.settle(winner, [loser, *rest])
-    script.wait(2 * HELD)
+    script.wait(delays=2 * HELD)
 
 
 def votes_between_logs(script: Script) -> None:
     """Servers with different logs request each other's votes. Two empty logs let them all pass PreVote."""
-    long, short, recent, *empty = script.servers
-    script.elect(long, script.servers[1:])
-    script.write(long)
-    script.replicate(long, [short])
-    script.write(long, 3)
-    script.expire_timer(long)
-    script.elect(recent, empty)
-    script.write(recent)
-    script.expire_timer(recent)
+    longest, shortest, newest, *empty = script.servers
+    # The first leader replicates one command to ``shortest``, and appends more in isolation.
+    script.elect(longest, script.servers[1:])
+    script.write(longest)
+    script.replicate(longest, [shortest])
+    script.write(longest, count=3)
+    script.expire_timer(longest)
+    # The second leader appends a command with a later term in isolation.
+    script.elect(newest, empty)
+    script.write(newest)
+    script.expire_timer(newest)
+    # ``shortest`` raises its term above those of both leaders.
     for _ in range(2):
-        script.request_votes(short, empty, 0)
-        script.wait(2)
-    for leader in (long, recent):
-        script.settle(leader, [short])  # the rejection deposes it
-    for candidate in script.rng.sample((long, short, recent), 3) * 2:
-        script.request_votes(candidate, [each for each in script.servers if each != candidate], 0)
-        script.wait(2)
+        script.request_votes(shortest, empty, held_delays=0)
+        script.wait(delays=2)
+    for leader in (longest, newest):
+        script.settle(leader, [shortest])  # the rejection deposes it
+    # Each of the three servers with entries campaigns twice.
+    candidates = script.rng.sample((longest, shortest, newest), 3)
+    for candidate in candidates + candidates:
+        script.request_votes(candidate, script.others(candidate), held_delays=0)
+        script.wait(delays=2)
 
 
 def duplicate_votes(script: Script) -> None:
     """A candidate that needs two votes receives one vote twice. After a restart, it receives all."""
     candidate, *voters = script.servers
-    script.request_votes(candidate, voters, 0)
-    script.wait(2)
+    script.request_votes(candidate, voters, held_delays=0)
+    script.wait(delays=2)
     for _ in range(2):
-        script.act(LabAction.REPLAY, voters[0] * 16 + candidate, script.world.now)
+        script.replay_message(sender=voters[0], receiver=candidate, sent_by=script.world.now)
     script.restart(candidate)
-    script.replay(candidate, [VoteReply])
+    script.replay(candidate, kinds=[VoteReply])
 
 
 def stale_votes(script: Script) -> None:
     """Votes arrive twice, and again after their candidate has started the next election."""
     first, second, voter, *rest = script.servers
+    # ``first`` gets one vote, which is too few, and then a duplicate of it.
     script.campaign(first, [voter])
-    script.wait(2)
-    script.replay(first, [VoteReply])
+    script.wait(delays=2)
+    script.replay(first, kinds=[VoteReply])
     script.elect(second, rest)
+    # In a later term, it gets another server's vote, and the old votes again.
     script.campaign(first, [rest[0]])
-    script.wait(2)
-    script.replay(first, [VoteReply])
+    script.wait(delays=2)
+    script.replay(first, kinds=[VoteReply])
+    # If it has counted those, it may now be one of two leaders.
     script.elect(second, [voter, rest[1]])

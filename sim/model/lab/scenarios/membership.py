@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from ..actions import LabAction
 from ..election_rules import MAX_IDLE_TIMEOUTS
 from ..server import AppendEntries, AppendReply, InstallSnapshot
 from ..world import MIN_MEMBERS
@@ -27,21 +26,25 @@ __all__ = [
 
 def changed_majority(script: Script) -> None:
     """A change reaches few servers, and the cluster continues on either side of it."""
-    rng, world = script.rng, script.world
+    rng = script.rng
+    world = script.world
     leader = script.servers[0]
     script.elect(leader, script.servers[1:])
     for _ in range(rng.randint(2, 5)):
-        script.write(leader, rng.randint(1, 3))
+        script.write(leader, count=rng.randint(1, 3))
         script.settle(leader, script.peers(leader))
-        script.connect()
-        script.act(LabAction.RECONFIGURE, leader, rng.choice([leader, *world.ids]))
+        # The leader appends a change and a command, which reach a random subset of its peers.
+        script.isolate_all()
+        script.reconfigure(leader, rng.choice([leader, *world.ids]))
         script.write(leader)
         peers = script.peers(leader)
         script.replicate(leader, rng.sample(peers, rng.randint(0, len(peers))))
         if rng.random() < 0.3:
             script.restart(rng.choice(world.ids))
         if leader not in world.leaders() or rng.random() < 0.6:
-            leader = elect_any(script) or leader
+            winner = elect_any(script)
+            if winner:
+                leader = winner
 
 
 def overwritten_change(script: Script) -> None:
@@ -60,53 +63,82 @@ def change_in_snapshot(script: Script) -> None:
 
 
 def _miss_entries(script: Script, *, is_overwritten: bool, by_snapshot: bool) -> None:
-    rng, world = script.rng, script.world
-    size = len(world.rules.configurations[0][1])
-    old, new, *rest = script.servers[:size]
+    """Replace an isolated leader, bring it up to date, and let it show which configuration it then uses.
+
+    Args:
+        is_overwritten: If True, the old leader appends a change that is lost. If False, the new leader
+            commits a change that the old one misses.
+        by_snapshot: The old leader catches up from a snapshot instead of from entries.
+    """
+    rng = script.rng
+    member_count = len(script.world.rules.configurations[0].members)
+    old, new, *rest = script.servers[:member_count]
     script.lead(old, [new, *rest])
-    if size == MIN_MEMBERS and not by_snapshot:  # the configuration to return to is then in the log
-        rest.append(script.servers[size])
-        script.act(LabAction.RECONFIGURE, old, rest[-1])
+    if member_count == MIN_MEMBERS and not by_snapshot:
+        # Add a member, so that the configuration to return to is in the log.
+        added = script.servers[member_count]
+        rest.append(added)
+        script.reconfigure(old, added)
         script.settle(old, [new, *rest])
-    common = script.state(old).log.last_index
-    script.connect()
-    removable = [rest[0], old if is_overwritten else rest[0]] if rest[1:] else []
-    changed = rng.choice([script.servers[-1], *removable])
+    last_common = script.state(old).log.last_index
+    script.isolate_all()
+
+    candidates = [script.servers[-1]]  # for the server that the change adds or removes
+    if len(rest) > 1:  # the cluster is large enough for a removal
+        candidates.append(rest[0])
+        candidates.append(old if is_overwritten else rest[0])
+    changed = rng.choice(candidates)
     if is_overwritten:
-        # The change is at the first index that differs, later, or beyond the end of the snapshot.
-        late = world.settings.snapshot_every + 4
-        for _ in range(rng.choice((0, late, late) if by_snapshot else (0, 0, 2))):
-            script.write(old)
-        script.act(LabAction.RECONFIGURE, old, changed)
+        _append_lost_change(script, old, changed, by_snapshot=by_snapshot)
+
     script.elect(new, rest)
     script.write(new)
     if by_snapshot:
         if not is_overwritten:
             script.settle(new, rest)
-            script.act(LabAction.RECONFIGURE, new, changed)
-        script.compact(new, [each for each in script.peers(new) if each != old])
-        script.connect()
-        script.probe(new, old, 0)
-        common = script.state(new).log.base_index
+            script.reconfigure(new, changed)
+        script.compact(new, [peer for peer in script.peers(new) if peer != old])
+        script.isolate_all()
+        script.probe(new, old, after_index=0)  # delivers the snapshot
+        last_common = script.state(new).log.base_index
     script.expire_timer(new)
-    if common < script.state(new).log.last_index:
-        script.probe(new, old, common, ALL if by_snapshot else rng.choice((1, 1, ALL)))
+    if last_common < script.state(new).log.last_index:
+        count = ALL if by_snapshot else rng.choice((1, 1, ALL))
+        script.probe(new, old, after_index=last_common, count=count)
     _use_configuration(script, old, changed)
+
+
+def _append_lost_change(script: Script, leader: int, changed: int, *, by_snapshot: bool) -> None:
+    """Let an isolated leader append a change after a random number of commands.
+
+    The change is then at the first index that will conflict, later, or beyond the end of the next snapshot.
+    """
+    if by_snapshot:
+        beyond_snapshot = script.world.settings.snapshot_every + 4
+        command_count = script.rng.choice((0, beyond_snapshot, beyond_snapshot))
+    else:
+        command_count = script.rng.choice((0, 0, 2))
+    for _ in range(command_count):
+        script.write(leader)
+    script.reconfigure(leader, changed)
 
 
 def change_after_snapshot(script: Script) -> None:
     """A server installs a snapshot, keeps a change that follows it in its log, and then campaigns."""
     leader, follower, *rest = script.servers
     script.lead(leader, script.peers(leader))
-    script.connect()
-    common = script.state(leader).log.last_index
-    script.write(leader, script.world.settings.snapshot_every + 1)
+    script.isolate_all()
+    last_common = script.state(leader).log.last_index
+    # The isolated leader appends enough commands for a snapshot, and then a change.
+    script.write(leader, count=script.world.settings.snapshot_every + 1)
     script.expire_timer(leader)
-    count = script.state(leader).log.last_index - common
-    script.act(LabAction.RECONFIGURE, leader, rest[-1])
-    script.probe(leader, follower, common)
-    script.acknowledge(leader, [follower, *rest[:-1]], common, count)
-    script.probe(leader, follower, 0)
+    command_count = script.state(leader).log.last_index - last_common
+    script.reconfigure(leader, rest[-1])
+    # The follower receives all of that, but the leader commits and compacts only the commands.
+    script.probe(leader, follower, after_index=last_common)
+    script.acknowledge(leader, [follower, *rest[:-1]], after_index=last_common, count=command_count)
+    # The follower receives the snapshot.
+    script.probe(leader, follower, after_index=0)
     _use_configuration(script, follower, rest[-1])
 
 
@@ -115,15 +147,17 @@ def restart_after_change(script: Script) -> None:
     rng = script.rng
     leader, follower, *_ = script.servers
     script.elect(leader, script.peers(leader))
-    changed = (
-        rng.choice(script.servers[2:]) if len(script.peers(leader)) >= MIN_MEMBERS else script.servers[-1]
-    )
-    script.act(LabAction.RECONFIGURE, leader, changed)  # too early
+    if len(script.peers(leader)) >= MIN_MEMBERS:  # the cluster is large enough for a removal
+        changed = rng.choice(script.servers[2:])
+    else:
+        changed = script.servers[-1]
+    script.reconfigure(leader, changed)  # too early: the leader has not committed an entry of its term
     script.write(leader)
     script.settle(leader, script.peers(leader))
-    script.act(LabAction.RECONFIGURE, leader, changed)
-    rng.choice((script.replicate, script.compact))(leader, script.peers(leader))
-    script.replay(leader, [AppendReply])  # also those of a removed server
+    script.reconfigure(leader, changed)
+    replicate_or_compact = rng.choice((script.replicate, script.compact))
+    replicate_or_compact(leader, script.peers(leader))
+    script.replay(leader, kinds=[AppendReply])  # also those of a removed server
     server = rng.choice((leader, follower))
     script.restart(server)
     _use_configuration(script, server, changed)
@@ -133,9 +167,9 @@ def unknown_member(script: Script) -> None:
     """A new member campaigns and leads. One of the other members does not know that it has joined."""
     leader, behind, *_, joined = script.servers
     script.lead(leader, script.peers(leader))
-    script.connect()
-    script.act(LabAction.RECONFIGURE, leader, joined)
-    script.settle(leader, [each for each in script.peers(leader) if each != behind])
+    script.isolate_all()
+    script.reconfigure(leader, joined)
+    script.settle(leader, [peer for peer in script.peers(leader) if peer != behind])
     script.restart(*script.servers)  # no server trusts the leader any longer
     script.lead(joined, script.peers(joined))
 
@@ -144,27 +178,35 @@ def minority_becomes_majority(script: Script) -> None:
     """A minority confirms a get at a replaced leader. Two removals then make that minority a majority."""
     old, loyal, new, *rest = script.servers
     script.lead(old, [loyal, new, *rest])
+    # A new leader completes a write. Only ``loyal`` then confirms a get at the old leader.
     script.elect(new, rest)
-    script.call(new, 2, "append")
+    script.call(new, client=2, operation="append")
     script.settle(new, rest)
-    script.call(old, 3, "get")
+    script.call(old, client=3, operation="get")
     script.settle(old, [loyal])
-    for removed in rest:
-        script.act(LabAction.RECONFIGURE, new, removed)
-        script.settle(new, [loyal, rest[1]] if removed == rest[0] else [old])
+    # The new leader removes the other two servers. The old leader learns of that while its get is pending.
+    first_removed, second_removed = rest
+    script.reconfigure(new, first_removed)
+    script.settle(new, [loyal, second_removed])
+    script.reconfigure(new, second_removed)
+    script.settle(new, [old])
 
 
 def leader_removes_itself(script: Script) -> None:
-    """A leader that is not a member lacks one server for a read, for a commit, and then for an election."""
+    """A leader removes itself, and must no longer count itself toward a majority.
+
+    It reaches one member too few for a read and for a commit. It then restarts and campaigns.
+    """
     leader = script.servers[0]
     script.lead(leader, script.peers(leader))
+    # The smallest cluster must grow before a member can leave.
     if len(script.peers(leader)) < MIN_MEMBERS:
-        script.act(LabAction.RECONFIGURE, leader, script.servers[-1])
+        script.reconfigure(leader, script.servers[-1])
         script.settle(leader, script.peers(leader))
-    script.connect()
-    script.act(LabAction.RECONFIGURE, leader, leader)
+    script.isolate_all()
+    script.reconfigure(leader, leader)
     members = script.peers(leader)
-    script.call(leader, 1, "get")
+    script.call(leader, client=1, operation="get")
     script.settle(leader, members[: len(members) // 2])
     script.restart(leader)
     _use_configuration(script, leader, leader)
@@ -172,14 +214,14 @@ def leader_removes_itself(script: Script) -> None:
 
 def duplicate_change(script: Script) -> None:
     """After two changes, a follower receives the request with the first one again. It then campaigns."""
-    leader, follower, _, first, second = script.servers
+    leader, follower, _, first_added, second_added = script.servers
     script.lead(leader, script.peers(leader))
-    _commit_change(script, leader, first)
-    between = script.world.now
-    _commit_change(script, leader, second)
+    _commit_change(script, leader, first_added)
+    between_changes = script.world.now
+    _commit_change(script, leader, second_added)
     _drain(script)
-    script.replay(follower, [AppendEntries], ALL, before=between)
-    _use_configuration(script, follower, second)
+    script.replay(follower, kinds=[AppendEntries], limit=ALL, before=between_changes)
+    _use_configuration(script, follower, second_added)
 
 
 def rejected_change(script: Script, *, is_stale: bool) -> None:
@@ -188,32 +230,37 @@ def rejected_change(script: Script, *, is_stale: bool) -> None:
     script.lead(leader, script.peers(leader))
     _commit_change(script, leader, added)
     _drain(script)
+    # Either the follower enters a later term, or the leader appends an entry that the follower lacks.
     if is_stale:
         script.elect(removed, [follower, added])
     else:
         script.write(leader)
-    script.act(LabAction.RECONFIGURE, leader, removed)
+    script.reconfigure(leader, removed)
     script.expire_timer(leader)
-    script.probe(leader, follower, max(0, script.state(leader).log.last_index - 1))
+    # The follower receives only the leader's last entry, which is the change.
+    script.probe(leader, follower, after_index=max(0, script.state(leader).log.last_index - 1))
     _use_configuration(script, follower, removed)
 
 
 def snapshot_before_change(script: Script, *, is_stale: bool) -> None:
     """A follower whose snapshot covers a change receives an older snapshot again. It then campaigns."""
     leader, follower, other, added, _ = script.servers
+    # The follower misses the first entries, and catches up from a snapshot.
     script.lead(leader, [other])
     script.compact(leader, [other])
     script.settle(leader, [follower, other])
-    between = script.world.now
+    before_change = script.world.now
+    # Enough commands follow the change for the next snapshot to cover it.
     _commit_change(script, leader, added)
-    script.write(leader, script.world.settings.snapshot_every + 1)
+    script.write(leader, count=script.world.settings.snapshot_every + 1)
     script.settle(leader, script.peers(leader))
+    # With another leader, the old InstallSnapshot is also from an earlier term.
     if is_stale:
         _drain(script)
         script.restart(*script.servers)  # no server trusts the leader any longer
         script.lead(other, script.peers(other))
     _drain(script)
-    script.replay(follower, [InstallSnapshot], before=between)
+    script.replay(follower, kinds=[InstallSnapshot], before=before_change)
     _use_configuration(script, follower, added)
 
 
@@ -222,48 +269,56 @@ def truncation_after_change(script: Script) -> None:
     old, new, other, added, _ = script.servers
     script.lead(old, [new, other])
     _drain(script)
-    common = script.state(old).log.last_index
-    script.act(LabAction.RECONFIGURE, old, added)
+    last_common = script.state(old).log.last_index
+    # The isolated leader appends a change and a command. Only the change reaches its successor.
+    script.reconfigure(old, added)
     script.write(old)
     script.expire_timer(old)
-    script.probe(old, new, common, 1)
+    script.probe(old, new, after_index=last_common, count=1)
     script.elect(new, [other, added])
     script.write(new)
     script.expire_timer(new)
-    script.probe(new, old, common + 1)
+    # The successor's entries replace the command.
+    script.probe(new, old, after_index=last_common + 1)
     _use_configuration(script, old, added)
 
 
 def _commit_change(script: Script, leader: int, server: int) -> None:
-    script.act(LabAction.RECONFIGURE, leader, server)
+    """Add or remove a server, and let all members apply the change."""
+    script.reconfigure(leader, server)
     script.settle(leader, script.peers(leader))
 
 
 def _drain(script: Script) -> None:
     """Isolate all servers and wait for the messages in flight, which could repair a wrong configuration."""
-    script.connect()
-    script.wait(2)
+    script.isolate_all()
+    script.wait(delays=2)
 
 
 def _use_configuration(script: Script, server: int, changed: int) -> None:
-    """Let a server show by an election, a commit and a change whether it counts ``changed`` as a member."""
-    rng, world = script.rng, script.world
-    others = [each for each in script.servers if each != server]
-    script.connect()
-    script.restart(*[each for each in world.leaders() if each != server])  # a leader may ignore candidates
+    """Make a server use its configuration, so that the rules notice if it is wrong about ``changed``.
+
+    The server campaigns, commits a command, serves a get and starts another membership change.
+    """
+    world = script.world
+    others = script.others(server)
+    script.isolate_all()
+    other_leaders = [leader for leader in world.leaders() if leader != server]
+    script.restart(*other_leaders)  # a leader may ignore candidates
+    # A server that is a member must send something within this many election timeouts.
     for _ in range(MAX_IDLE_TIMEOUTS + 1):
         script.expire_timer(server)
         if not world.servers[server].idle_timeouts:
             break
-        script.wait(1)
+        script.wait(delays=1)
     # The replies of ``changed`` arrive first, so they decide at which moment the server has a majority.
-    script.slow([each for each in others if each != changed], 0.05)
+    script.slow([other for other in others if other != changed], delays=0.05)
     script.elect(server, others)
     script.write(server)
-    script.call(server, 2, "get")
+    script.call(server, client=2, operation="get")
     script.connect(script.servers)
     script.expire_timer(server)
-    script.wait(3)
+    script.wait(delays=3)
     script.settle(server, script.peers(server))
-    for other in rng.sample(world.ids, 3):  # the leader ignores all but the first possible change
-        script.act(LabAction.RECONFIGURE, server, other)
+    for other in script.rng.sample(world.ids, 3):  # the leader ignores all but the first possible change
+        script.reconfigure(server, other)

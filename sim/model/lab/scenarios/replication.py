@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from ...random.schedule import ActionKind
+from ..actions import node_mask
 from ..rules import MAX_SILENCE
 from ..server import AppendEntries, AppendReply, InstallSnapshot
 from .script import ALL, FOREVER_US, Script
@@ -21,19 +22,26 @@ __all__ = [
 ]
 
 
+_OUTGOING_ONLY = 1  # the ``extra`` of a PARTITION action that loses only the messages from its side
+
+
 def figure_8(script: Script) -> None:
     """An entry of an earlier term reaches a majority, and is then overwritten."""
     s1, s2, s3, s4, s5 = script.servers
+    # (a) S1 leads, and replicates its entries only to S2.
     script.elect(s1, [s2, s3, s4, s5])
-    script.write(s1, script.rng.choice((1, 1, 4, 12)))
+    script.write(s1, count=script.rng.choice((1, 1, 4, 12)))
     script.replicate(s1, [s2])
-    index = script.state(s1).log.last_index
+    last_old_index = script.state(s1).log.last_index
+    # (b) S5 leads, and appends a different entry in isolation.
     script.elect(s5, [s3, s4])
     script.write(s5)
     script.expire_timer(s5)
+    # (c) S1 leads again, and replicates all or half of its old entries to a majority.
     script.elect(s1, [s2, s3, s4])
     script.replicate(s1, [s2])
-    script.replicate(s1, [s3], script.rng.choice((index, max(1, index // 2))))
+    script.replicate(s1, [s3], up_to_index=script.rng.choice((last_old_index, max(1, last_old_index // 2))))
+    # (d) S5 leads again and overwrites them, so S1 must not have committed them.
     script.elect(s5, [s3, s4, s2])
     script.settle(s5, [s1, s2, s3, s4])
 
@@ -41,16 +49,19 @@ def figure_8(script: Script) -> None:
 def earlier_term_on_majority(script: Script) -> None:
     """As in figure 8, a majority acknowledges an old entry, but not the leader's no-op entry after it."""
     leader, rival, *rest = script.servers
+    # The leader and its rival lead in turn, and each appends an entry in isolation.
     script.elect(leader, [rival, *rest])
     script.write(leader)
     script.expire_timer(leader)
-    index = script.state(leader).log.last_index
+    last_old_index = script.state(leader).log.last_index
     script.elect(rival, rest)
     script.write(rival)
     script.settle(leader, rest)  # the rejections depose it
+    # The leader is elected again. The followers acknowledge only the entries of its first term.
     script.elect(leader, rest)
     script.write(leader)
-    script.acknowledge(leader, rest, 0, index)
+    script.acknowledge(leader, rest, after_index=0, count=last_old_index)
+    # The rival's entry has a later term, so the rival can still win and overwrite them.
     script.settle(rival, rest)
     script.elect(rival, rest)
 
@@ -59,10 +70,12 @@ def uneven_followers(script: Script) -> None:
     """A majority stores a leader's first entry, but no two of its logs have the same length."""
     leader, *followers = script.servers
     script.elect(leader, followers)
-    script.write(leader, 3)
+    script.write(leader, count=3)
     script.expire_timer(leader)
+    # One follower acknowledges one entry, and another two.
     for count, follower in enumerate(followers[:2], 1):
-        script.acknowledge(leader, [follower], 0, count)
+        script.acknowledge(leader, [follower], after_index=0, count=count)
+    # The leader must commit the first entry within these heartbeats.
     for _ in range(MAX_SILENCE):
         script.expire_timer(leader)
 
@@ -72,88 +85,114 @@ def partial_requests(script: Script) -> None:
     rng = script.rng
     old, new, *rest = script.servers
     script.lead(old, [new, *rest])
-    common = script.state(old).log.last_index
-    script.connect()
-    script.write(old, rng.randint(2, 5))
+    last_common = script.state(old).log.last_index
+    # The old leader appends entries in isolation, and the new leader commits others at their indexes.
+    script.isolate_all()
+    script.write(old, count=rng.randint(2, 5))
     script.expire_timer(old)
     script.elect(new, rest)
-    script.write(new, rng.randint(2, 4))
+    script.write(new, count=rng.randint(2, 4))
     script.settle(new, rest)
-    script.connect()
-    script.write(new, 2)
-    last = script.state(new).log.last_index
-    before_repair = [(common, 0), (max(0, common - 1), 1), (common + 1, 0), (common + 1, 1), (last, 0)]
+    script.isolate_all()
+    script.write(new, count=2)
+    last_index = script.state(new).log.last_index
+
+    # Each request is a prev_log_index and a number of entries. These leave the stale entries in place:
+    before_repair = [
+        (last_common, 0),
+        (last_common - 1, 1),
+        (last_common + 1, 0),
+        (last_common + 1, 1),
+        (last_index, 0),
+    ]
     rng.shuffle(before_repair)
-    for previous, count in (*before_repair, (common, 1), (common, ALL), (last - 2, 1), (common, 0), (0, 1)):
-        script.probe(new, old, max(0, previous), count)
+    repair = [(last_common, 1), (last_common, ALL)]
+    # These repeat entries that the follower has by then, and must not shorten its log:
+    after_repair = [(last_index - 2, 1), (last_common, 0), (0, 1)]
+    for prev_log_index, count in before_repair + repair + after_repair:
+        script.probe(new, old, after_index=max(0, prev_log_index), count=count)
 
 
 def divergent_logs(script: Script) -> None:
     """One log is longer and another has a later term. The majority that remains includes both."""
-    long, recent, *rest = script.servers
-    script.elect(long, [recent, *rest])
-    script.write(long)
-    script.settle(long, [recent, *rest])
-    script.connect()
-    script.write(long, script.rng.randint(2, 6))
-    script.expire_timer(long)
-    script.elect(recent, rest)
-    script.write(recent)
-    script.replicate(recent, script.rng.choice((rest, [])))
-    script.survivors = [long, recent, rest[0]][: len(script.servers) // 2 + 1]
+    longer, newer, *rest = script.servers
+    script.elect(longer, [newer, *rest])
+    script.write(longer)
+    script.settle(longer, [newer, *rest])
+    # The first leader appends several entries in isolation.
+    script.isolate_all()
+    script.write(longer, count=script.rng.randint(2, 6))
+    script.expire_timer(longer)
+    # The second leader appends one entry, which it may or may not replicate.
+    script.elect(newer, rest)
+    script.write(newer)
+    script.replicate(newer, script.rng.choice((rest, [])))
+    majority_size = len(script.servers) // 2 + 1
+    script.survivors = [longer, newer, rest[0]][:majority_size]
     if ActionKind.CRASH in script.world.acts:
-        script.restart(long, recent)
-    script.elect(long, script.rng.choice(([recent], [recent, *rest])))
+        script.restart(longer, newer)
+    # The longer log is less up-to-date, so ``newer`` must not vote for it.
+    script.elect(longer, script.rng.choice(([newer], [newer, *rest])))
 
 
 def idle_leader(script: Script) -> None:
-    """A leader sends many heartbeats and has no entries to send. The messages must come to an end."""
+    """A leader sends many heartbeats and has no entries to send. The messages must come to an end.
+
+    A leader that sends another request for every reply starts an endless exchange with each heartbeat.
+    """
     leader, *followers = script.servers
     script.lead(leader, followers)
     for _ in range(20):
         script.expire_timer(leader)
-    script.wait(400)
+    script.wait(delays=400)
 
 
 def stale_replies(script: Script) -> None:
     """A leader's entries are overwritten. It leads again, and the replies from its first term arrive."""
     leader, follower, other, *rest = script.servers
+    # One of four followers acknowledges the leader's entries, so they are not committed.
     script.elect(leader, [follower, other, *rest])
-    script.write(leader, script.rng.randint(2, 4))
+    script.write(leader, count=script.rng.randint(2, 4))
     script.replicate(leader, [follower])
+    # Another leader overwrites them.
     script.elect(other, rest)
     script.write(other)
     script.settle(other, [leader, *rest])
+    # With one real acknowledgment, the old replies would complete a majority for the new entries.
     script.elect(leader, rest)
-    script.write(leader, script.rng.randint(1, 4))
+    script.write(leader, count=script.rng.randint(1, 4))
     script.replicate(leader, rest[:1])
-    script.replay(leader, [AppendReply])
+    script.replay(leader, kinds=[AppendReply])
 
 
 def stale_requests(script: Script) -> None:
     """Followers receive the requests of their leader and of its predecessor again, in any order."""
     for leader in script.servers[:2]:
-        followers = [each for each in script.servers if each != leader]
+        followers = script.others(leader)
         script.elect(leader, followers)
         for _ in range(3):
-            script.write(leader, script.rng.randint(1, 3))
+            script.write(leader, count=script.rng.randint(1, 3))
             script.replicate(leader, followers)
-        script.replay(followers[-1], [AppendEntries, InstallSnapshot])
+        script.replay(followers[-1], kinds=[AppendEntries, InstallSnapshot])
 
 
 def lost_replies(script: Script) -> None:
     """Followers store entries, but their replies are lost. The leader then depends on these followers."""
+    rng = script.rng
     leader, *followers = script.servers
     script.elect(leader, followers)
     script.settle(leader, followers)
-    script.survivors = script.servers[: len(script.servers) // 2 + 1]
+    majority_size = len(script.servers) // 2 + 1
+    script.survivors = script.servers[:majority_size]
+    extra_commands = script.world.settings.snapshot_every // 3  # so that the leader may take a snapshot
+    # First the replies of one follower are lost, and then those of all.
     for silent in (followers[:1], followers):
-        script.act(ActionKind.PARTITION, sum(1 << each for each in silent), FOREVER_US, 1)
-        for _ in range(script.rng.randint(1, 4)):
-            script.write(leader, script.rng.randint(1, 3) + script.world.settings.snapshot_every // 3)
+        script.act(ActionKind.PARTITION, node_mask(silent), FOREVER_US, _OUTGOING_ONLY)
+        for _ in range(rng.randint(1, 4)):
+            script.write(leader, count=rng.randint(1, 3) + extra_commands)
             for _ in range(2):
                 script.expire_timer(leader)
-                script.wait(3)
+                script.wait(delays=3)
 
 
 def repeated_rejections(script: Script) -> None:
@@ -161,19 +200,22 @@ def repeated_rejections(script: Script) -> None:
     rng = script.rng
     old, new, *rest = script.servers
     script.elect(old, [new, *rest])
-    script.write(old, rng.randint(1, 3) + script.world.settings.snapshot_every)
+    script.write(old, count=rng.randint(1, 3) + script.world.settings.snapshot_every)
     script.settle(old, [new, *rest])
-    script.connect()
-    script.write(old, rng.randint(2, 5))
+    # The old leader appends entries in isolation, and the new leader replicates others at their indexes.
+    script.isolate_all()
+    script.write(old, count=rng.randint(2, 5))
     script.elect(new, rest)
-    script.write(new, rng.randint(1, 2))
+    script.write(new, count=rng.randint(1, 2))
     script.replicate(new, rest)
     script.restart(new)  # a leader may ignore candidates
+    # The first request of a third leader fails the consistency check at the old leader.
     script.elect(rest[0], [new, *rest[1:]])
     script.connect([rest[0], old])
     script.expire_timer(rest[0])
-    script.wait(1.5)
-    script.connect()
+    script.wait(delays=1.5)
+    script.isolate_all()
+    # The third leader receives that rejection many times before it can repair the log.
     for _ in range(rng.randint(2, 12)):
-        script.replay(rest[0], [AppendReply])
+        script.replay(rest[0], kinds=[AppendReply])
     script.settle(rest[0], [old])

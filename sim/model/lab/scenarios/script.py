@@ -10,8 +10,8 @@ from tercet.core.raft import RaftState
 
 from ...random.choices import FixedChoices
 from ...random.schedule import Action, ActionKind, Schedule, Settings
-from ..actions import CLIENTS, LabAction, pack_call, pack_groups, random_call
-from ..world import LabWorld
+from ..actions import ClientCall, LabAction, Probe, Reconfigure, Repeat, Replay, Split, random_call
+from ..world import LabWorld, SentMessage
 
 __all__ = [
     "ALL",
@@ -29,7 +29,9 @@ _ROUNDS = 40  # heartbeats that a script waits for replication
 _MAX_REPLAYS = 6  # per link and call
 ALL = 1000  # more entries or messages than any script causes
 HELD = 10  # message delays for which a script holds back messages; more than an election takes
-_DOWN_US = 2_000
+_DOWN_US = 2_000  # between the crash and the start of a restarting server
+_CAMPAIGN_ATTEMPTS = 5
+_ATTEMPTS_BEFORE_VOTER_TIMEOUTS = 2
 FOREVER_US = 10_000_000  # longer than any script
 
 
@@ -38,9 +40,10 @@ class ScriptedChoices(FixedChoices):
 
     def __init__(self, settings: Settings) -> None:
         super().__init__(Schedule(settings, ()))
-        self.fault_free_messages = 1 << 60
+        self.fault_free_messages = 1 << 60  # all of them
 
     def liveness_phase(self, now: int) -> Action:
+        """Return the FINALE action, which ``play`` has recorded after the script's last action."""
         return self.taken[-1]
 
 
@@ -49,83 +52,117 @@ class Abandoned(Exception):
 
 
 class Script:
-    """The vocabulary of scenarios.
+    """The steps of scenarios. Each one takes actions in the world, and lets virtual time pass.
+
+    Waiting times are counted in message delays: the time that one message takes.
 
     Attributes:
+        world: The run.
+        rng: The source of the script's random decisions.
         servers: All server IDs, in random order. The members of the first configuration come first.
-        survivors: The majority of the liveness phase.
+        survivors: The majority that keeps running in the liveness phase. A script may replace it.
     """
 
     def __init__(self, world: LabWorld) -> None:
         self.world = world
-        self.rng = rng = random.Random(f"{world.settings.seed}/script")
-        members = world.rules.configurations[0][1]
-        self.servers = rng.sample(members, len(members)) + [each for each in world.ids if each not in members]
-        self.survivors = rng.sample(world.ids, rng.randint(len(world.ids) // 2 + 1, len(world.ids)))
-        self._latency = world.settings.latency_us
-        self._groups = pack_groups([world.ids])
+        self.rng = random.Random(f"{world.settings.seed}/script")
+        members = world.rules.configurations[0].members
+        non_members = [server for server in world.ids if server not in members]
+        self.servers = self.rng.sample(members, len(members)) + non_members
+        majority_size = len(world.ids) // 2 + 1
+        survivor_count = self.rng.randint(majority_size, len(world.ids))
+        self.survivors = self.rng.sample(world.ids, survivor_count)
+        self._delay_us = world.settings.latency_us  # one message delay
+        self._connected = world.ids  # the servers that reach each other, sorted; all others are isolated
 
     def state(self, server: int) -> RaftState:
         return self.world.servers[server].state
 
-    def act(self, kind: int, node: int = 0, amount: int = 0, extra: int = 0) -> None:
-        world = self.world
-        action = Action(kind, world.now + 1 | 1, node, amount, extra)
-        world.run_until(action.at)
-        world.choices.taken.append(action)
-        world.perform(action)
+    def next_action_time(self) -> int:
+        """Return the next odd microsecond. All other events happen at even ones, so there are no ties."""
+        now = self.world.now
+        return now + 1 if now % 2 == 0 else now + 2
 
-    def wait(self, latencies: float, until: Callable[[], bool] = lambda: False) -> bool:
-        """Wait for some message delays. Return True as soon as ``until`` holds."""
-        for _ in range(int(2 * latencies)):
+    def perform(self, action: Action) -> None:
+        """Run the world until the action's time, record the action for a replay, and let it take effect."""
+        self.world.run_until(action.at)
+        self.world.choices.taken.append(action)
+        self.world.perform(action)
+
+    def act(self, kind: ActionKind, node: int, amount: int, extra: int = 0) -> None:
+        """Take one of the model checker's actions now. ``ActionKind`` documents the arguments."""
+        self.perform(Action(kind, self.next_action_time(), node, amount, extra))
+
+    def wait(self, delays: float, until: Callable[[], bool] = lambda: False) -> bool:
+        """Wait for some message delays, in steps of half a delay. Return True as soon as ``until`` holds."""
+        for _ in range(int(2 * delays)):
             if until():
                 return True
-            self.world.run_until(self.world.now + self._latency // 2)
+            self.world.run_until(self.world.now + self._delay_us // 2)
         return until()
 
-    def connect(self, *groups: Iterable[int]) -> None:
-        """Connect the servers within each group, and isolate all others."""
-        packed = pack_groups(groups)
-        if packed != self._groups:
-            self._groups = packed
-            self.act(LabAction.SPLIT, amount=packed)
+    def connect(self, servers: Iterable[int]) -> None:
+        """Connect these servers with each other, and isolate all others. Messages in flight still arrive."""
+        group = tuple(sorted(set(servers)))
+        if group != self._connected:
+            self._connected = group
+            self.perform(Split(at=self.next_action_time(), groups=(group,)))
+
+    def isolate_all(self) -> None:
+        """Cut all links. Messages in flight still arrive."""
+        self.connect(())
 
     def expire_timer(self, server: int) -> None:
-        self.act(ActionKind.HURRY, server, 1)
+        """Make a leader send its heartbeats, or let the election timeout of any other server expire."""
+        self.act(ActionKind.HURRY, server, amount=1)
+
+    def stall(self, server: int, duration_us: int) -> None:
+        """Keep a server from applying entries for a while."""
+        self.act(ActionKind.STALL, server, duration_us)
 
     def restart(self, *servers: int) -> None:
+        """Crash the servers, and wait until they have started again."""
         for server in servers:
             self.act(ActionKind.CRASH, server, _DOWN_US)
         self.world.run_until(self.world.now + _DOWN_US + 2)
 
     def campaign(self, candidate: int, voters: Sequence[int]) -> None:
-        """Collect votes, and isolate the candidate while they are in flight."""
-        first = self.state(candidate).current_term
+        """Let a server start elections until a voter votes for it. Isolate it while the votes are in flight.
 
-        def have_voted() -> bool:
+        Raises:
+            Abandoned: It has got no vote.
+        """
+        first_term = self.state(candidate).current_term
+
+        def has_a_vote() -> bool:
             term = self.state(candidate).current_term
-            votes = [(self.state(each).current_term, self.state(each).voted_for) for each in voters]
-            return term > first and (term, candidate) in votes
+            if term <= first_term:
+                return False
+            states = [self.state(voter) for voter in voters]
+            return any(state.current_term == term and state.voted_for == candidate for state in states)
 
-        for attempt in range(5):
-            if attempt == 2:  # voters that still trust a leader may ignore the candidate (thesis 4.2.3)
-                self.connect()
+        for attempt in range(_CAMPAIGN_ATTEMPTS):
+            if attempt == _ATTEMPTS_BEFORE_VOTER_TIMEOUTS:
+                # Voters that still trust a leader may ignore the candidate (thesis 4.2.3).
+                self.isolate_all()
                 for voter in voters:
                     self.expire_timer(voter)
             self.connect([candidate, *voters])
             self.expire_timer(candidate)
-            if self.wait(4, have_voted):
-                self.connect()
+            if self.wait(delays=4, until=has_a_vote):
+                self.isolate_all()
                 return
         raise Abandoned
 
-    def slow(self, servers: Iterable[int], latencies: float) -> None:
-        """Add some message delays to the messages that are sent to these servers from now on."""
+    def slow(self, servers: Iterable[int], delays: float) -> None:
+        """Let messages to these servers take ``delays`` message delays longer from now on. 0 ends this."""
+        extra_us = int(delays * self._delay_us)
+        extra_us -= extra_us % 2  # messages must arrive at even times
         for server in servers:
-            self.act(ActionKind.PRIORITY, server, int(latencies * self._latency) // 2 * 2)
+            self.act(ActionKind.PRIORITY, server, extra_us)
 
-    def request_votes(self, candidate: int, voters: Sequence[int], held: int = HELD) -> None:
-        """Make a server a candidate, and isolate it. Its requests arrive ``held`` message delays late.
+    def request_votes(self, candidate: int, voters: Sequence[int], held_delays: int = HELD) -> None:
+        """Make a server a candidate, and isolate it. Its requests arrive ``held_delays`` late.
 
         Isolation alone is not enough, because a server with PreVote would never become a candidate.
         """
@@ -134,46 +171,66 @@ class Script:
         def is_candidate() -> bool:
             return self.state(candidate).current_term > term and self.state(candidate).voted_for == candidate
 
-        self.slow(voters, held)
+        self.slow(voters, delays=held_delays)
         self.connect([candidate, *voters])
         for _ in range(3):
             self.expire_timer(candidate)
-            if self.wait(held + 3, is_candidate):
+            if self.wait(delays=held_delays + 3, until=is_candidate):
                 break
-        self.connect()
-        self.slow(voters, 0)
+        self.isolate_all()
+        self.slow(voters, delays=0)
 
     def elect(self, candidate: int, voters: Sequence[int]) -> None:
         """Elect a leader and leave it isolated, so that no server receives its first entries."""
         for _ in range(3):
             self.campaign(candidate, voters)
-            if self.wait(2, lambda: candidate in self.world.leaders()):
+            if self.wait_for_victory(candidate):
                 return
         raise Abandoned
 
+    def wait_for_victory(self, candidate: int) -> bool:
+        """Wait for the votes that are in flight. Return whether the candidate has become leader."""
+        return self.wait(delays=2, until=lambda: candidate in self.world.leaders())
+
     def write(self, leader: int, count: int = 1) -> None:
+        """Give a leader ``count`` new commands."""
         self.act(ActionKind.PROPOSE, leader, count)
 
     def call(self, leader: int, client: int, operation: str, *, lost: bool = False) -> None:
-        self.act(LabAction.CALL, leader, pack_call(operation, "x", lost=lost), client)
+        """Let a client retry its pending call, or make one on the key "x". ``lost`` drops the responses."""
+        at = self.next_action_time()
+        self.perform(
+            ClientCall(at=at, node=leader, client=client, operation=operation, key="x", loses_responses=lost)
+        )
 
-    def replicate(self, leader: int, followers: Sequence[int], index: int = 0) -> None:
-        """Copy the leader's log up to ``index`` (0: all), and isolate it while the replies are in flight."""
+    def repeat_write(self, leader: int, writes_ago: int) -> None:
+        """Deliver a delayed copy of a client's write to a leader. ``writes_ago`` is 0 for the latest one."""
+        self.perform(Repeat(at=self.next_action_time(), node=leader, writes_ago=writes_ago))
+
+    def reconfigure(self, leader: int, server: int) -> None:
+        """Ask a leader to add a server or, if it is a member, to remove it."""
+        self.perform(Reconfigure(at=self.next_action_time(), node=leader, server=server))
+
+    def replicate(self, leader: int, followers: Sequence[int], up_to_index: int = 0) -> None:
+        """Copy the leader's log (by default all of it), and isolate it while the replies are in flight."""
         self.connect([leader, *followers])
 
-        def is_done() -> bool:
+        def is_copied() -> bool:
             log = self.state(leader).log
-            goal = min(index or log.last_index, log.last_index)
-            return all(self.world.servers[each].seen.holds(goal, log.term_at(goal)) for each in followers)
+            last_index = min(up_to_index, log.last_index) if up_to_index else log.last_index
+            last_term = log.term_at(last_index)
+            servers = self.world.servers
+            return all(servers[follower].seen.holds(last_index, last_term) for follower in followers)
 
         for _ in range(_ROUNDS):
             if leader not in self.world.leaders():
                 break
             self.expire_timer(leader)
-            if self.wait(1) or self.wait(5, is_done):
+            self.wait(delays=1)  # the heartbeats arrive, even if the followers already have the entries
+            if self.wait(delays=5, until=is_copied):
                 break
-        self.connect()
-        self.wait(1.5)
+        self.isolate_all()
+        self.wait(delays=1.5)  # the replies arrive
 
     def settle(self, leader: int, followers: Sequence[int]) -> None:
         """Replicate the leader's log, and let all of these servers apply it."""
@@ -182,25 +239,32 @@ class Script:
         for _ in range(2):
             if leader in self.world.leaders():
                 self.expire_timer(leader)
-            self.wait(3)
+            self.wait(delays=3)
 
-    def probe(self, leader: int, follower: int, previous: int, count: int = ALL) -> None:
-        """Deliver ``count`` of the leader's entries after index ``previous``, or its snapshot."""
-        self.act(LabAction.PROBE, leader * 16 + follower, previous, count)
+    def probe(self, leader: int, follower: int, after_index: int, count: int = ALL) -> None:
+        """Deliver up to ``count`` of the leader's entries, or its snapshot if it has discarded them."""
+        at = self.next_action_time()
+        self.perform(
+            Probe(at=at, leader=leader, follower=follower, prev_log_index=after_index, max_entries=count)
+        )
 
-    def acknowledge(self, leader: int, followers: Sequence[int], previous: int, count: int) -> None:
-        """Let followers acknowledge only ``count`` entries after ``previous``, and isolate the leader."""
+    def acknowledge(self, leader: int, followers: Sequence[int], after_index: int, count: int) -> None:
+        """Let followers acknowledge only ``count`` entries after ``after_index``. Isolate the leader."""
         self.connect([leader, *followers])
         for follower in followers:
-            self.probe(leader, follower, previous, count)
-        self.connect()
-        self.wait(2)
+            self.probe(leader, follower, after_index, count)
+        self.isolate_all()
+        self.wait(delays=2)
         self.expire_timer(leader)  # it may commit only with its heartbeats
-        self.wait(2)
+        self.wait(delays=2)
 
     def peers(self, server: int) -> list[int]:
         """Return the other members of a server's configuration."""
-        return [each for each in self.world.servers[server].members if each != server]
+        return [member for member in self.world.servers[server].members if member != server]
+
+    def others(self, server: int) -> list[int]:
+        """Return all other servers, whether or not they are members."""
+        return [other for other in self.servers if other != server]
 
     def lead(self, leader: int, followers: Sequence[int]) -> None:
         """Elect a leader, and let it commit an entry of its term."""
@@ -210,10 +274,10 @@ class Script:
 
     def compact(self, leader: int, followers: Sequence[int]) -> None:
         """Commit entries until the leader takes a snapshot, so that few entries or none follow it."""
-        last = self.state(leader).log.last_index
+        last_index = self.state(leader).log.last_index
         self.settle(leader, followers)
         for _ in range(self.world.settings.snapshot_every + 1):
-            if self.state(leader).log.base_index >= last:
+            if self.state(leader).log.base_index >= last_index:
                 return
             self.write(leader)
             self.replicate(leader, followers)
@@ -230,51 +294,86 @@ class Script:
         if LabAction.REPLAY not in self.world.acts:
             return
         for sender in self.servers:
-            sent = [each for each in self.world.history.get(sender * 16 + to, []) if each[0] < before]
-            # Equal messages, such as heartbeats, count once.
-            positions = {
-                repr(envelope.message) if isinstance(envelope.message, tuple) else position: position
-                for position, (_, envelope) in enumerate(sent)
-                if type(envelope.message) in kinds or not kinds
-            }
-            for position in self.rng.sample(list(positions.values()), min(limit, len(positions))):
-                at = sent[position][0]
-                later = sum(other == at for other, _ in sent[position + 1 :])
-                self.act(LabAction.REPLAY, sender * 16 + to, at, later)
+            link_history = self.world.history.get((sender, to), [])
+            messages = [message for message in link_history if message.sent_at < before]
+            positions = _distinct_positions(messages, kinds)
+            for position in self.rng.sample(positions, min(limit, len(positions))):
+                sent_at = messages[position].sent_at
+                # A time selects the last message of that moment, so the later ones must be skipped.
+                later_times = [message.sent_at for message in messages[position + 1 :]]
+                self.replay_message(sender, to, sent_by=sent_at, skip=later_times.count(sent_at))
+
+    def replay_message(self, sender: int, receiver: int, sent_by: int, skip: int = 0) -> None:
+        """Deliver one old message again. ``Replay`` documents the arguments."""
+        at = self.next_action_time()
+        self.perform(Replay(at=at, sender=sender, receiver=receiver, sent_by=sent_by, skip=skip))
+
+
+def _distinct_positions(messages: Sequence[SentMessage], kinds: Collection[type]) -> list[int]:
+    """Return the positions of the messages of the given kinds (empty: any).
+
+    Of equal messages, such as heartbeats, only the last one counts.
+    """
+    positions: dict[str | int, int] = {}
+    for position, sent in enumerate(messages):
+        message = sent.envelope.message
+        if kinds and type(message) not in kinds:
+            continue
+        # The ``repr`` of a student's dataclass may not show its contents, so each one counts as distinct.
+        identity = repr(message) if isinstance(message, tuple) else position
+        positions[identity] = position
+    return list(positions.values())
 
 
 def elect_any(script: Script) -> int:
-    """Let random servers campaign in random groups until one wins. Return it, or 0."""
-    rng, ids = script.rng, script.world.ids
+    """Let up to three random servers campaign in random groups until one wins. Return it, or 0."""
+    rng = script.rng
+    ids = script.world.ids
     for candidate in rng.sample(ids, 3):
-        others = [each for each in ids if each != candidate]
+        others = [server for server in ids if server != candidate]
+        voter_count = rng.randint(len(ids) // 2, len(others))
         with suppress(Abandoned):
-            script.campaign(candidate, rng.sample(others, rng.randint(len(ids) // 2, len(others))))
-            if script.wait(2, lambda: candidate in script.world.leaders()):  # noqa: B023
+            script.campaign(candidate, rng.sample(others, voter_count))
+            if script.wait_for_victory(candidate):
                 return candidate
     return 0
 
 
 def random_script(script: Script) -> None:
     """Random steps of the other scenarios: short terms, partial replication and old messages."""
-    rng, world = script.rng, script.world
+    rng = script.rng
     for _ in range(rng.randint(3, 6)):
         elect_any(script)
         for _ in range(rng.randint(1, 4)):
-            if not (leaders := world.leaders()):
+            leaders = script.world.leaders()
+            if not leaders:
                 break
-            leader = leaders[0] if rng.random() < 0.8 else rng.choice(leaders)
-            if rng.random() < 0.6:
-                script.write(leader, rng.randint(1, 3))
-            if LabAction.CALL in world.acts:
-                script.act(LabAction.CALL, leader, random_call(rng), rng.randint(1, CLIENTS))
-            if LabAction.RECONFIGURE in world.acts and rng.random() < 0.5:
-                script.act(LabAction.RECONFIGURE, leader, rng.choice(world.ids))
-            others = script.peers(leader)
-            followers = rng.sample(others, rng.randint(1, len(others)))
-            if rng.random() < 0.7:
-                rng.choice((script.replicate, script.settle))(leader, followers)
-            if rng.random() < 0.2:
-                script.replay(rng.choice((leader, followers[0])))
-            if ActionKind.CRASH in world.acts and rng.random() < 0.2:
-                script.restart(rng.choice((leader, *followers)))
+            leader = leaders[0] if rng.random() < 0.8 else rng.choice(leaders)  # sometimes a replaced one
+            _send_random_requests(script, leader)
+            _replicate_with_random_faults(script, leader)
+
+
+def _send_random_requests(script: Script, leader: int) -> None:
+    """Give a leader commands, a client's call and a membership change, as far as the part has them."""
+    rng = script.rng
+    world = script.world
+    if rng.random() < 0.6:
+        script.write(leader, count=rng.randint(1, 3))
+    if LabAction.CALL in world.acts:
+        script.perform(random_call(rng, script.next_action_time(), leader))
+    if LabAction.RECONFIGURE in world.acts and rng.random() < 0.5:
+        script.reconfigure(leader, rng.choice(world.ids))
+
+
+def _replicate_with_random_faults(script: Script, leader: int) -> None:
+    """Usually replicate to some followers. Then sometimes deliver old messages or restart a server."""
+    rng = script.rng
+    peers = script.peers(leader)
+    followers = rng.sample(peers, rng.randint(1, len(peers)))
+    if rng.random() < 0.7:
+        replicate = rng.choice((script.replicate, script.settle))
+        replicate(leader, followers)
+    if rng.random() < 0.2:
+        script.replay(rng.choice((leader, followers[0])))
+    if ActionKind.CRASH in script.world.acts and rng.random() < 0.2:
+        script.restart(rng.choice((leader, *followers)))

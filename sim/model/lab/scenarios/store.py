@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from ...random.schedule import ActionKind
-from ..actions import CLIENTS, LabAction
+from ..actions import CLIENTS
 from ..server import AppendEntries, AppendReply, InstallSnapshot
 from .script import ALL, Script
 
@@ -25,22 +24,25 @@ def retry_at_new_leader(script: Script) -> None:
     """Responses are lost. The clients retry at a server that has restarted or has needed a snapshot."""
     leader, behind, *rest = script.servers
     script.elect(leader, rest)
+    # Each client completes one write, and loses the response to a second one.
     for client in range(1, CLIENTS + 1):
-        script.call(leader, client, script.rng.choice(("append", "put")))
+        script.call(leader, client=client, operation=script.rng.choice(("append", "put")))
         script.settle(leader, rest)
-        script.call(leader, client, "append", lost=True)
-    script.write(leader, script.world.settings.snapshot_every + 1)
+        script.call(leader, client=client, operation="append", lost=True)
+    # The leader compacts its log, so ``behind`` can learn the sessions only from a snapshot.
+    script.write(leader, count=script.world.settings.snapshot_every + 1)
     script.settle(leader, rest)
     script.settle(leader, [behind, *rest])
-    script.replay(behind, [AppendEntries, InstallSnapshot])
+    script.replay(behind, kinds=[AppendEntries, InstallSnapshot])
     if script.rng.random() < 0.5:
         script.restart(*script.servers)
     script.elect(behind, rest)
     script.settle(behind, rest)
+    # ``behind`` now leads. It receives copies of old writes, and then the clients' retries.
     for _ in range(3):
-        script.act(LabAction.REPEAT, behind, script.rng.randrange(2 * CLIENTS))
+        script.repeat_write(behind, writes_ago=script.rng.randrange(2 * CLIENTS))
     for client in range(1, CLIENTS + 1):
-        script.call(behind, client, "get")
+        script.call(behind, client=client, operation="get")
     script.settle(behind, rest)
 
 
@@ -49,18 +51,21 @@ def replaced_requests(script: Script) -> None:
     rng = script.rng
     old, new, *rest = script.servers
     script.lead(old, [new, *rest])
-    script.connect()
+    # The old leader receives two requests in isolation.
+    script.isolate_all()
     for client in (1, 2):
-        script.call(old, client, rng.choice(("append", "append", "get")))
+        script.call(old, client=client, operation=rng.choice(("append", "append", "get")))
     script.expire_timer(old)
+    # The new leader commits the writes of a third client at the same indexes.
     script.elect(new, rest)
     for _ in range(2):
-        script.call(new, 3, "append")
+        script.call(new, client=3, operation="append")
         script.settle(new, rest)
-    script.act(ActionKind.STALL, old, rng.choice((2, 150_000)))
+    # The old leader applies those writes either immediately or only after it leads again.
+    script.stall(old, duration_us=rng.choice((2, 150_000)))
     script.settle(new, [old, *rest])
     script.lead(old, rest)
-    script.wait(75)
+    script.wait(delays=75)  # longer than the stall
     script.survivors = script.servers
 
 
@@ -69,14 +74,17 @@ def repeated_writes(script: Script) -> None:
     leader, *followers = script.servers
     script.lead(leader, followers)
     for operation in ("put", "append"):
-        for client, lost in ((1, True), (2, False), (1, True)):
-            script.call(leader, client, operation if client == 1 else "append", lost=lost)
+        script.call(leader, client=1, operation=operation, lost=True)
+        script.call(leader, client=2, operation="append")
+        # Client 1 retries before its first attempt is committed.
+        script.call(leader, client=1, operation=operation, lost=True)
         for _ in range(2):  # the retry, and then the next write
             script.settle(leader, followers)
-            script.call(leader, 1, "append")
+            script.call(leader, client=1, operation="append")
         script.settle(leader, followers)
-        script.act(LabAction.REPEAT, leader, 2)
-        script.call(leader, 3, "append")
+        # A copy of an earlier write arrives. The result of the next append shows whether it ran again.
+        script.repeat_write(leader, writes_ago=2)
+        script.call(leader, client=3, operation="append")
         script.settle(leader, followers)
 
 
@@ -84,13 +92,14 @@ def many_clients(script: Script) -> None:
     """Many clients write once each. Copies of all requests then arrive, so every session is still needed."""
     leader, *followers = script.servers
     script.lead(leader, followers)
-    for number in range(_MANY_CLIENTS):
-        script.call(leader, CLIENTS + 2 + number, "append")  # the liveness phase uses the lower IDs
+    first_client = CLIENTS + 2  # the liveness phase uses the lower IDs
+    for client in range(first_client, first_client + _MANY_CLIENTS):
+        script.call(leader, client=client, operation="append")
         script.settle(leader, followers)
         if script.world.clients.pending:  # many concurrent calls would make the history expensive to check
             return
-    for number in range(_MANY_CLIENTS):
-        script.act(LabAction.REPEAT, leader, number)
+    for writes_ago in range(_MANY_CLIENTS):
+        script.repeat_write(leader, writes_ago)
     script.settle(leader, followers)
 
 
@@ -99,25 +108,27 @@ def deposed_leader(script: Script) -> None:
     old, loyal, new, *rest = script.servers
     script.elect(old, [loyal, new, *rest])
     for operation in ("append", "get", "get"):
-        script.call(old, 1, operation)
+        script.call(old, client=1, operation=operation)
         script.settle(old, [loyal, new, *rest])
     if script.rng.random() < 0.5:  # a counter of heartbeat rounds starts again, so old replies look new
         script.restart(old)
         script.elect(old, [loyal, new, *rest])
         script.settle(old, [loyal, new, *rest])
+    # A new leader completes a write. The old leader and ``loyal`` do not learn of it.
     script.elect(new, rest)
-    script.call(new, 2, "append")
+    script.call(new, client=2, operation="append")
     script.settle(new, rest)
-    script.call(old, 3, "get")
+    # Neither one follower nor old replies may confirm a get at the old leader.
+    script.call(old, client=3, operation="get")
     script.settle(old, [loyal])
-    script.replay(old, script.rng.choice(([AppendReply], [])))
+    script.replay(old, kinds=script.rng.choice(([AppendReply], [])))
     script.settle(old, [loyal])
     script.settle(old, [loyal, *rest])  # the rejections must not confirm the read
-    script.act(ActionKind.STALL, old, 200_000)  # it leads again before it has applied the write
+    script.stall(old, duration_us=200_000)  # it leads again before it has applied the write
     script.settle(new, [old, *rest])
     script.elect(old, rest)
     for _ in range(4):  # new rounds must not confirm the get of the earlier term
-        script.call(old, 1, "get")
+        script.call(old, client=1, operation="get")
     script.settle(old, rest)
 
 
@@ -125,18 +136,20 @@ def late_confirmation(script: Script) -> None:
     """The replies that confirm a get arrive after the leader was replaced, and after the next get."""
     old, new, *rest = script.servers
     script.elect(old, [new, *rest])
-    script.call(old, 1, "append")
+    script.call(old, client=1, operation="append")
     script.settle(old, [new, *rest])
-    script.call(old, 3, "get")
+    script.call(old, client=3, operation="get")
     script.expire_timer(old)
-    script.connect()  # the requests are in flight, and the replies are lost
-    script.wait(2)
+    script.isolate_all()  # the requests are in flight, and the replies are lost
+    script.wait(delays=2)
+    # The client retries its get at a new leader, which then completes a write.
     script.elect(new, rest)
     for client, operation in ((3, "get"), (2, "append")):
         script.call(new, client, operation)
         script.settle(new, rest)
-    script.call(old, script.rng.choice((3, 3, 3, 1)), "get")
-    script.replay(old, [AppendReply])
+    # The old leader receives another get, and then the replies that were meant for the first one.
+    script.call(old, client=script.rng.choice((3, 3, 3, 1)), operation="get")
+    script.replay(old, kinds=[AppendReply])
 
 
 def rounds_of_earlier_term(script: Script) -> None:
@@ -145,18 +158,21 @@ def rounds_of_earlier_term(script: Script) -> None:
     followers = [new, *rest]
     script.lead(leader, followers)
     for _ in range(5):  # more rounds than in its next term
-        script.call(leader, 1, "get")
+        script.call(leader, client=1, operation="get")
         script.settle(leader, followers)
     script.restart(leader)
     script.lead(leader, followers)
-    script.connect()
+    # Enough followers for a majority reject the old requests. The rejections are lost for now.
+    script.isolate_all()
     for follower in followers[: len(script.servers) // 2]:
         script.replay(follower, limit=ALL)
     replaced_at = script.world.now + 1
+    # A new leader completes a write.
     script.elect(new, rest)
-    script.call(new, 2, "append")
+    script.call(new, client=2, operation="append")
     script.settle(new, rest)
-    script.call(leader, 3, "get")
+    # The replaced leader receives a get, and then the rejections, which must not confirm it.
+    script.call(leader, client=3, operation="get")
     script.expire_timer(leader)
     script.replay(leader, limit=ALL, before=replaced_at)
     script.expire_timer(leader)
@@ -167,19 +183,21 @@ def read_at_new_leader(script: Script) -> None:
     old, new, *rest = script.servers
     if script.rng.random() < 0.6:  # what it knew in an earlier term must not count
         script.elect(new, [old, *rest])
-        script.call(new, 2, "get")
+        script.call(new, client=2, operation="get")
         script.settle(new, [old, *rest])
     script.elect(old, [new, *rest])
     script.settle(old, [new, *rest])
-    script.call(old, 1, "append")
+    # The old leader completes a write, but is isolated before its followers learn of the commit.
+    script.call(old, client=1, operation="append")
     script.replicate(old, [new, *rest[: len(rest) // 2]])
-    script.wait(2)
+    script.wait(delays=2)
     script.elect(new, rest)
+    # The new leader receives a get, possibly while it cannot apply entries.
     if script.rng.random() < 0.5:
-        script.act(ActionKind.STALL, new, 60_000)
-    script.call(new, 2, "get")
+        script.stall(new, duration_us=60_000)
+    script.call(new, client=2, operation="get")
     script.settle(new, rest)
-    script.act(ActionKind.STALL, new, 100_000)  # the same for an entry of its own term
+    script.stall(new, duration_us=100_000)  # the same for an entry of its own term
     for client, operation in ((1, "append"), (3, "get")):
         script.call(new, client, operation)
         script.settle(new, rest)
