@@ -12,22 +12,36 @@ from ...workload import feature_workload
 from ..base import FeatureClient
 from .events import Feed, check_subscriptions
 from .rejections import check_invalid_requests, check_permissions
+from .requests import weighted_choice
 from .retries import Gate, check_fencing, check_keys, check_session
 from .timers import Bell, check_timers
 
 __all__ = ["run_calls"]
 
+#: The checks, each with its relative probability.
 _WEIGHTS: Final = {
-    check_session: 3, check_keys: 3, check_fencing: 3, check_subscriptions: 5, check_timers: 3,
+    check_session: 3,
+    check_keys: 3,
+    check_fencing: 3,
+    check_subscriptions: 5,
+    check_timers: 3,
     check_invalid_requests: 2,
-}  # fmt: skip
+}
+#: A key of ``Recorder.shared``, which exists once the check of permissions has begun.
 _PERMISSIONS_CHECKED: Final = "g/machine-calls/permissions"
 
 
 def _choices(knob: str) -> tuple[int, ...]:
-    """Return the values of a limit. Those that excuse a lost outcome usually keep their defaults."""
-    small, default = VISIBLE_KNOBS[knob], resolve_name(f"tercet.{knob}")
-    return (*small, default, default) if ".sessions." in knob or ".idempotency." in knob else small
+    """Return the values from which a run draws a limit.
+
+    Below its default, a limit on sessions or idempotency keys makes a lost outcome legal, which weakens the
+    checks. Such a limit therefore often keeps its default.
+    """
+    small_values = VISIBLE_KNOBS[knob]
+    if ".sessions." in knob or ".idempotency." in knob:
+        default = resolve_name(f"tercet.{knob}")
+        return (*small_values, default, default)
+    return small_values
 
 
 @feature_workload(
@@ -48,10 +62,12 @@ def _choices(knob: str) -> tuple[int, ...]:
 )
 async def run_calls(feature: FeatureClient) -> None:
     """Run one check. Permissions are checked once, because each change of a role disturbs other workloads."""
-    if feature.client.metadata and _PERMISSIONS_CHECKED not in feature.recorder.shared:
+    is_logged_in = bool(feature.client.metadata)
+    if is_logged_in and _PERMISSIONS_CHECKED not in feature.recorder.shared:
         feature.recorder.shared[_PERMISSIONS_CHECKED] = True
         await check_permissions(feature)
-    else:
-        if not feature.iterations:  # a run has few iterations, and this check makes only a few calls
-            await check_fencing(feature, late_fraction=1.0)
-        await feature.rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()))[0](feature)
+        return
+    if feature.iterations == 0:  # a run has few iterations, and this check makes only a few calls
+        await check_fencing(feature, late_fraction=1.0)
+    check = weighted_choice(feature.rng, _WEIGHTS)
+    await check(feature)

@@ -28,7 +28,7 @@ from ..base import Anomaly, FeatureClient
 from ..client_group import ClientGroup, expect_usage_error, open_group
 from .client_subscriptions import check_named_subscription, check_subscription
 from .journal import Journal, MissingJournal, OutdatedJournal, Receipt, Refused
-from .requests import auth_status, call, expect, unique_number
+from .requests import AuthStatus, auth_status, call, expect, unique_number, weighted_choice
 from .retries import UNREACHED, check_for_user, has_elapsed
 
 __all__ = ["run_machine_client"]
@@ -44,9 +44,16 @@ _TICK_SECONDS: Final = 0.04
 _IDLE_TICKS: Final = 3
 #: The ways to make a call, with their weights.
 _WAYS: Final = {
-    "credit": 10, "debit": 5, "refuse": 2, "removed": 0.5, "missing": 1,
-    "by name": 1, "with a key": 1, "fenced": 1,
-}  # fmt: skip
+    "credit": 10,
+    "debit": 5,
+    "refuse": 2,  # the command raises a declared error
+    "removed": 0.5,  # the state machine lacks the method
+    "missing": 1,  # the cluster lacks the state machine
+    "by name": 1,  # without the class
+    "with a key": 1,  # with an idempotency key
+    "fenced": 1,  # with a lock that has been released
+}
+#: The ways in which a call must be rejected without running.
 _FAILING_WAYS: Final = ("refuse", "removed", "missing", "fenced")
 
 
@@ -75,7 +82,8 @@ _FAILING_WAYS: Final = ("refuse", "removed", "missing", "fenced")
 async def run_machine_client(feature: FeatureClient) -> None:
     """Check calls on one host, and subscriptions on another."""
     host = feature.context.number % feature.context.count
-    if feature.recorder.shared.setdefault("g/machine-client/subscriber", host) == host:
+    subscribing_host = feature.recorder.shared.setdefault("g/machine-client/subscriber", host)  # the first
+    if host == subscribing_host:
         await check_named_subscription(feature)
         await check_subscription(feature)
     else:
@@ -84,39 +92,61 @@ async def run_machine_client(feature: FeatureClient) -> None:
 
 
 class _CallModel:
+    """Makes the calls of one iteration, and tracks how often each may have run.
+
+    Each call has a unique number, its token, under which ``Journal`` counts its runs.
+    """
+
     def __init__(self, group: ClientGroup) -> None:
         self.group = group
         self.feature = group.feature
         self.rng = group.feature.rng
-        self.client = group.participants[0].client
-        self.proxy = group.participants[0].proxy
-        self.db = group.participants[0].db
+        self.client = group.participants[0].client  # the client under test
+        self.proxy = group.participants[0].proxy  # sees its requests, and injects its faults
+        self.db = group.participants[0].db  # its public interface
         self.runs: dict[int, tuple[int, ...]] = {}  # the possible numbers of runs, by token
         self.in_flight: set[int] = set()  # the tokens of the calls that have not ended
         self.has_expired = False  # a call has raised ``SessionExpired``
         self.released: LockHandle  # of a lock that is certainly no longer held
 
     async def run(self) -> None:
+        """Run bursts of calls, and compare their outcomes with the state machine's counts."""
         feature = self.feature
         await self._check_usage_errors()
         auth = await auth_status(feature)
-        began = await call(feature, Journal.time)
-        async with feature.db.lock(feature.name()) as self.released:
-            pass
-        await feature.expect_ok("delete", partial(feature.db.delete, self.released.key))
+        began_at = await call(feature, Journal.time)
+        await self._create_released_lock()
         feature.deferred_check = self._check_runs
         self.group.start(self._detect_delays)
         for _ in range(_BURSTS):
             await self._burst()
             await self.group.pause()
-        self.proxy.ignored_method = self.rng.choice(("", "", "Call"))
-        await self._check_runs(by_name=True)
+        self.proxy.ignored_method = self.rng.choice(("", "", "Call"))  # the next query may get no response
+        await self._check_runs(through_proxy=True)
         await self._check_outdated_class()
-        if self.has_expired and min(sessions.SESSIONS_MAX, sessions.COMMANDS_PER_SESSION_MAX) > UNREACHED:
-            if min(sessions.ROW_BYTES_MAX, sessions.RESULT_BYTES_MAX) > UNREACHED:
-                elapsed = await call(feature, Journal.time) - began
-                is_idle = has_elapsed(feature, elapsed, sessions.IDLE_SECONDS)
-                await check_for_user(feature, auth, is_idle, "a call got SessionExpired below all limits")
+        if self.has_expired:
+            await self._check_expiry_is_justified(auth, began_at)
+
+    async def _create_released_lock(self) -> None:
+        """Set ``released``. The key is deleted explicitly, because the release may have been lost."""
+        feature = self.feature
+        async with feature.db.lock(feature.name()) as handle:
+            self.released = handle
+        await feature.expect_ok("delete", partial(feature.db.delete, self.released.key))
+
+    async def _check_expiry_is_justified(self, auth: AuthStatus, began_at: float) -> None:
+        """Check that a session has expired only at a limit, after its idle time, or for another user."""
+        smallest_limit = min(
+            sessions.SESSIONS_MAX,
+            sessions.COMMANDS_PER_SESSION_MAX,
+            sessions.ROW_BYTES_MAX,
+            sessions.RESULT_BYTES_MAX,
+        )
+        if smallest_limit <= UNREACHED:
+            return
+        now = await call(self.feature, Journal.time)
+        is_idle = has_elapsed(self.feature, now - began_at, sessions.IDLE_SECONDS)
+        await check_for_user(self.feature, auth, is_idle, "a call got SessionExpired below all limits")
 
     async def _burst(self) -> None:
         """Run concurrent callers under one kind of fault."""
@@ -126,42 +156,53 @@ class _CallModel:
         self.proxy.ignored_method = "CallMany" if fault == "no response" else ""
         # Without a response, the interesting callers are those that leave after their batch was sent.
         cancellations = (None, 0.05) if fault == "no response" else _CANCEL_SECONDS
-        actions = [partial(self._call_twice, cancellations)] * self.rng.choice((3, 4, 6, 8))
-        outages = [self._interrupt] if fault == "outage" else []
-        await self.feature.concurrently(*actions, *outages)
+        caller_count = self.rng.choice((3, 4, 6, 8))
+        callers = [partial(self._call_twice, cancellations) for _ in range(caller_count)]
+        if fault == "outage":
+            await self.feature.concurrently(*callers, self._interrupt)
+        else:
+            await self.feature.concurrently(*callers)
 
     async def _interrupt(self) -> None:
-        """Go offline before the responses arrive. If the limit on sessions is small, evict this one."""
+        """Take the client offline while its calls wait for their responses.
+
+        If the limit on sessions is small, open enough other sessions meanwhile to evict the client's.
+        """
         self.proxy.ignored_method = "CallMany"
         await self.feature.clock.sleep(self.rng.choice((0.002, 0.03, 0.03)))
         with self.proxy.offline():
             self.proxy.ignored_method = ""
             if sessions.SESSIONS_MAX < UNREACHED:
+                request = rpc.CallRequest(machine="journal", method="time")
                 for _ in range(sessions.SESSIONS_MAX):
-                    await expect(
-                        self.feature, "OpenSession", rpc.CallRequest(machine="journal", method="time")
-                    )
+                    await expect(self.feature, "OpenSession", request)
 
     async def _detect_delays(self) -> None:
-        """Check that no call waits for its batch while the connection is idle."""
+        """Check periodically that no call waits for its batch while the connection is idle."""
         while True:
             await self.feature.clock.sleep(_TICK_SECONDS)
-            waiting = set(self.in_flight)
-            sent = len(self.proxy.requests)
-            for _ in range(_IDLE_TICKS):  # one sleep would not do, because this host can be paused
-                if not (waiting and self._is_idle() and sent == len(self.proxy.requests)):
-                    break
-                await self.feature.clock.sleep(_TICK_SECONDS)
-                waiting &= self.in_flight
-            else:
-                unsent = [token for token in sorted(waiting) if not self._was_sent(token)]
-                is_stuck = bool(unsent) and self._is_idle() and sent == len(self.proxy.requests)
-                self.feature.check(not is_stuck, f"the calls {unsent} wait although no request is in flight")
+            await self._check_waiting_calls()
 
-    def _is_idle(self) -> bool:
-        return self.client.current_connection is not None and self.proxy.is_idle
+    async def _check_waiting_calls(self) -> None:
+        """Watch the current calls. If the connection stays idle for some ticks, all must have been sent."""
+        waiting = set(self.in_flight)
+        request_count = len(self.proxy.requests)
+        for _ in range(_IDLE_TICKS):  # one sleep would not do, because this host can be paused
+            if not waiting or not self._has_stayed_idle(request_count):
+                return
+            await self.feature.clock.sleep(_TICK_SECONDS)
+            waiting &= self.in_flight
+        unsent = [token for token in sorted(waiting) if not self._was_sent(token)]
+        is_stuck = bool(unsent) and self._has_stayed_idle(request_count)
+        self.feature.check(not is_stuck, f"the calls {unsent} wait although no request is in flight")
+
+    def _has_stayed_idle(self, request_count: int) -> bool:
+        """Return whether the client is connected and idle, and has still sent ``request_count`` requests."""
+        is_connected = self.client.current_connection is not None
+        return is_connected and self.proxy.is_idle and len(self.proxy.requests) == request_count
 
     def _was_sent(self, token: int) -> bool:
+        """Return whether the token of a call occurs in any request that the proxy has seen."""
         return any(b"%d" % token in request for request in self.proxy.requests)
 
     async def _call_twice(self, cancellations: Sequence[float | None]) -> None:
@@ -172,21 +213,24 @@ class _CallModel:
             self.runs[token] = (0, 1)
             seconds = self.rng.choice(cancellations)
             self.in_flight.add(token)
-            with trio.CancelScope() if seconds is None else self.feature.clock.timeout(seconds) as scope:
+            timeout = trio.CancelScope() if seconds is None else self.feature.clock.timeout(seconds)
+            with timeout as scope:
                 await self._call(token)
             self.in_flight.remove(token)
             # The call may be in the part of a batch that waits for flow-control credit.
-            if scope.cancelled_caught and not (self.proxy.is_sending or self._was_sent(token)):
+            if scope.cancelled_caught and not self.proxy.is_sending and not self._was_sent(token):
                 self.runs[token] = (0,)  # a cancelled call must not be sent later
 
     async def _call(self, token: int) -> None:
-        way = self.rng.choices(list(_WAYS), list(_WAYS.values()))[0]
+        """Make a call in a random way, check its outcome, and narrow its possible numbers of runs."""
+        way = weighted_choice(self.rng, _WAYS)
         padding = "x" * self.rng.choice((0, 0, 0, 0, 150, 600))
         what = f"call {token} ({way})"
         try:
             receipt = await self._send(way, token, padding)
         except OutcomeUnknown as error:
-            self.has_expired |= isinstance(error, SessionExpired)
+            if isinstance(error, SessionExpired):
+                self.has_expired = True
             if way in _FAILING_WAYS:
                 self.runs[token] = (0,)
             self.feature.record("unknown", key=way, value=token)
@@ -199,16 +243,20 @@ class _CallModel:
             self.feature.record("applied", key=way, value=token)
             self.feature.check(way not in _FAILING_WAYS, f"{what} returned {receipt}")
             self.feature.check(receipt.runs == 1, f"{what} ran {receipt.runs} times", violates="exactly-once")
-            expected = Receipt("debit" if way == "debit" else "credit", token, 1, padding)
+            method = "debit" if way == "debit" else "credit"
+            expected = Receipt(method, token, runs=1, padding=padding)
             self.feature.check_equal(f"the result of {what}", receipt, expected)
 
     async def _send(self, way: str, token: int, padding: str) -> Receipt:
+        """Make a call in one of the ``_WAYS``, and return its result."""
         db = self.db
         match way:
-            case "by name" if self.rng.random() < 0.5:
-                return Receipt(**await db.call("journal.credit", token, padding))
             case "by name":
-                return Receipt(**await db.call("journal.credit", padding=padding, token=token))
+                if self.rng.random() < 0.5:
+                    fields = await db.call("journal.credit", token, padding)
+                else:
+                    fields = await db.call("journal.credit", padding=padding, token=token)
+                return Receipt(**fields)
             case "with a key":
                 return await db.call(Journal.credit, token, padding, idempotency_key=str(token))
             case "fenced":
@@ -217,26 +265,34 @@ class _CallModel:
                 return await db.call(MissingJournal.credit, token, padding)
             case "removed":
                 return await db.call(OutdatedJournal.removed, token, padding)
-            case _:
+            case _:  # the way is the name of a command
                 receipt: Receipt = await db.call(getattr(Journal, way), token, padding=padding)
                 return receipt
 
-    async def _check_runs(self, *, by_name: bool = False) -> None:
+    async def _check_runs(self, *, through_proxy: bool = False) -> None:
+        """Check that each call has run as often as its outcome allows.
+
+        Args:
+            through_proxy: Query the counts with the client under test instead of the workload's own.
+        """
         tokens = list(self.runs)
-        is_stale = by_name and self.rng.random() < 0.3
-        if by_name:
+        may_be_stale = False
+        if through_proxy:
+            may_be_stale = self.rng.random() < 0.3
             method: Any = self.rng.choice((Journal.count, "journal.count"))
-            counts = await self.db.call(method, tokens, serializable=is_stale)
+            counts = await self.db.call(method, tokens, serializable=may_be_stale)
         else:
             counts = await call(self.feature, Journal.count, tokens)
         for token, count in zip(tokens, counts, strict=True):
+            is_allowed = count in self.runs[token] or (may_be_stale and count == 0)
             text = f"call {token} ran {count} times, but its outcome allows only {self.runs[token]}"
-            self.feature.check(
-                count in self.runs[token] or (is_stale and not count), text, violates="exactly-once"
-            )
+            self.feature.check(is_allowed, text, violates="exactly-once")
 
     async def _check_outdated_class(self) -> None:
-        """Check that a result of another type is an error, which is definite only for a query."""
+        """Check that the client raises an error for a result that has another type than its class declares.
+
+        For a query, that may be ``Rejected``. For a command it must not, because the command has run.
+        """
         with suppress(Rejected, OutcomeUnknown):
             result = await self.db.call(OutdatedJournal.count, [0])
             raise Anomaly(f"a query returned {result!r} instead of a str")
@@ -248,6 +304,7 @@ class _CallModel:
             raise Anomaly(f"a command returned {result!r} instead of a str")
 
     async def _check_usage_errors(self) -> None:
+        """Check that each misuse of the client raises the documented exception."""
         db: Any = self.db
         misuses: dict[str, tuple[type[Exception], Any]] = {
             "a name without a method": (TypeError, partial(db.call, "journal")),

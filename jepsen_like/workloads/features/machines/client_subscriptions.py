@@ -8,7 +8,6 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import dataclass, make_dataclass
 from functools import partial
-from itertools import count
 from typing import Any, Final
 
 from tercet.core.errors import Rejected, TercetError
@@ -46,30 +45,36 @@ _INCOMPATIBLE_STORY: Final = make_dataclass("Story", [("title", str)])
 
 
 def _next_story(position: int) -> int:
-    return next(filter(is_story, count(position + 1)))
+    """Return the number of the first ``Story`` event after ``position``."""
+    number = position + 1
+    while not is_story(number):
+        number += 1
+    return number
 
 
 @dataclass
 class _Known:
-    """The state of the named subscription, which outlives iterations and clients."""
+    """The known state of the events and the named subscription. It outlives iterations and clients."""
 
-    since: int | None  # its start
-    acknowledged: int  # the position is at least this
-    attempted: int  # no story after this one has been acknowledged
+    since: int | None  # the ``since`` argument that creates the subscription
+    acknowledged: int  # the highest event whose acknowledgment is known to have succeeded
+    attempted: int  # the highest event that a consumer has tried to acknowledge
     last: int = 0  # the last event that is known to exist
-    exists: bool = False  # it has been opened
+    exists: bool = False  # a consumer has opened the subscription
 
 
 def _known(feature: FeatureClient) -> _Known:
+    """Return the run's ``_Known``. The first call creates it, with a random start for the subscription."""
     since = feature.rng.choice((None, 0, 2, _FIRST_EVENTS))
-    known: _Known = feature.recorder.shared.setdefault(
-        "g/machine-client/known", _Known(since, since or 0, since or 0)
-    )
+    start = 0 if since is None else since
+    initial = _Known(since, acknowledged=start, attempted=start)
+    known: _Known = feature.recorder.shared.setdefault("g/machine-client/known", initial)
     return known
 
 
-async def _post(feature: FeatureClient, known: _Known, events: int) -> None:
-    last = min(known.last + events, known.acknowledged + _BACKLOG_MAX)
+async def _post(feature: FeatureClient, known: _Known, count: int) -> None:
+    """Emit ``count`` more events, or fewer if more than ``_BACKLOG_MAX`` would be unacknowledged."""
+    last = min(known.last + count, known.acknowledged + _BACKLOG_MAX)
     known.last = await retry(partial(call, feature, Journal.post, last))
 
 
@@ -83,19 +88,23 @@ async def check_named_subscription(feature: FeatureClient) -> None:
 
 
 class _NamedModel:
+    """Runs the consumers of the named subscription. A consumer's turn lasts while it holds the lock."""
+
     def __init__(self, group: ClientGroup) -> None:
         self.group = group
         self.feature = group.feature
         self.rng = group.feature.rng
-        self.known = _known(self.feature)
-        self.mishaps_left = 3  # the number of turns that may still end without an acknowledgment
+        self.known = _known(self.feature)  # shared with earlier and later iterations
+        self.abandonments_left = 3  # the number of turns that may still end without an acknowledgment
         self.has_begun = False  # a consumer has had its turn
 
     async def run(self) -> None:
+        """Emit events while the consumers suffer faults, and wait until they have acknowledged them."""
         group = self.group
         known = self.known
         await self._check_usage_errors()
-        await _post(self.feature, known, 0 if known.exists else _FIRST_EVENTS - known.last)
+        missing_events = 0 if known.exists else _FIRST_EVENTS - known.last
+        await _post(self.feature, known, missing_events)
         for participant in group.participants:
             group.start(self._consume, participant)
         await group.until("the turn of a consumer", lambda: self.has_begun)
@@ -104,12 +113,14 @@ class _NamedModel:
                 await _post(self.feature, known, self.rng.choice((1, 3, 6, 13)))
             await group.pause()
         await self._wait_for_acknowledgments()
+        # End with a comment. The consumers never see it, so their clients must acknowledge it for them.
         while is_story(known.last):
             await _post(self.feature, known, 1)
         await self._wait_for_acknowledgments()
         await group.read_until("the acknowledgment of skipped events", self._has_no_lag)
 
     async def _wait_for_acknowledgments(self) -> None:
+        """Wait until the consumers have acknowledged every story that is known to exist."""
         known = self.known
         await self.group.until(
             f"the acknowledgment of the events up to {known.last}",
@@ -117,6 +128,7 @@ class _NamedModel:
         )
 
     async def _has_no_lag(self) -> bool:
+        """Return whether the stored position is at the last event. Check that it has skipped no story."""
         summary = await expect(self.feature, "Inspect", rpc.InspectRequest(machine="journal"))
         (stored,) = summary.subscriptions
         text = f"the stored position is {stored.position}, but only {self.known.attempted} was acknowledged"
@@ -124,54 +136,67 @@ class _NamedModel:
         return bool(stored.position >= self.known.last)
 
     def _subscribe(self, participant: Participant) -> NamedSubscription[Story]:
-        since = self.rng.choice((None, 0, self.known.last)) if self.known.exists else self.known.since
+        """Return a new handle. Once the subscription exists, the client must ignore ``since``."""
+        if self.known.exists:
+            since = self.rng.choice((None, 0, self.known.last))
+        else:
+            since = self.known.since
         return participant.db.subscribe(Journal, Story, name=_NAME, since=since, ttl=_TTL)
 
     async def _consume(self, participant: Participant) -> None:
+        """Take turns forever, and check that none starts before an event that was already acknowledged."""
         events = self._subscribe(participant)
         while True:
             with suppress(LeaseLost, Conflict):
                 async with events:
-                    least = self.known.acknowledged
-                    position = events.position
+                    acknowledged_before = self.known.acknowledged
+                    start = events.position
                     self.known.exists = True
                     self.has_begun = True
                     await expect_usage_error(self.feature, RuntimeError, "a second entry", events.__aenter__)
                     await self._take_turn(events)
                 # The normal exit proves that no other consumer has moved the position since the entry.
-                text = f"a consumer began after event {position}, but {least} had been acknowledged"
-                self.feature.check(position is not None and position >= least, text)
+                text = (
+                    f"a consumer began after event {start}, but {acknowledged_before} had been acknowledged"
+                )
+                self.feature.check(start is not None and start >= acknowledged_before, text)
             if self.rng.random() < 0.4:
                 events = self._subscribe(participant)
 
     async def _take_turn(self, events: NamedSubscription[Story]) -> None:
+        """Receive stories in order and acknowledge some, until this consumer abandons or loses its turn."""
         feature = self.feature
+        known = self.known
         position = events.position or 0
-        text = f"a consumer began after event {position}, but only {self.known.attempted} was acknowledged"
-        feature.check(position < _next_story(self.known.attempted), text, violates="at-least-once")
+        text = f"a consumer began after event {position}, but only {known.attempted} was acknowledged"
+        feature.check(position < _next_story(known.attempted), text, violates="at-least-once")
         # The previous consumer may have lost its turn before it got the response to an acknowledgment.
-        self.known.acknowledged = max(self.known.acknowledged, position)
+        known.acknowledged = max(known.acknowledged, position)
         while True:
             try:
                 number, story = await next_despite_cancellations(feature, events)
             except EventsLost:
                 # Another consumer can have moved on, if this one has not noticed the loss of its turn.
-                return await self._check_turn_was_lost(events, "unacknowledged events were dropped")
+                await self._check_turn_was_lost(events, "unacknowledged events were dropped")
+                return
             feature.record("receive", key=_NAME, value=number)
             expected = _next_story(position)
             feature.check_equal(f"the event after {position}", (number, story), (expected, Story(expected)))
             position = number
-            is_last = _next_story(position) > self.known.last
-            if self.mishaps_left and self.rng.random() < (0.4 if is_last else 0.15):
-                self.mishaps_left -= 1
-                return await self._abandon(events, position)
+
+            is_last = _next_story(position) > known.last
+            abandon_probability = 0.4 if is_last else 0.15
+            if self.abandonments_left > 0 and self.rng.random() < abandon_probability:
+                self.abandonments_left -= 1
+                await self._abandon(events, position)
+                return
             if is_last or self.rng.random() < 0.3:
-                await expect_usage_error(
-                    feature, ValueError, "an early acknowledgment", partial(events.acknowledge, number + 1)
-                )
+                acknowledge_unseen = partial(events.acknowledge, number + 1)
+                await expect_usage_error(feature, ValueError, "an early acknowledgment", acknowledge_unseen)
                 await self._acknowledge(events, number)
 
     async def _acknowledge(self, events: NamedSubscription[Story], number: int) -> None:
+        """Acknowledge an event, and record first the attempt and then its success."""
         self.known.attempted = max(self.known.attempted, number)
         await events.acknowledge(number)
         self.known.acknowledged = max(self.known.acknowledged, number)
@@ -180,30 +205,32 @@ class _NamedModel:
     async def _abandon(self, events: NamedSubscription[Story], position: int) -> None:
         """End the turn without an acknowledgment: immediately, after reading on, or by an eviction."""
         feature = self.feature
-        match self.rng.randrange(4):
-            case 0:
+        match self.rng.choice(("evict", "read on", "read on", "return")):
+            case "evict":  # deleting the keys of the subscription's lock must make the acknowledgment fail
                 prefix = f"machine/journal/{method_of(_NAME)}/"
                 await feature.expect_ok("delete", partial(feature.db.delete, prefix=prefix), key=prefix)
                 await events.acknowledge(position)
                 raise Anomaly(f"an evicted consumer has acknowledged event {position}", violates="fencing")
-            case 1 | 2:
+            case "read on":
                 with feature.clock.timeout(_IDLE_SECONDS), suppress(EventsLost):
                     async for _ in events:
                         pass
 
     async def _check_turn_was_lost(self, events: NamedSubscription[Story], problem: str) -> None:
+        """Check that a consumer has lost its turn, which excuses ``problem``: acknowledging must raise."""
         await events.acknowledge(0)
         raise Anomaly(f"the consumer of {_NAME!r} still has its turn, but {problem}")
 
     async def _check_usage_errors(self) -> None:
+        """Check that each misuse of ``subscribe`` raises the documented exception."""
         subscribe: Any = self.feature.db.subscribe
-        closed = subscribe(Journal, Story, name=_NAME)
+        unopened = subscribe(Journal, Story, name=_NAME)
         misuses: dict[str, tuple[type[Exception], Any]] = {
             "a number as an event class": (TypeError, partial(subscribe, Journal, 0)),
             "an event class as the machine": (TypeError, partial(subscribe, Story, Story)),
             "since=-1": (ValueError, partial(subscribe, Journal, Story, since=-1)),
             "an invalid name": (Rejected, partial(subscribe, Journal, Story, name="-")),
-            "an iteration without async with": (RuntimeError, closed.__anext__),
+            "an iteration without async with": (RuntimeError, unopened.__anext__),
         }
         for what, (expected, misuse) in misuses.items():
             await expect_usage_error(self.feature, expected, what, misuse)
@@ -218,7 +245,8 @@ async def check_subscription(feature: FeatureClient) -> None:
     async with open_group(feature, 1, request_timeout=_TIMEOUT_SECONDS) as group:
         (participant,) = group.participants
         participant.proxy.losses_left = 4
-        readers = [_Reader(group, known, since) for since in (None, feature.rng.randint(0, known.last))]
+        past_event = feature.rng.randint(0, known.last)
+        readers = [_Reader(group, known, since=None), _Reader(group, known, since=past_event)]
         for reader in readers:
             group.start(reader.run)
         await group.until("the start of a subscription", lambda: all(reader.has_begun for reader in readers))
@@ -226,11 +254,12 @@ async def check_subscription(feature: FeatureClient) -> None:
             async with group.disturbing(participant, compacts=False):
                 await _post(feature, known, feature.rng.choice((1, 3, 6)))
             await group.pause()
-        await group.until(f"the events up to {known.last}", lambda: all(map(_Reader.has_caught_up, readers)))
-        group.begin_step("the error of a subscription")
-        await feature.rng.choice((_check_future_start, _check_incompatible_class, _check_unknown_machine))(
-            group
+        await group.until(
+            f"the events up to {known.last}", lambda: all(reader.has_caught_up() for reader in readers)
         )
+        group.begin_step("the error of a subscription")
+        check = feature.rng.choice((_check_future_start, _check_incompatible_class, _check_unknown_machine))
+        await check(group)
 
 
 class _Reader:
@@ -238,44 +267,53 @@ class _Reader:
 
     def __init__(self, group: ClientGroup, known: _Known, since: int | None) -> None:
         self.feature = group.feature
-        self.db = group.participants[0].db
-        self.known = known
+        self.db = group.participants[0].db  # the client under test
+        self.known = known  # has the number of the last event
         self.since = since  # where the first subscription starts
         self.has_comments = self.feature.rng.random() < 0.4  # it subscribes to both classes
         self.position = 0  # the last event that it has received, or its start
         self.has_begun = False  # ``position`` is set
 
     def _expected(self) -> int:
+        """Return the number of the next event that this reader must receive."""
         return self.position + 1 if self.has_comments else _next_story(self.position)
 
     def has_caught_up(self) -> bool:
         return self._expected() > self.known.last
 
     def _subscribe(self, since: int | None) -> Subscription[Any]:
+        """Return a new subscription, which names the state machine by its class or by its name."""
         machine = self.feature.rng.choice((Journal, "journal"))
         others = [Comment] if self.has_comments else []
         return self.db.subscribe(machine, Story, *others, since=since)
 
     async def run(self) -> None:
+        """Receive events forever. A gap is legal only if this reader is further behind than the retention."""
         feature = self.feature
-        least = self.known.last if self.since is None else self.since
+        earliest_start = self.known.last if self.since is None else self.since
         async with self._subscribe(self.since) as events:
             assert events.position is not None
             self.position = events.position
-            feature.check(self.position >= least, f"a subscription began at {self.position}, before {least}")
+            feature.check(
+                self.position >= earliest_start,
+                f"a subscription began at {self.position}, before {earliest_start}",
+            )
             self.has_begun = True
         while True:
             try:
                 await self._receive(events)
             except EventsLost as gap:
-                last = await call(feature, Journal.post, 0)
-                feature.check(last - self.position > layout.EVENTS_MAX, f"{gap}, but the last one is {last}")
+                last_event = await call(feature, Journal.post, 0)
+                feature.check(
+                    last_event - self.position > layout.EVENTS_MAX, f"{gap}, but the last one is {last_event}"
+                )
                 self.position = gap.first - 1
                 events = self._subscribe(self.position)
             if feature.rng.random() < 0.15:
                 events = self._subscribe(events.position)
 
     async def _receive(self, events: Subscription[Any]) -> None:
+        """Receive one event and check its number and content. A transient error must not reach the reader."""
         try:
             number, event = await next_despite_cancellations(self.feature, events)
         except TercetError as error:
@@ -288,14 +326,14 @@ class _Reader:
 
 
 async def _check_future_start(group: ClientGroup) -> None:
-    """A position beyond the last event means that the state was restored."""
+    """Check that a subscription from beyond the last event raises ``EventsLost``, as after a restore."""
     with suppress(EventsLost):
         event = await anext(group.participants[0].db.subscribe(Journal, Story, since=1 << 40))
         raise Anomaly(f"a subscription from a future event delivered {event}")
 
 
 async def _check_incompatible_class(group: ClientGroup) -> None:
-    """An event that cannot be decoded is an error, and is not skipped."""
+    """Check that a subscription raises ``Rejected`` for an undecodable event, and does not skip it."""
     since = _known(group.feature).last - 5  # any 5 events include a story
     events: Subscription[Any] = group.participants[0].db.subscribe(Journal, _INCOMPATIBLE_STORY, since=since)
     with suppress(Rejected):
@@ -305,7 +343,7 @@ async def _check_incompatible_class(group: ClientGroup) -> None:
 
 
 async def _check_unknown_machine(group: ClientGroup) -> None:
-    """A definite error ends the wait for the next event."""
+    """Check that a subscription to an unknown state machine raises NOT_FOUND instead of waiting."""
     try:
         event = await anext(group.participants[0].db.subscribe("missing", Story, since=0))
     except RpcError as error:

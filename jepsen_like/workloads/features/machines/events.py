@@ -6,9 +6,10 @@ Each check takes a new lock and deletes the previous one, so the late requests o
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 from tercet.core.rpc_errors import Status
 from tercet.core.wire.proto import machines_pb2 as rpc
@@ -23,7 +24,12 @@ __all__ = ["Feed", "check_subscriptions"]
 
 _Change: Final = rpc.SubscriptionRequest
 _LOCKS: Final = b"g/machine-calls/feed/"
+_MODEL: Final = _LOCKS.decode()  # the key of the model in ``Recorder.shared``
 _STEPS: Final = 8
+_ACTIONS: Final = (_Change.OPEN, _Change.ACKNOWLEDGE, _Change.REMOVE)
+#: The relative probabilities of the actions for a name that has no subscription, and for one that has.
+_WEIGHTS_IF_NEW: Final = (8, 1, 1)
+_WEIGHTS_IF_STORED: Final = (2, 5, 1)
 
 
 @dataclass
@@ -46,116 +52,184 @@ class Feed(StateMachine):
 
 async def check_subscriptions(feature: FeatureClient) -> None:
     """Make random changes. An unknown outcome discards the model, and the next check reads a new one."""
-    model: _Model | None = feature.recorder.shared.pop(_LOCKS.decode(), None)
-    if model is None or model.feature is not feature:
+    model: _Model | None = feature.recorder.shared.pop(_MODEL, None)
+    if model is None or model.feature is not feature:  # a restarted client needs a new model too
         model = _Model(feature)
         await model.load()
     for _ in range(_STEPS):
-        await feature.rng.choice((model.post, model.post, model.change, model.change, model.change))()
-    feature.recorder.shared[_LOCKS.decode()] = model
+        step = feature.rng.choice((model.post, model.post, model.change, model.change, model.change))
+        await step()
+    feature.recorder.shared[_MODEL] = model
     await model.compare()
 
 
+class _Expected(NamedTuple):
+    """The status of a request for a subscription and, if that is OK, the subscription's position."""
+
+    status: Status
+    position: int = 0
+
+
 class _Model:
+    """The events that ``Feed`` retains, and the positions of its named subscriptions."""
+
     def __init__(self, feature: FeatureClient) -> None:
-        self.feature, self.rng = feature, feature.rng
+        self.feature = feature
+        self.rng = feature.rng
+        # The lock that fences this model's requests. Its key sorts after those of all earlier models.
         self.held = rpc.Held(key=_LOCKS + b"%016x" % unique_number(feature))
-        self.first, self.last = 1, 0
-        self.positions: dict[str, int] = {}
-        self.opened: set[str] = set()  # with this model's lock
-        # A removal needs no lock. So one with an unknown outcome is repeated, and no name is used again.
+        self.first = 1  # the number of the oldest retained event
+        self.last = 0  # the number of the newest event
+        self.positions: dict[str, int] = {}  # by subscription, the last acknowledged event
+        self.opened: set[str] = set()  # the subscriptions that were opened with this model's lock
+        # The subscriptions whose removal has an unknown outcome. A removal needs no lock, so it can take
+        # effect late. The next model therefore repeats it, and no name is used again.
         self.removing: list[str] = feature.recorder.shared.setdefault("g/machine-calls/removing", [])
 
     async def load(self) -> None:
-        """Exclude late requests, and read the state."""
-        feature, key = self.feature, self.held.key
-        await feature.expect_ok("delete", partial(feature.client.delete, _LOCKS, range_end=key))
-        put = await feature.expect_ok("put", partial(feature.client.put, key, b""))
+        """Make sure that no request of an earlier model can still change the state, and then read it."""
+        feature = self.feature
+        delete_earlier_locks = partial(feature.client.delete, _LOCKS, range_end=self.held.key)
+        await feature.expect_ok("delete", delete_earlier_locks)
+        put = await feature.expect_ok("put", partial(feature.client.put, self.held.key, b""))
         self.held.create_revision = put.header.revision
         while self.removing:
             request = _Change(machine="feed", name=self.removing[-1], action=_Change.REMOVE)
             await send(feature, "Subscription", request)
             self.removing.pop()
-        self.last = int((await expect(feature, "Call", self._post(0))).result)
+        response = await expect(feature, "Call", self._post_request(0))  # emits nothing
+        self.last = int(response.result)
         summary = await expect(feature, "Inspect", rpc.InspectRequest(machine="feed"))
         self.first = self.last - summary.event_count + 1
-        self.positions = {one.name: one.position for one in summary.subscriptions}
+        self.positions = {stored.name: stored.position for stored in summary.subscriptions}
 
-    def _post(self, last: int) -> rpc.CallRequest:
+    def _post_request(self, last: int) -> rpc.CallRequest:
+        """Return the request for ``Feed.post(last)``, fenced by this model's lock."""
         return rpc.CallRequest(machine="feed", method="post", arguments=f"[{last}]", held=self.held)
 
     async def post(self) -> None:
-        """Emit events, often just up to or beyond the limit of the slowest subscription."""
-        count, slowest = self.rng.choice((1, 6, 13)), min(self.positions.values(), default=None)
-        if slowest is not None and count > (room := slowest + subscriptions.UNACKNOWLEDGED_MAX - self.last):
-            if self.last + room >= layout.EVENTS_MAX:
-                request = self._post(self.last + room + 1)
-                await expect(self.feature, "Call", request, Status.RESOURCE_EXHAUSTED)
-            if (count := room) <= 0:
-                return
+        """Emit events, at most until the slowest subscription has ``UNACKNOWLEDGED_MAX`` unacknowledged."""
+        count = self.rng.choice((1, 6, 13))
+        slowest_position = min(self.positions.values(), default=None)
+        if slowest_position is not None:
+            last_allowed = slowest_position + subscriptions.UNACKNOWLEDGED_MAX
+            if self.last + count > last_allowed:
+                if last_allowed >= layout.EVENTS_MAX:  # the limit applies only beyond the usual retention
+                    one_too_many = self._post_request(last_allowed + 1)
+                    await expect(self.feature, "Call", one_too_many, Status.RESOURCE_EXHAUSTED)
+                count = last_allowed - self.last
+                if count <= 0:
+                    return
         self.last += count
-        await retry(partial(expect, self.feature, "Call", self._post(self.last)))
-        first = min(self.last - layout.EVENTS_MAX + 1, self.first + count + transaction._BACKLOG_PER_CALL)
-        self.first = max(self.first, first if slowest is None else min(first, slowest + 1))
+        await retry(partial(expect, self.feature, "Call", self._post_request(self.last)))
+        self._drop_old_events(count, slowest_position)
+
+    def _drop_old_events(self, emitted_count: int, slowest_position: int | None) -> None:
+        """Advance ``first`` as a call does that has emitted ``emitted_count`` events."""
+        first_in_retention = self.last - layout.EVENTS_MAX + 1
+        max_dropped = emitted_count + transaction._BACKLOG_PER_CALL
+        first = min(first_in_retention, self.first + max_dropped)
+        if slowest_position is not None:  # unacknowledged events are never dropped
+            first = min(first, slowest_position + 1)
+        self.first = max(self.first, first)
 
     async def change(self) -> None:
-        """Open, advance or remove a subscription."""
-        rng, status = self.rng, Status.OK
-        name = rng.choice([*list(self.positions) * 2, f"s{unique_number(self.feature)}"])
-        stored = self.positions.get(name)
-        actions = _Change.OPEN, _Change.ACKNOWLEDGE, _Change.REMOVE
-        action = rng.choices(actions, (8, 1, 1) if stored is None else (2, 5, 1))[0]
-        position = max(
-            0, rng.choice((self.first - 2, self.first - 1, self.last - 3, self.last, self.last + 1))
-        )
-        request = _Change(
-            machine="feed", name=name, action=action, held=self.held, position=position,
-            from_oldest=rng.random() < 0.3,
-        )  # fmt: skip
-        if stored is None:
-            position = self.first - 1 if request.from_oldest else position
-            if action != _Change.OPEN:
-                status = Status.NOT_FOUND
-            elif len(self.positions) >= subscriptions.SUBSCRIPTIONS_MAX:
-                status = Status.RESOURCE_EXHAUSTED
-            elif not self.first - 1 <= position <= self.last:
-                status = Status.OUT_OF_RANGE
-        elif action != _Change.ACKNOWLEDGE:
-            position = stored
-        elif name not in self.opened:
-            status = Status.FAILED_PRECONDITION
-        elif position > self.last:
-            status = Status.OUT_OF_RANGE
-        else:
-            position = max(position, stored)
-        if action == _Change.REMOVE:
+        """Open, advance or remove a random subscription, and compare the response with the model."""
+        request = self._random_change()
+        name = request.name
+        expected = self._expected_outcome(request)
+        if request.action == _Change.REMOVE:
             self.removing.append(name)
-        elif rng.random() < 0.1:
-            request.held.lease, status = 1, Status.FAILED_PRECONDITION
-        response = await expect(self.feature, "Subscription", request, status)
+        elif self.rng.random() < 0.1:
+            request.held.lease = 1  # the lock's key has no lease, so the request does not hold it
+            expected = _Expected(Status.FAILED_PRECONDITION)
+        response = await expect(self.feature, "Subscription", request, expected.status)
         self.removing.clear()
-        if status == Status.OK:
-            self.feature.check_equal(f"the position of the subscription {name}", response.position, position)
-            self.positions[name] = position
-            self.opened.add(name)
-            if action == _Change.REMOVE:
-                del self.positions[name]
+        if expected.status != Status.OK:
+            return
+        what = f"the position of the subscription {name}"
+        self.feature.check_equal(what, response.position, expected.position)
+        self.positions[name] = expected.position
+        self.opened.add(name)
+        if request.action == _Change.REMOVE:
+            del self.positions[name]
+
+    def _random_change(self) -> rpc.SubscriptionRequest:
+        """Return a request for an existing or new subscription, with a position near an end of the events."""
+        rng = self.rng
+        new_name = f"s{unique_number(self.feature)}"
+        name = rng.choice([*self.positions, *self.positions, new_name])  # an existing one is twice as likely
+        weights = _WEIGHTS_IF_STORED if name in self.positions else _WEIGHTS_IF_NEW
+        (action,) = rng.choices(_ACTIONS, weights)
+        position = rng.choice((self.first - 2, self.first - 1, self.last - 3, self.last, self.last + 1))
+        return _Change(
+            machine="feed",
+            name=name,
+            action=action,
+            held=self.held,
+            position=max(0, position),
+            from_oldest=rng.random() < 0.3,
+        )
+
+    def _expected_outcome(self, request: rpc.SubscriptionRequest) -> _Expected:
+        """Return the outcome that a request with a valid lock must have."""
+        stored_position = self.positions.get(request.name)
+        if stored_position is None:
+            return self._expected_for_new_name(request)
+        if request.action != _Change.ACKNOWLEDGE:
+            return _Expected(Status.OK, stored_position)
+        if request.name not in self.opened:
+            return _Expected(Status.FAILED_PRECONDITION)
+        if request.position > self.last:
+            return _Expected(Status.OUT_OF_RANGE)
+        return _Expected(Status.OK, max(request.position, stored_position))
+
+    def _expected_for_new_name(self, request: rpc.SubscriptionRequest) -> _Expected:
+        """Return the outcome that a request must have if its subscription does not exist."""
+        if request.action != _Change.OPEN:
+            return _Expected(Status.NOT_FOUND)
+        if len(self.positions) >= subscriptions.SUBSCRIPTIONS_MAX:
+            return _Expected(Status.RESOURCE_EXHAUSTED)
+        position = self.first - 1 if request.from_oldest else request.position
+        if not self.first - 1 <= position <= self.last:
+            return _Expected(Status.OUT_OF_RANGE)
+        return _Expected(Status.OK, position)
 
     async def compare(self) -> None:
-        """Read the subscriptions and the events."""
-        feature, retained = self.feature, list(range(self.first, self.last + 1))
-        summary = await expect(feature, "Inspect", rpc.InspectRequest(machine="feed"))
-        found = [(one.name, one.position, one.lag) for one in summary.subscriptions]
-        expected = [(name, at, self.last - at) for name, at in sorted(self.positions.items())]
-        feature.check_equal("the subscriptions", found, expected)
+        """Read the subscriptions and the events, and compare them with the model."""
+        await self._compare_subscriptions()
         if self.rng.random() < 0.3:
-            limit, part = len(retained) // 2 + 1, rpc.InspectRequest.EVENTS
-            events = (await inspect_all(feature, "events", limit, machine="feed", part=part))[::-1]
+            await self._compare_inspected_events()
         else:
-            after = max(0, self.first - self.rng.randrange(3))
-            response = await expect(feature, "Events", rpc.EventsRequest(machine="feed", after=after))
-            feature.check_equal(
-                "the retained events", (response.first, response.last), (self.first, self.last)
-            )
-            events, retained = response.events, [one for one in retained if self.first - 1 <= after < one]
-        feature.check_equal("the events", [json.loads(one.data)["number"] for one in events], retained)
+            await self._compare_delivered_events()
+
+    async def _compare_subscriptions(self) -> None:
+        """Compare the name, the position and the lag of each subscription."""
+        summary = await expect(self.feature, "Inspect", rpc.InspectRequest(machine="feed"))
+        actual = [(stored.name, stored.position, stored.lag) for stored in summary.subscriptions]
+        positions = sorted(self.positions.items())
+        expected = [(name, position, self.last - position) for name, position in positions]
+        self.feature.check_equal("the subscriptions", actual, expected)
+
+    async def _compare_inspected_events(self) -> None:
+        """Read the retained events with ``Inspect``, in two pages."""
+        retained = list(range(self.first, self.last + 1))
+        page_size = len(retained) // 2 + 1
+        part = rpc.InspectRequest.EVENTS
+        newest_first = await inspect_all(self.feature, "events", page_size, machine="feed", part=part)
+        self.feature.check_equal("the events", _numbers(reversed(newest_first)), retained)
+
+    async def _compare_delivered_events(self) -> None:
+        """Read the events with ``Events``, starting at the oldest one or at one of its neighbors."""
+        feature = self.feature
+        after = max(0, self.first - self.rng.randrange(3))
+        response = await expect(feature, "Events", rpc.EventsRequest(machine="feed", after=after))
+        feature.check_equal("the retained events", (response.first, response.last), (self.first, self.last))
+        has_gap = after + 1 < self.first  # the event after that position has been dropped
+        expected = [] if has_gap else list(range(after + 1, self.last + 1))
+        feature.check_equal("the events", _numbers(response.events), expected)
+
+
+def _numbers(events: Iterable[Any]) -> list[int]:
+    """Return the number that each event of a response has in its ``Posted`` data."""
+    return [json.loads(event.data)["number"] for event in events]

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import json
 import random
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -38,7 +37,7 @@ from .requests import TIME_WAS_RESET, call, time_out, unique_number
 
 __all__ = ["Meter", "run_exactly_once"]
 
-_CALLERS: Final = (1, 4)
+_CALLERS_MAX: Final = 3
 _CALLS: Final = 4  # per caller and iteration; 1 as a part of another workload
 _PAUSE_MS: Final = 150
 _DELAYS: Final = (0.0, 0.01, 0.1, 0.5)
@@ -73,11 +72,15 @@ class Meter(StateMachine):
     @command
     def add(self, client: int, token: int, delay: float, undo: bool) -> tuple[int, int]:
         """Increment the counter and set a timer. Return the count and a ticket, which is random."""
-        count = self.counts[client] = self.counts.get(client, 0) + 1
-        self.tickets |= {random.getrandbits(32) for _ in range(_TICKETS - len(self.tickets))}
+        count = self.counts.get(client, 0) + 1
+        self.counts[client] = count
+        # Refill the pool and pop from the set, so that running this call again would return another ticket.
+        missing_tickets = _TICKETS - len(self.tickets)
+        self.tickets |= {random.getrandbits(32) for _ in range(missing_tickets)}
         ticket = self.tickets.pop()
-        self.set_timer(f"{client}/{token}", delay, self.fire, client, token, self.now() + delay)
-        self.emit(Change("added", client, token, self.now(), self.now() + delay, count, ticket))
+        due = self.now() + delay
+        self.set_timer(f"{client}/{token}", delay, self.fire, client, token, due)
+        self.emit(Change("added", client, token, self.now(), due, count, ticket))
         if undo:
             raise Undone(token)
         return count, ticket
@@ -124,53 +127,78 @@ async def run_exactly_once(feature: FeatureClient) -> None:
     model: _Model | None = feature.recorder.shared.get(key)
     if model is None or model.feature is not feature or model.has_lost_events:
         _, last_event = await call(feature, Meter.read, 0)
-        model = feature.recorder.shared[key] = _Model(feature, last_event)
-    caller = partial(model.call_repeatedly, _CALLS if feature.kind == "exactly-once" else 1)
-    await feature.concurrently(*[caller] * feature.rng.randrange(*_CALLERS))
+        model = _Model(feature, last_event)
+        feature.recorder.shared[key] = model
+    calls_per_caller = _CALLS if feature.kind == "exactly-once" else 1
+    caller_count = feature.rng.randint(1, _CALLERS_MAX)
+    callers = [partial(model.call_repeatedly, calls_per_caller) for _ in range(caller_count)]
+    await feature.concurrently(*callers)
     await model.verify()
     if feature.is_final:
         await model.wait_for_timers()
 
 
 class _Model:
-    """The calls of one client, and the events of all clients."""
+    """The calls of one client, and the events of all clients.
+
+    Each call of ``Meter.add`` has a sequential number, its token. The result of a call is the
+    new count and a ticket.
+    """
 
     def __init__(self, feature: FeatureClient, last_event: int) -> None:
-        self.feature, self.rng = feature, feature.rng
+        self.feature = feature
+        self.rng = feature.rng
         self.client = unique_number(feature)  # a restarted client gets a new counter
-        self.has_lost_events = False
-        self.tokens = 0
+        self.has_lost_events = False  # the subscription has a legal gap, so this model must be replaced
+        self.last_token = 0  # of the latest call
         self.results: dict[int, tuple[int, int]] = {}  # of the successful calls, by token
-        self.unknown: set[int] = set()
-        self.calls: dict[int, int] = {}  # the invocation times, by token
+        self.unknown: set[int] = set()  # the tokens of the calls with an unknown outcome
+        self.invoked_at: dict[int, int] = {}  # the invocation times in the history, by token
         self.added: dict[int, tuple[int, int]] = {}  # the count and ticket in each call's event, by token
-        self.timers: dict[tuple[int, int], float] = {}  # the due times of the timers that are set
-        self.number, self.time = last_event, 0.0  # of the last event
-        self.events = feature.db.subscribe(Meter, Change, since=last_event)
+        self.timers: dict[tuple[int, int], float] = {}  # the due times of set timers, by client and token
+        self.last_event = last_event  # the number of the last event received
+        self.last_event_time = 0.0  # its replicated time
+        self.events = feature.db.subscribe(Meter, Change, since=last_event)  # those of all clients
 
     async def call_repeatedly(self, count: int) -> None:
-        """Make calls, whatever their outcomes."""
+        """Make ``count`` calls of ``Meter.add`` with random pauses, whatever their outcomes."""
         for _ in range(count):
-            self.tokens += 1
-            token = self.tokens
-            arguments = self.client, token, self.rng.choice(_DELAYS), self.rng.random() < 0.1
+            self.last_token += 1
+            token = self.last_token
             with suppress(Indeterminate):
-                readers = [self._read_soon] * self.rng.choice((0, 0, 1))
-                await self.feature.concurrently(partial(self._record_add, *arguments), *readers)
-                match self.rng.randrange(5):
-                    case 0:
-                        await self.feature.request("cancel", self._cancel(token), value=token)
-                    case 1 | 2:
-                        moved = self.client, token, self.rng.choice(_DELAYS)
-                        move = partial(self.feature.db.call, Meter.move, *moved)
-                        await self.feature.request("move", move, value=token)
-                    case 3:
-                        await self._read()
-            await self.feature.clock.sleep(self.rng.randrange(_PAUSE_MS) / 1000)
+                await self._add_with_random_arguments(token)
+                await self._follow_up(token)
+            pause_ms = self.rng.randrange(_PAUSE_MS)
+            await self.feature.clock.sleep(pause_ms / 1000)
 
-    async def _record_add(self, client: int, token: int, delay: float, undo: bool) -> None:
-        await self.feature.request("meter.add", partial(self._add, client, token, delay, undo), value=token)
-        self.calls[token] = self.feature.last_call
+    async def _add_with_random_arguments(self, token: int) -> None:
+        """Make one call, sometimes concurrently with a query."""
+        delay = self.rng.choice(_DELAYS)
+        undo = self.rng.random() < 0.1
+        add = partial(self._record_add, token, delay, undo)
+        has_reader = self.rng.choice((False, False, True))
+        if has_reader:
+            await self.feature.concurrently(add, self._read_soon)
+        else:
+            await self.feature.concurrently(add)
+
+    async def _follow_up(self, token: int) -> None:
+        """Cancel or move the timer of a call, read the counter, or do nothing."""
+        match self.rng.choice(("cancel", "move", "move", "read", "nothing")):
+            case "cancel":
+                cancel = partial(self.feature.db.call, Meter.cancel, self.client, token)
+                await self.feature.request("cancel", cancel, value=token)
+            case "move":
+                delay = self.rng.choice(_DELAYS)
+                move = partial(self.feature.db.call, Meter.move, self.client, token, delay)
+                await self.feature.request("move", move, value=token)
+            case "read":
+                await self._read()
+
+    async def _record_add(self, token: int, delay: float, undo: bool) -> None:
+        """Make a call as an operation of the history, and remember when it was invoked."""
+        await self.feature.request("meter.add", partial(self._add, token, delay, undo), value=token)
+        self.invoked_at[token] = self.feature.last_call
 
     async def _read_soon(self) -> None:
         """Read while the entry of a concurrent call is likely to be in flight."""
@@ -178,26 +206,26 @@ class _Model:
         await self._read()
 
     async def _read(self) -> tuple[int, int]:
-        """Return the counter and the number of the last event, while other calls may be in flight."""
-        feature, least = self.feature, max((count for count, _ in self.results.values()), default=0)
-        read = partial(feature.db.call, Meter.read, self.client)
-        count, last = await feature.expect_ok("read", read)
-        feature.check(
-            count >= least, f"a query read {count} after a call had returned {least}", violates="fresh read"
-        )
+        """Return the counter and the number of the last event, while other calls may be in flight.
+
+        Check that the query sees every acknowledged call, and no event that is not committed.
+        """
+        feature = self.feature
+        highest_returned = max((count for count, _ in self.results.values()), default=0)
+        count, last_event = await feature.expect_ok("read", partial(feature.db.call, Meter.read, self.client))
+        text = f"a query read {count} after a call had returned {highest_returned}"
+        feature.check(count >= highest_returned, text, violates="fresh read")
+
         request = rpc.EventsRequest(machine="meter", only_last=True)
-        events = await feature.expect_ok(
-            "events", partial(feature.client.call, EVENTS, request, rpc.EventsResponse.FromString)
-        )
-        text = f"a query saw event {last}, but afterwards the last one was {events.last}"
-        feature.check(events.last >= last, text, violates="committed read")
-        return count, last
+        read_events = partial(feature.client.call, EVENTS, request, rpc.EventsResponse.FromString)
+        events = await feature.expect_ok("events", read_events)
+        text = f"a query saw event {last_event}, but afterwards the last one was {events.last}"
+        feature.check(events.last >= last_event, text, violates="committed read")
+        return count, last_event
 
-    def _cancel(self, token: int) -> Callable[[], Awaitable[None]]:
-        return partial(self.feature.db.call, Meter.cancel, self.client, token)
-
-    async def _add(self, client: int, token: int, delay: float, undo: bool) -> tuple[int, int] | Undone:
-        arguments = client, token, delay, undo
+    async def _add(self, token: int, delay: float, undo: bool) -> tuple[int, int] | Undone:
+        """Call ``Meter.add``, and record its outcome in the model. Return its result or its rejection."""
+        arguments = (self.client, token, delay, undo)
         try:
             if not undo and self.rng.random() < 0.25:
                 self.results[token] = await self._add_twice(token, json.dumps(arguments))
@@ -213,19 +241,17 @@ class _Model:
 
     async def _add_twice(self, token: int, arguments: str) -> tuple[int, int]:
         """Send a call and its retry at the same time, as a client with a very short timeout would."""
-        client, request = (
-            self.feature.client,
-            rpc.CallRequest(machine="meter", method="add", arguments=arguments),
-        )
+        client = self.feature.client
+        request = rpc.CallRequest(machine="meter", method="add", arguments=arguments)
         opened = await client.call(OPEN_SESSION, request, rpc.OpenSessionResponse.FromString, idempotent=True)
         request.session.MergeFrom(rpc.Session(id=opened.id, sequences=[1], first_pending=1))
         results: list[tuple[int, int]] = []
 
         async def send() -> None:
             with suppress(TercetError):
-                results.append(
-                    tuple(json.loads((await client.call(CALL, request, rpc.CallResponse.FromString)).result))
-                )
+                response = await client.call(CALL, request, rpc.CallResponse.FromString)
+                count, ticket = json.loads(response.result)
+                results.append((count, ticket))
 
         await self.feature.concurrently(send, send)
         if not results:
@@ -235,52 +261,72 @@ class _Model:
     async def verify(self) -> None:
         """Compare the counter, the results and the events. No call is in flight."""
         check = self.feature.check
-        count, last = await self._read()
-        least, most = len(self.results), len(self.results) + len(self.unknown)
-        calls = f"{least} calls that succeeded and {len(self.unknown)} with an unknown outcome"
-        check(least <= count <= most, f"the counter is {count} after {calls}", violates="exactly-once")
+        count, last_event = await self._read()
+        succeeded = len(self.results)
+        unknown = len(self.unknown)
+        check(
+            succeeded <= count <= succeeded + unknown,
+            f"the counter is {count} after {succeeded} calls that succeeded and {unknown} with an unknown "
+            "outcome",
+            violates="exactly-once",
+        )
         if self.rng.random() < 0.3:  # resume as a restarted program would
             self.events = self.feature.db.subscribe(Meter, Change, since=self.events.position)
-        while self.number < last:
+        while self.last_event < last_event:
             await self._receive()
-        check(self.number > last or count == len(self.added), f"{count} calls have {len(self.added)} events")
+        has_later_events = self.last_event > last_event  # than the query has seen
+        check(has_later_events or count == len(self.added), f"{count} calls have {len(self.added)} events")
         for token, result in self.results.items():
             check(self.added.get(token) == result, f"call {token} returned {result}, unlike its event")
 
     async def wait_for_timers(self) -> None:
-        """Wait until this client's timers have fired. The first call fails if an alarm stops them."""
-        await self.feature.expect_ok("cancel", self._cancel(0))
+        """Wait until this client's timers have fired."""
+        # An alarm stops timers. It also fails this call, which has no effect otherwise, and so ends the wait.
+        cancel_nothing = partial(self.feature.db.call, Meter.cancel, self.client, 0)
+        await self.feature.expect_ok("cancel", cancel_nothing)
         while any(client == self.client for client, _ in self.timers):
             await self._receive()
 
     async def _receive(self) -> None:
-        with self.feature.clock.timeout(_WAIT_SECONDS * self.feature.timeout_scale) as scope:
+        """Receive the next event, and check its number, its time and its content."""
+        feature = self.feature
+        with feature.clock.timeout(_WAIT_SECONDS * feature.timeout_scale) as scope:
             try:
                 number, change = await anext(self.events)
-            except EventsLost as gap:  # another workload has set a short retention
-                _, last = await call(self.feature, Meter.read, 0)
-                self.feature.check(last - self.number > layout.EVENTS_MAX, str(gap))
+            except EventsLost as gap:  # legal only if another workload has set a short retention
+                _, newest_event = await call(feature, Meter.read, 0)
+                feature.check(newest_event - self.last_event > layout.EVENTS_MAX, str(gap))
                 self.has_lost_events = True
                 raise Indeterminate(str(gap)) from gap
         if scope.cancelled_caught:
-            await time_out(self.feature, f"event {self.number + 1}; {len(self.timers)} timers are set")
-        self.feature.check_equal("the number of the next event", number, self.number + 1)
-        if TIME_WAS_RESET not in self.feature.recorder.shared:
-            self.feature.check(change.time >= self.time, f"the time went back from {self.time}: {change}")
-        self.number, self.time = number, change.time
-        self._check(change)
-
-    def _check(self, change: Change) -> None:
-        check, timer, token = self.feature.check, (change.client, change.token), change.token
+            await time_out(feature, f"event {self.last_event + 1}; {len(self.timers)} timers are set")
+        feature.check_equal("the number of the next event", number, self.last_event + 1)
+        if TIME_WAS_RESET not in feature.recorder.shared:
+            text = f"the time went back from {self.last_event_time}: {change}"
+            feature.check(change.time >= self.last_event_time, text)
+        self.last_event = number
+        self.last_event_time = change.time
         if change.kind in ("added", "moved"):
-            self.timers[timer] = change.due
+            self.timers[change.client, change.token] = change.due
             if change.kind == "added" and change.client == self.client:
-                counts = f"it returned {self.added.get(token)} and {change.count, change.ticket}"
-                twice = f"call {token} was applied twice: {counts}"
-                check(token not in self.added, twice, self.calls.get(token, 0), violates="exactly-once")
-                check(token in self.results or token in self.unknown, f"rejected call {token} was applied")
-                self.added[token] = change.count, change.ticket
-            return
+                self._check_added(change)
+        else:
+            self._check_timer_end(change)
+
+    def _check_added(self, change: Change) -> None:
+        """Check and record the event of one of this client's calls. A call has at most one."""
+        check = self.feature.check
+        token = change.token
+        result = (change.count, change.ticket)
+        text = f"call {token} was applied twice: it returned {self.added.get(token)} and {result}"
+        check(token not in self.added, text, self.invoked_at.get(token, 0), violates="exactly-once")
+        check(token in self.results or token in self.unknown, f"rejected call {token} was applied")
+        self.added[token] = result
+
+    def _check_timer_end(self, change: Change) -> None:
+        """Check that a timer that has fired or was cancelled was set, and that it has fired in order."""
+        check = self.feature.check
+        timer = (change.client, change.token)
         if change.client != self.client and timer not in self.timers:
             return  # it may have been set before this subscription began
         check(timer in self.timers, f"timer {timer} {change.kind} after it had fired or was cancelled")
@@ -288,5 +334,5 @@ class _Model:
         if change.kind == "fired" and TIME_WAS_RESET not in self.feature.recorder.shared:
             check(change.due == due, f"timer {timer} fired as it was set for {change.due}, not for {due}")
             check(change.time >= due, f"timer {timer} fired at {change.time}, before {due}")
-            skipped = [other for other, earlier in self.timers.items() if earlier < due]
+            skipped = [other for other, other_due in self.timers.items() if other_due < due]
             check(not skipped, f"timers {skipped} were due before {timer}, but have not fired")

@@ -30,24 +30,17 @@ from tercet.sim.world.user_code import HARMS, simulate_harm
 
 from ...workload import feature_workload
 from ..base import FeatureClient, OpenClient
-from .operations import finish, import_request
+from .operations import finish, import_request, random_operation_id
 from .requests import Step, call, expect, export, poll, run_steps, send
 
 __all__ = ["run_failures"]
 
-#: Where a mistake is made, and which. Ending members takes seconds, so only a run's first check does that.
-_EXITS: Final = tuple(
-    (place, "exit") for place in ("command", "command", "timer", "timer", "upgrade", "item")
-)
-_MISTAKES: Final = (
-    *((place, "timeout") for place in ("command", "timer", "upgrade", "item", "item", "event")),
-    ("upgrade", "missing field"), ("upgrade", "ignored field"), ("event", "too large"), ("item", "too large"),
-    ("command", "no thread"), ("timer", "no thread"),
-)  # fmt: skip
-_JOBS: Final = 3
+_JOBS: Final = 3  # table items and events per check; only the first of each can have a mistake
 _LEAKED: Final = -1  # written only by code that does not return
 _ELECTIONS_SECONDS: Final = 3.0  # in which code can end members until it is given up
+# The timeout of a call that the leader may hold for seconds.
 _CALL_SECONDS: Final = 6.0
+# For the stalled caller: the limit on the requests that a member queues, and the size of a large result.
 _QUEUED_BYTES: Final = 30_000
 _RESULT_BYTES: Final = 3_000
 
@@ -69,6 +62,7 @@ class Prepared:
 
 
 def _does_harm(job: Job) -> bool:
+    """Simulate a job's mistake if it harms the member, as a timeout or exit does. Return whether it did."""
     return job.mistake in HARMS and simulate_harm(job.mistake, job.check)
 
 
@@ -84,8 +78,12 @@ class _Fragile(StateMachine):
     @command
     def run(self, job: Job) -> None:
         """Count a run, unless it belongs to an earlier check."""
-        if job.check == self.check:
-            self.runs = _LEAKED if _does_harm(job) else self.runs + 1
+        if job.check != self.check:
+            return
+        if _does_harm(job):
+            self.runs = _LEAKED  # the member must discard this write
+        else:
+            self.runs += 1
 
     @query
     def read(self) -> int:
@@ -101,21 +99,21 @@ class FragileA(_Fragile):
     @command
     def prepare(self, check: int, place: str, mistake: str) -> int:
         """Replace the state, and return the number of the last event."""
-
-        def job(here: str, number: int = 0) -> Job:
-            return Job(check, mistake if (here, number) == (place, 0) else "")
-
-        if check > self.check:
-            self.check, self.runs, self.upgrade_mistake = check, 0, job("upgrade").mistake
-            self.jobs.clear()
-            self.emit(Prepared(check))
-            for number in range(_JOBS):
-                self.jobs[number] = job("item", number)
-                self.emit(job("event", number))
-            self.set_timer("removed", 0.3, self.removed)
-            self.cancel_timer("run")
-            if place == "timer":
-                self.set_timer("run", 0.05, self.run, job("timer"))
+        if check <= self.check:  # a retry, or a late call of an earlier check
+            return self.last_event()
+        faulty = Job(check, mistake)
+        self.check = check
+        self.runs = 0
+        self.upgrade_mistake = mistake if place == "upgrade" else ""
+        self.jobs.clear()
+        self.emit(Prepared(check))
+        for number in range(_JOBS):  # only the first item or the first event has the mistake
+            self.jobs[number] = faulty if place == "item" and number == 0 else Job(check)
+            self.emit(faulty if place == "event" and number == 0 else Job(check))
+        self.set_timer("removed", 0.3, self.removed)
+        self.cancel_timer("run")
+        if place == "timer":
+            self.set_timer("run", 0.05, self.run, faulty)
         return self.last_event()
 
     @command
@@ -136,7 +134,9 @@ class FragileB(_Fragile, version=2):
     def upgrade(self, version: int) -> None:
         """Count a run, and move a field."""
         job = Job(self.check, self.upgrade_mistake)
+        # The member must discard ``_LEAKED``, together with the rest of an upgrade that does harm.
         self.runs = _LEAKED if _does_harm(job) else self.runs + 1
+        # It is a mistake to ignore the removed field ``former``, and to read a field that never existed.
         if job.mistake != "ignored field":
             self.added = self.former_value("missing" if job.mistake == "missing field" else "former")
 
@@ -144,6 +144,7 @@ class FragileB(_Fragile, version=2):
     @staticmethod
     def count_conversion(old: dict[str, Any]) -> dict[str, Any]:
         """Count a conversion."""
+        # The member must discard each result that has ``_LEAKED``.
         job = Job(**old)
         if job.mistake == "too large":
             return {**old, "mistake": "x" * (MemberConfig().max_request_bytes + 1), "conversions": _LEAKED}
@@ -176,17 +177,47 @@ async def run_failures(feature: FeatureClient) -> None:
         await _check_stalled_caller(feature)
 
 
+#: Pairs of the code that makes a mistake, and the mistake. "item" and "event" stand for the conversion of a
+#: table item and of an event. Ending members takes seconds, so only a run's first check uses ``_EXITS``.
+_EXITS: Final = (
+    ("command", "exit"),
+    ("command", "exit"),
+    ("timer", "exit"),
+    ("timer", "exit"),
+    ("upgrade", "exit"),
+    ("item", "exit"),
+)
+_MISTAKES: Final = (
+    ("command", "timeout"),
+    ("timer", "timeout"),
+    ("upgrade", "timeout"),
+    ("item", "timeout"),
+    ("item", "timeout"),
+    ("event", "timeout"),
+    ("upgrade", "missing field"),
+    ("upgrade", "ignored field"),
+    ("event", "too large"),
+    ("item", "too large"),
+    ("command", "no thread"),
+    ("timer", "no thread"),
+)
+
+
 def _all_steps(rng: Random) -> Iterator[Step | None]:
+    """Yield the steps of one check after another, for ``run_steps``."""
     for number in count(1):
-        check = _Check(number, *rng.choice(_EXITS if number == 1 and rng.random() < 0.7 else _MISTAKES))
+        ends_members = number == 1 and rng.random() < 0.7
+        place, mistake = rng.choice(_EXITS if ends_members else _MISTAKES)
+        check = _Check(number, place, mistake)
         yield check.prepare
-        if check.place in ("command", "timer"):
-            yield from (check.run, check.count_runs)
-        else:
+        if place in ("command", "timer"):
+            yield check.run
+            yield check.count_runs
+        else:  # an import into the second release runs the upgrade and the conversions
             yield check.export
-            request = import_request(check.exported, "fragile_b", rng.randrange(1, 1 << 64))
+            request = import_request(check.exported, "fragile_b", random_operation_id(rng))
             yield partial(finish, request=request, rows=check.exported.rows)
-            yield check.verify_upgrade if check.place == "upgrade" else check.verify_conversions
+            yield check.verify_upgrade if place == "upgrade" else check.verify_conversions
         yield None
 
 
@@ -194,95 +225,134 @@ class _Check:
     """The steps that check one mistake."""
 
     def __init__(self, number: int, place: str, mistake: str) -> None:
-        self.number, self.place, self.mistake = number, place, mistake
-        self.exported = rpc.ExportResponse()
-        self._last_event = 0
-        self._runs: tuple[int, ...] = (0, 1)  # the possible counts
-        self._has_called = False
-        self._settled_at = 0.0
+        self.number = number  # counts the checks of a run from 1
+        self.place = place  # the code that makes the mistake; see ``_MISTAKES``
+        self.mistake = mistake
+        self.exported = rpc.ExportResponse()  # the first release's state, after ``export``
+        self._last_event = 0  # the number of the last event that ``prepare`` has emitted
+        self._possible_runs: tuple[int, ...] = (0, 1)  # of the command or timer
+        self._has_called = False  # the command is not idempotent, so a repeated step must not call it again
+        self._settled_at = 0.0  # the time by which the mistake should have had its effects
 
     async def prepare(self, feature: FeatureClient) -> None:
+        """Store the mistake in the state of the first release."""
         self._last_event = await call(feature, FragileA.prepare, self.number, self.place, self.mistake)
-        self._settled_at = feature.now + (_ELECTIONS_SECONDS if self.mistake == "exit" else 0.3)
+        settle_seconds = _ELECTIONS_SECONDS if self.mistake == "exit" else 0.3
+        self._settled_at = feature.now + settle_seconds
 
     async def export(self, feature: FeatureClient) -> None:
         self.exported = await export(feature, "fragile_a")
 
-    async def _wait(self, feature: FeatureClient) -> None:
+    async def _wait_until_settled(self, feature: FeatureClient) -> None:
         await feature.clock.sleep(max(0.0, self._settled_at - feature.now))
 
     async def run(self, feature: FeatureClient) -> None:
+        """Wait for the faulty timer, or call the faulty command once."""
         if self.place == "timer":
-            await self._wait(feature)
+            await self._wait_until_settled(feature)
         elif not self._has_called:
             self._has_called = True
             async with feature.context.client(request_timeout=_CALL_SECONDS, login=LOGIN) as client:
                 attempt = partial(OpenClient(client).call, FragileA.run, Job(self.number, self.mistake))
-                found = await feature.request("run", attempt, key=self.mistake, client=client)
-            self._runs = (0,) if isinstance(found, RpcError) else (1,)
+                outcome = await feature.request("run", attempt, key=self.mistake, client=client)
+            self._possible_runs = (0,) if isinstance(outcome, RpcError) else (1,)
 
     async def count_runs(self, feature: FeatureClient) -> None:
+        """Check that a failed command or timer has left no write, and a successful one exactly one."""
         runs = await call(feature, FragileA.read)
-        feature.check(runs in self._runs, f"a {self.place} ({self.mistake}) has left the count {runs}")
+        text = f"a {self.place} ({self.mistake}) has left the count {runs}"
+        feature.check(runs in self._possible_runs, text)
 
     async def verify_upgrade(self, feature: FeatureClient) -> None:
-        """The upgrade has either run completely, or has changed nothing."""
-        await self._wait(feature)
+        """Check that the upgrade has either run completely, or has changed nothing."""
+        await self._wait_until_settled(feature)
         await expect(feature, "List", rpc.ListMachinesRequest())
-        always_fails = self.mistake.endswith("field")
-        if always_fails and feature.rng.random() < 0.5:  # the leader holds the query for seconds
-            async with feature.context.client(request_timeout=_CALL_SECONDS, login=LOGIN) as client:
-                found = await send(
-                    feature, "Call", rpc.CallRequest(machine="fragile_b", method="read"), client
-                )
-            is_rejected = isinstance(found, RpcError) and found.code == Status.FAILED_PRECONDITION
-            feature.check(is_rejected, f"after a failed upgrade, a query returned {found}")
+        always_fails = self.mistake in ("missing field", "ignored field")
+        if always_fails and feature.rng.random() < 0.5:
+            await _check_query_is_rejected(feature)
         state = await expect(feature, "Inspect", rpc.InspectRequest(machine="fragile_b", field="runs"))
-        seen, allowed = (state.version, state.fields[0].value), [(1, "0"), (2, "1")]
-        text = f"an upgrade ({self.mistake}) has left the version and count {seen}"
-        feature.check(seen in (allowed[:1] if always_fails else allowed), text)
+        version_and_runs = (state.version, state.fields[0].value)
+        allowed = [(1, "0")]
+        if not always_fails:
+            allowed.append((2, "1"))
+        text = f"an upgrade ({self.mistake}) has left the version and count {version_and_runs}"
+        feature.check(version_and_runs in allowed, text)
 
     async def verify_conversions(self, feature: FeatureClient) -> None:
-        """The other values are converted once. After exits, they may wait for a new release."""
+        """Check that the values without the mistake are converted exactly once."""
 
         async def are_converted() -> bool:
-            if self.place == "item":
-                request = rpc.InspectRequest(machine="fragile_b", field="jobs")
-                texts = [one.value for one in (await expect(feature, "Inspect", request)).items]
-            else:
-                events = rpc.EventsRequest(machine="fragile_b", after=self._last_event - _JOBS)
-                texts = [one.data for one in (await expect(feature, "Events", events)).events]
-            counts = [json.loads(text)["conversions"] if text else 0 for text in texts]
-            feature.check(
-                set(counts) <= {0, 1}, f"a conversion ({self.mistake}) has left the counts {counts}"
-            )
-            return self.mistake == "exit" or counts[1:] == [1] * (_JOBS - 1)
+            counts = await self._conversion_counts(feature)
+            text = f"a conversion ({self.mistake}) has left the counts {counts}"
+            feature.check(set(counts) <= {0, 1}, text)
+            if self.mistake == "exit":  # after a conversion has ended members, all may wait for a new release
+                return True
+            without_mistake = counts[1:]
+            return len(without_mistake) == _JOBS - 1 and all(without_mistake)
 
-        await self._wait(feature)
+        await self._wait_until_settled(feature)
         await poll(feature, "the conversion of the other values", are_converted)
+
+    async def _conversion_counts(self, feature: FeatureClient) -> list[int]:
+        """Return how often each of this check's table items or events has been converted."""
+        if self.place == "item":
+            state = await expect(feature, "Inspect", rpc.InspectRequest(machine="fragile_b", field="jobs"))
+            jobs = [item.value for item in state.items]
+        else:
+            request = rpc.EventsRequest(machine="fragile_b", after=self._last_event - _JOBS)
+            response = await expect(feature, "Events", request)
+            jobs = [event.data for event in response.events]
+        # A value whose conversion fails has no JSON.
+        return [json.loads(job)["conversions"] if job else 0 for job in jobs]
+
+
+async def _check_query_is_rejected(feature: FeatureClient) -> None:
+    """Check that the second release serves no query while its upgrade fails."""
+    request = rpc.CallRequest(machine="fragile_b", method="read")
+    # The leader holds the query for seconds, so this needs a client with a long timeout.
+    async with feature.context.client(request_timeout=_CALL_SECONDS, login=LOGIN) as client:
+        response = await send(feature, "Call", request, client)
+    is_rejected = isinstance(response, RpcError) and response.code == Status.FAILED_PRECONDITION
+    feature.check(is_rejected, f"after a failed upgrade, a query returned {response}")
 
 
 async def _check_stalled_caller(feature: FeatureClient) -> None:
-    """Fill a member's queues and its memory for responses, and read large results on another connection."""
-
-    def request(method: str, *arguments: object) -> tuple[str, bytes]:
-        message = rpc.CallRequest(machine="fragile_a", method=method, arguments=json.dumps(arguments))
-        return CALL, message.SerializeToString()
+    """Check that a caller that never reads its responses does not keep others from getting large results."""
 
     async def read(text: str) -> None:
-        found = await call(feature, FragileA.repeat, text, _RESULT_BYTES)
-        feature.check(found == text * _RESULT_BYTES, f"the query for {text!r} returned {found[:20]!r}")
+        result = await call(feature, FragileA.repeat, text, _RESULT_BYTES)
+        feature.check(result == text * _RESULT_BYTES, f"the query for {text!r} returned {result[:20]!r}")
 
-    oversized = request(feature.rng.choice(("repeat", "removed")), "x" * _QUEUED_BYTES, 0)
-    exports = [("/tercetpb.Machines/Export", rpc.ExportRequest(machine="fragile_b").SerializeToString())] * 5
-    calls = [*exports, *[request("repeat", "x", _RESULT_BYTES)] * 8, request("removed"), oversized]
-    data = grpc_without_window(calls, feature.client.metadata)
-    first_command = data.index(calls[-2][1])
-    with ExitStack() as stack:
+    writes = _stalled_caller_writes(feature)
+    with ExitStack() as stack:  # keeps the stalled connection open during the reads
         with suppress(OSError), feature.clock.timeout(1.0):
-            one = await dial(feature.context.world, feature.rng.choice(feature.context.endpoints))
-            stack.callback(one.close)
-            for part in (data[:first_command], data[first_command:]):
-                await one.send_all(part)
+            connection = await dial(feature.context.world, feature.rng.choice(feature.context.endpoints))
+            stack.callback(connection.close)
+            for data in writes:
+                await connection.send_all(data)
                 await feature.clock.sleep(0.05)
-        await feature.concurrently(*(partial(read, text) for text in "abcdef"))
+        readers = [partial(read, text) for text in "abcdef"]
+        await feature.concurrently(*readers)
+
+
+def _stalled_caller_writes(feature: FeatureClient) -> tuple[bytes, bytes]:
+    """Return the bytes of a gRPC connection that grants no flow-control window for responses, in two parts.
+
+    The reads of the first part fill a member's memory for responses. The second part has a command, and a
+    request that is too large for the member's queue.
+    """
+
+    def encode_call(method: str, *arguments: object) -> bytes:
+        request = rpc.CallRequest(machine="fragile_a", method=method, arguments=json.dumps(arguments))
+        return request.SerializeToString()
+
+    export_request = rpc.ExportRequest(machine="fragile_b").SerializeToString()
+    large_query = encode_call("repeat", "x", _RESULT_BYTES)
+    small_command = encode_call("removed")
+    oversized = encode_call(feature.rng.choice(("repeat", "removed")), "x" * _QUEUED_BYTES, 0)
+    calls = [("/tercetpb.Machines/Export", export_request)] * 5
+    calls += [(CALL, large_query)] * 8
+    calls += [(CALL, small_command), (CALL, oversized)]
+    data = grpc_without_window(calls, feature.client.metadata)
+    command_offset = data.index(small_command)
+    return data[:command_offset], data[command_offset:]

@@ -51,6 +51,7 @@ class Refused(Rejected):
 
 def is_story(number: int) -> bool:
     """Return whether the event with this number is a ``Story``; otherwise it is a ``Comment``."""
+    # An arbitrary pattern, with runs of stories and with gaps of one and of two comments.
     return number % 7 in (1, 2, 3, 5)
 
 

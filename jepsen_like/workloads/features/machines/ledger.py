@@ -84,26 +84,26 @@ KEYS: Final[dict[str, tuple[Any, ...]]] = {
 _MIXED: Final = {"a": [b"b", float("inf"), _TIMES[2]]}
 #: The values of the field ``note``, by what ``Inspect`` shows.
 NOTES: Final[dict[str, Any]] = {
-    "null": None, "1": 1, "1.0": 1.0, "true": True,
+    "null": None,
+    "1": 1,
+    "1.0": 1.0,
+    "true": True,
     f'"{OPERATIONS}"': OPERATIONS,  # members search each entry for this name
     '{"a":["Yg==","Infinity","1904-02-29T12:00:00Z"]}': _MIXED,
     '[[1,0],["1",[[0.5,0]]]]': {1: 0, "1": {0.5: 0}},
-    "[" * 64 + '"...(cut)"' + "]" * 64: json.loads("[" * 65 + "]" * 65),
-}  # fmt: skip
-#: Keys for lookups in any table. Some equal a stored key of another type or time zone.
-_FOREIGN_KEYS: Final = (
-    None, 1, 1.0, -0.0, 1.5, float("nan"), 1 << 70, "a", (b"", 2), (b"", 1, 1), (1, 2, 3, 4), (_NOON,),
-    _NOON.astimezone(timezone(timedelta(hours=2))),
-)  # fmt: skip
+    "[" * 64 + '"...(cut)"' + "]" * 64: json.loads("[" * 65 + "]" * 65),  # too deep to be shown in full
+}
 
 
 def _with_attribute() -> Account:
+    """Return an account with an attribute that its class does not declare."""
     account = Account()
     vars(account)["undeclared"] = 1
     return account
 
 
 def _raise_large_error(_: object) -> None:
+    """Raise a declared error that is too large to be returned to the caller."""
     raise RolledBack(Report([], ["x" * (64 << 10)]))
 
 
@@ -125,7 +125,7 @@ MISTAKES: Final[dict[str, Callable[[Any], object]]] = {
     "rounded element": lambda self: self.instants.add((1 << 60) + 1),
     "class attribute": lambda self: setattr(type(self), "undeclared", 1),
     "tuple read as list": lambda self: setattr(self, "note", [(1, 2)]),
-    "time zone": lambda self: setattr(self, "note", _FOREIGN_KEYS[-1]),
+    "time zone": lambda self: setattr(self, "note", _NOON_IN_OTHER_ZONE),
     "deep value": lambda self: setattr(self, "note", json.loads("[" * 130 + "]" * 130)),
     "large write": lambda self: setattr(self, "note", bytes(11 << 20)),
     "large error": _raise_large_error,
@@ -140,6 +140,23 @@ MISTAKES: Final[dict[str, Callable[[Any], object]]] = {
     "former value": lambda self: self.former_value("marks"),
     "test method": lambda self: self.advance_time(1),
 }
+_NOON_IN_OTHER_ZONE: Final[datetime] = _NOON.astimezone(timezone(timedelta(hours=2)))
+#: Keys for lookups in any table. Some equal a stored key of another type or time zone.
+_FOREIGN_KEYS: Final = (
+    None,
+    1,
+    1.0,
+    -0.0,
+    1.5,
+    float("nan"),
+    1 << 70,
+    "a",
+    (b"", 2),
+    (b"", 1, 1),
+    (1, 2, 3, 4),
+    (_NOON,),
+    _NOON_IN_OTHER_ZONE,
+)
 
 
 @dataclass
@@ -179,117 +196,206 @@ class Ledger(StateMachine):
     @command
     def run(self, seed: int, since: int, ending: str) -> Report:
         """Run a program. ``ending`` is "commit", "roll back" or a key of ``MISTAKES``."""
-        report = Report(list(self.seeds.values(start=since)), run_program(self, seed))
+        earlier_seeds = list(self.seeds.values(start=since))
+        report = Report(earlier_seeds, run_program(self, seed))
         self.seeds[len(self.seeds)] = seed
         if ending == "roll back":
             raise RolledBack(report)
         if ending != "commit":
-            MISTAKES[ending](self)
+            make_mistake = MISTAKES[ending]
+            make_mistake(self)
         return report
 
     @query
     def read(self, seed: int, since: int) -> Report:
         """Observe the whole state, and run a program, whose changes must be discarded."""
-        return Report(list(self.seeds.values(start=since)), contents(self) + run_program(self, seed))
+        earlier_seeds = list(self.seeds.values(start=since))
+        observations = contents(self)
+        observations += run_program(self, seed)
+        return Report(earlier_seeds, observations)
 
 
 def plain_state() -> SimpleNamespace:
     """Return the initial state of the model."""
-    return SimpleNamespace(**{name: {} for name in KEYS}, marks=set(), statement=Statement(), note=None)
+    tables: dict[str, dict[Any, Any]] = {name: {} for name in KEYS}
+    return SimpleNamespace(**tables, marks=set(), statement=Statement(), note=None)
 
 
 def contents(state: Any) -> list[str]:
     """Return an observation of each table of a ``Ledger`` or of the model."""
-    return [_observation(name, list(_view(getattr(state, name), "items"))) for name in KEYS]
+    observations = []
+    for name in KEYS:
+        items = list(_view(getattr(state, name), "items"))
+        observations.append(_observation(name, items))
+    return observations
 
 
 def run_program(state: Any, seed: int) -> list[str]:
-    """Change a ``Ledger`` or the model, and return what the operations have returned."""
-    rng, observed = Random(seed), [_observation("fields", (sorted(state.marks), state.note))]
-    observed.append(_observation("total", state.statement.total))
+    """Run the program of ``seed`` on a ``Ledger`` or the model, and return an observation for each step."""
+    rng = Random(seed)
+    observations = _change_fields(state, seed, rng)
+    observations += _change_shared_items(state, rng)
+    common_table = rng.choice(("accounts", "numbers"))
+    any_table = rng.choice(list(KEYS))
+    observations += _change_table(state, common_table, rng)
+    observations += _change_table(state, any_table, rng)
+    return observations
+
+
+def _change_fields(state: Any, seed: int, rng: Random) -> list[str]:
+    """Observe the fields that are not tables, and then change them."""
+    observations = [
+        _observation("fields", (sorted(state.marks), state.note)),
+        _observation("total", state.statement.total),
+    ]
     state.statement = Statement([seed % 7, 1])
-    state.marks ^= {rng.randrange(4)}
-    state.note = rng.choice((state.note, _MIXED, *rng.sample(list(NOTES.values()), 2)))
-    # Every program writes or deletes these items, so the commands of one entry collide in every order.
+    state.marks ^= {rng.randrange(4)}  # adds or removes one element
+    other_notes = rng.sample(list(NOTES.values()), 2)
+    state.note = rng.choice((state.note, _MIXED, *other_notes))
+    return observations
+
+
+def _change_shared_items(state: Any, rng: Random) -> list[str]:
+    """Write or delete three items that all programs share, so the commands of an entry collide on them."""
+    observations = []
     for key in (0, 1, 2):
-        observed.append(_observation("shared item", state.numbers.pop(key, None)))
+        old_value = state.numbers.pop(key, None)
+        observations.append(_observation("shared item", old_value))
         if rng.random() < 0.5:
             state.numbers[key] = rng.randrange(99)
-    for name in (rng.choice(("accounts", "numbers")), rng.choice(list(KEYS))):
-        for operation in rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()), k=rng.choice((1, 3, 12))):
-            try:
-                found = list(_operate(state, name, operation, rng))
-            except KeyError:
-                found = ["KeyError"]
-            observed.append(_observation(f"{name} {operation}", (len(getattr(state, name)), found)))
-    return observed
+    return observations
+
+
+def _change_table(state: Any, name: str, rng: Random) -> list[str]:
+    """Run random operations on a table. Observe the results of each, and the table's length after it."""
+    observations = []
+    operation_count = rng.choice((1, 3, 12))
+    for operation in rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()), k=operation_count):
+        try:
+            results = list(_operate(state, name, operation, rng))
+        except KeyError:
+            results = ["KeyError"]
+        length = len(getattr(state, name))
+        observations.append(_observation(f"{name} {operation}", (length, results)))
+    return observations
 
 
 def _observation(what: str, value: object) -> str:
+    """Return a text by which two runs of a program compare a value: its beginning and its checksum."""
     text = repr(value)
     return f"{what} {text[:16]} {crc32(text.encode()):x}"  # short, because sessions store the results
 
 
+#: The operations on a table, each with its relative probability.
 _WEIGHTS: Final = {
-    "put": 5, "fill": 3, "delete": 4, "change": 4, "get": 3, "popitem": 2, "range": 5, "loop": 2,
-    "clear": 1, "assign": 1,
-}  # fmt: skip
+    "put": 5,
+    "fill": 3,
+    "delete": 4,
+    "change": 4,
+    "get": 3,
+    "popitem": 2,
+    "range": 5,
+    "loop": 2,
+    "clear": 1,
+    "assign": 1,
+}
+#: The same for the operations in the body of a loop over that table.
+_WEIGHTS_IN_LOOP: Final = {"put": 8, "delete": 8, "range": 1, "clear": 1, "none": 8}
+_ACCOUNT_TABLES: Final = ("accounts", "rates")  # the values of all other tables are ints
 
 
 def _operate(state: Any, name: str, operation: str, rng: Random) -> Iterator[object]:
-    table, keys = getattr(state, name), KEYS[name]
-    key = rng.choice(rng.choice((keys, keys[:2])))  # operations often meet on the first keys
-    make: Any = Account if name in ("accounts", "rates") else int
+    """Run one operation on the table ``name``, which is a ``Table`` or a dict, and yield what it reads.
+
+    Raises:
+        KeyError: The operation needs an item that the table lacks.
+    """
+    table = getattr(state, name)
+    keys = KEYS[name]
+    candidate_keys = rng.choice((keys, keys[:2]))  # operations often meet on the first keys
+    key = rng.choice(candidate_keys)
+    value_type: Any = Account if name in _ACCOUNT_TABLES else int
     match operation:
         case "put":
-            table[key] = make(rng.randrange(3))
+            table[key] = value_type(rng.randrange(3))
         case "fill":
-            table.update({one: make(rng.randrange(99)) for one in rng.sample(keys, len(keys) // 2)})
+            half_of_keys = rng.sample(keys, len(keys) // 2)
+            table.update({new_key: value_type(rng.randrange(99)) for new_key in half_of_keys})
         case "delete":
             del table[key]
-        case "change" if make is Account:
+        case "change" if value_type is Account:  # in place
             account = table.setdefault(key, Account())
-            account.notes[:] = [*account.notes[-1:], rng.choice(_TEXTS)]
+            del account.notes[:-1]
+            account.notes.append(rng.choice(_TEXTS))
         case "change":
             table[key] += 1
         case "get":
-            yield [(one in table, table.get(one)) for one in (key, *_FOREIGN_KEYS)]
-        case "popitem" if isinstance(table, dict) and table:
-            yield max(table), table.pop(max(table))
+            yield [(wanted in table, table.get(wanted)) for wanted in (key, *_FOREIGN_KEYS)]
         case "popitem":
-            yield table.popitem()
+            yield _pop_highest(table)
         case "range":
-            kind = rng.choice(("keys", "values", "items"))
-            view = _view(table, kind, _bound(keys, rng), _bound(keys, rng), rng.random() < 0.5)
-            yield list(view), list(reversed(view)), len(view), bool(view)
-            yield [one in view for one in _view(table, kind)]
+            yield from _read_range(table, keys, rng)
         case "loop":
-            items = _view(table, "items", reverse=rng.random() < 0.5)
-            if isinstance(table, dict):
-                items = ((one, table[one]) for one, _ in items if one in table)
-            for item in items:
-                yield repr(item)
-                if make is Account:
-                    item[1].balance += 1
-                inner = rng.choices(("put", "delete", "range", "clear", "none"), (8, 8, 1, 1, 8))[0]
-                with suppress(KeyError):
-                    yield repr(list(_operate(state, name, inner, rng)))
+            yield from _change_during_loop(state, name, table, rng)
         case "clear":
             table.clear()
         case "assign":
-            other = deepcopy(table)
-            other.pop(key, None)
-            setattr(state, name, other)
+            replacement = deepcopy(table)
+            replacement.pop(key, None)
+            setattr(state, name, replacement)
+
+
+def _pop_highest(table: Any) -> Any:
+    """Remove and return the item with the highest key. A dict's ``popitem`` would take the newest one."""
+    if isinstance(table, dict) and table:
+        key = max(table)
+        return key, table.pop(key)
+    return table.popitem()
+
+
+def _read_range(table: Any, keys: tuple[Any, ...], rng: Random) -> Iterator[object]:
+    """Yield what a view of a random range contains, and which of the table's elements are ``in`` it."""
+    kind = rng.choice(("keys", "values", "items"))
+    start = _bound(keys, rng)
+    stop = _bound(keys, rng)
+    view = _view(table, kind, start, stop, reverse=rng.random() < 0.5)
+    yield list(view), list(reversed(view)), len(view), bool(view)
+    yield [element in view for element in _view(table, kind)]
+
+
+def _change_during_loop(state: Any, name: str, table: Any, rng: Random) -> Iterator[object]:
+    """Iterate over a table while random operations change it. Yield each item, and what they read."""
+    items = _view(table, "items", reverse=rng.random() < 0.5)
+    if isinstance(table, dict):
+        # Like a ``Table``, skip the items that the loop has deleted, and see the current value of the others.
+        items = ((key, table[key]) for key, _ in items if key in table)
+    for key, value in items:
+        yield repr((key, value))
+        if name in _ACCOUNT_TABLES:
+            value.balance += 1
+        (operation,) = rng.choices(list(_WEIGHTS_IN_LOOP), list(_WEIGHTS_IN_LOOP.values()))
+        with suppress(KeyError):
+            results = list(_operate(state, name, operation, rng))
+            yield repr(results)
 
 
 def _bound(keys: tuple[Any, ...], rng: Random) -> Any:
+    """Return a random bound of a range: None for no bound, a key, or a prefix of a key that is a tuple."""
     key = rng.choice((None, rng.choice(keys), rng.choice(keys)))
-    return key[: rng.randrange(1, 4)] if isinstance(key, tuple) else key
+    if isinstance(key, tuple):
+        prefix_length = rng.randint(1, 3)
+        return key[:prefix_length]
+    return key
 
 
 def _view(table: Any, kind: str, start: Any = None, stop: Any = None, reverse: bool = False) -> Any:
     """Return the "keys", "values" or "items" of a range: a view of a ``Table``, or a list for a dict."""
     if isinstance(table, Table):
         return getattr(table, kind)(start=start, stop=stop, reverse=reverse)
-    keys = [key for key in table if (start is None or start <= key) and (stop is None or key < stop)]
-    return list(getattr({key: table[key] for key in sorted(keys, reverse=reverse)}, kind)())
+    keys = sorted(table, reverse=reverse)
+    if start is not None:
+        keys = [key for key in keys if start <= key]
+    if stop is not None:
+        keys = [key for key in keys if key < stop]
+    in_range = {key: table[key] for key in keys}
+    return list(getattr(in_range, kind)())

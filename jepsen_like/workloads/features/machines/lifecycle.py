@@ -23,8 +23,8 @@ from tercet.net.statemachine.definition import definition_of
 
 from ...workload import feature_workload
 from ..base import Anomaly, FeatureClient
-from .operations import Manage, check_operations, finish, import_request
-from .releases import BROKEN, SUCCESSORS, ItemModel, Review, Shelf, StockA
+from .operations import Manage, check_operations, finish, import_request, random_operation_id
+from .releases import BROKEN, SUCCESSORS, ItemModel, PartModel, Review, Shelf, StockA
 from .requests import TIME_WAS_RESET, Step, call, expect, export, inspect_all, poll, run_steps
 
 __all__ = ["run_lifecycle"]
@@ -66,20 +66,23 @@ class _Model:
     """The expected state, and the steps that lead to it."""
 
     def __init__(self) -> None:
-        self.step = self.last_event = 0
-        self.fired: set[int] = set()  # the keys of the timers
-        self.exported = rpc.ExportResponse()
+        self.step = 0  # the number of the latest command, by which the state machine recognizes a duplicate
+        self.last_event = 0  # the number of the last event that ``StockA.fill`` has emitted
+        self.fired: set[int] = set()  # the keys of the timers that had fired at the last ``compare``
+        self.exported = rpc.ExportResponse()  # the state before the latest move
+        # ``all_steps`` sets the other attributes.
+        self.rng: Random
+        self.release: Any  # the class that has the state now
+        self.prices: list[int]  # by key, the initial price of each item, and of its event and timer
+        self.items: list[ItemModel]  # by key, the current items
+        self.delays: list[float]  # by key, the delay of each timer in seconds
+        self.edits: int  # the value of the field ``edits``, which only the releases with colors have
 
     def all_steps(self, rng: Random) -> Iterator[Step | None]:
+        """Yield the steps for ``run_steps``: fill the first release, move on to the last, and start again."""
         self.rng = rng
         while True:
-            self.release: Any = StockA
-            self.prices = list(range(rng.randrange(_TIMERS, 8)))
-            for key in rng.sample(self.prices, rng.choice((0, 0, 1, 2))):
-                self.prices[key] = rng.choice(BROKEN)
-            self.items = [ItemModel(price) for price in self.prices]
-            self.delays = [rng.choice((0.05, 0.2, 1.0, _NEVER)) for _ in range(_TIMERS)]
-            self.step, self.edits = self.step + 1, 0
+            self._plan_first_state()
             yield self._fill
             while SUCCESSORS[self.release]:
                 yield from self._move(rng.choice(SUCCESSORS[self.release]))
@@ -87,18 +90,39 @@ class _Model:
                 yield from rng.sample((self.compare, self._compare_events, self._compare_stored), 2)
                 yield None
 
+    def _plan_first_state(self) -> None:
+        """Reset the model to a random state of the first release. An item's price is its key, or broken."""
+        rng = self.rng
+        self.release = StockA
+        item_count = rng.randrange(_TIMERS, 8)
+        self.prices = list(range(item_count))
+        broken_count = rng.choice((0, 0, 1, 2))
+        for key in rng.sample(range(item_count), broken_count):
+            self.prices[key] = rng.choice(BROKEN)
+        self.items = [ItemModel(price) for price in self.prices]
+        self.delays = [rng.choice((0.05, 0.2, 1.0, _NEVER)) for _ in range(_TIMERS)]
+        self.step += 1
+        self.edits = 0
+
     def _move(self, release: Any) -> Iterator[Step]:
-        source, target, new_id = self.name, release.machine_name, partial(self.rng.randrange, 1, 1 << 64)
+        """Yield the steps that move the state to another release, by an import or by renaming."""
+        rng = self.rng
+        source = self.name
+        target = release.machine_name
         yield self._export
-        if self.rng.random() < 0.6:
-            request = import_request(self.exported, target, new_id())
+        if rng.random() < 0.6:
+            request = import_request(self.exported, target, random_operation_id(rng))
             yield partial(finish, request=request, rows=self.exported.rows)
         else:
-            request = Manage(kind=Manage.RENAME, id=new_id(), machine=target, source=source, replace=True)
-            yield partial(finish, request=request)
-            old = rpc.CallRequest(machine=source, method="read")
-            yield partial(expect, method="Call", request=old, status=Status.NOT_FOUND)
-            yield partial(finish, request=Manage(kind=Manage.DELETE, id=new_id(), machine=source))
+            renaming = Manage(
+                kind=Manage.RENAME, id=random_operation_id(rng), machine=target, source=source, replace=True
+            )
+            yield partial(finish, request=renaming)
+            call_of_old_name = rpc.CallRequest(machine=source, method="read")
+            yield partial(expect, method="Call", request=call_of_old_name, status=Status.NOT_FOUND)
+            # The old name keeps a record of the renaming until it is deleted.
+            deletion = Manage(kind=Manage.DELETE, id=random_operation_id(rng), machine=source)
+            yield partial(finish, request=deletion)
         self.release = release
 
     @property
@@ -113,57 +137,99 @@ class _Model:
         self.exported = await export(feature, self.name)
 
     def _plan_edit(self) -> Step:
-        """Change the model, and return the step that makes the same changes."""
-        has_color, edits = self.release.has_color, []
-        self.step, self.edits = self.step + 1, self.edits + has_color
+        """Edit three random items of the model, and return the step that makes the same changes."""
+        self.step += 1
+        actions = ["replace", "reverse"]
+        if self.release.has_color:
+            self.edits += 1
+            actions += ["blue"] * 4  # the most likely action
+        edits = []
         for key in self.rng.sample(range(len(self.items)), 3):
-            item, action = self.items[key], self.rng.choice(("replace", "reverse", *["blue"] * 4 * has_color))
-            first, second = item.parts
-            if action == "replace" or item.price in BROKEN:
-                action, self.items[key] = "replace", ItemModel(key)
-                if not has_color:  # a new record inherits the hidden attributes of the one that it replaces
-                    self.items[key].parts = (1, first[1]), (2, second[1])
-            else:
-                item.parts = (second, first) if action == "reverse" else ((first[0], action), second)
+            action = self.rng.choice(actions)
+            if self.items[key].price in BROKEN:  # the command cannot read this item
+                action = "replace"
+            self._edit_item(key, action)
             edits.append((key, action))
-        return lambda feature: call(feature, self.release.edit, self.step, edits)
 
-    def _plain(self, item: ItemModel, *, is_stored: bool = False) -> Any:
+        async def edit(feature: FeatureClient) -> None:
+            await call(feature, self.release.edit, self.step, edits)
+
+        return edit
+
+    def _edit_item(self, key: int, action: str) -> None:
+        """Change an item of the model as the command ``edit`` does: replace it, or change its parts."""
+        item = self.items[key]
+        first, second = item.parts
+        if action == "replace":
+            new_item = ItemModel(price=key)
+            if not self.release.has_color:
+                # A new record inherits the hidden attributes of the one that it replaces.
+                new_item.parts = (PartModel(1, first.color), PartModel(2, second.color))
+            self.items[key] = new_item
+        elif action == "reverse":
+            item.parts = (second, first)
+        else:
+            item.parts = (PartModel(first.size, color=action), second)
+
+    def _read_json(self, item: ItemModel) -> Any:
+        """Return the JSON value that a query reads for an item: None if its conversion fails."""
         if item.price in BROKEN:
-            return item.plain(1, False) if is_stored else None
-        has_color = self.edits > 0 if is_stored else self.release.has_color
-        return item.plain(self.release.machine_version, has_color)
+            return None
+        return item.plain(self.release.machine_version, self.release.has_color)
+
+    def _stored_json(self, item: ItemModel) -> Any:
+        """Return the JSON value of an item's row after the rewrite. A broken item stays in version 1."""
+        if item.price in BROKEN:
+            return item.plain(version=1, has_color=False)
+        # Once a release with colors has had the state, the rows keep them, even while they are hidden.
+        return item.plain(self.release.machine_version, has_color=self.edits > 0)
 
     async def compare(self, feature: FeatureClient) -> None:
-        """Compare the values that a query reads, and update ``fired``."""
+        """Compare the values that a query reads with the model, and update ``fired``.
+
+        The constants here are those of ``StockA.fill``, after the conversions and the upgrade.
+        """
         text, shelves = await call(feature, self.release.read)
         feature.check_equal(f"{self.name}.shelves", shelves, [(Shelf((1, 2)), Review("top!", 3))])
-        found = json.loads(text)
+        fields = json.loads(text)
         expected = {
             "step": self.step,
             "grade": "good!",
             "label": "5/6",
             "upgrades": list(range(2, self.release.machine_version + 1)),
             "edits": self.edits if self.release.has_color else None,
-            "best": self._plain(ItemModel(20)),
-            "growing": {"1": self._plain(ItemModel(21))},
-            "shrinking": {"2": self._plain(ItemModel(22))},
-            "items": {str(key): self._plain(item) for key, item in enumerate(self.items)},
+            "best": self._read_json(ItemModel(20)),
+            "growing": {"1": self._read_json(ItemModel(21))},
+            "shrinking": {"2": self._read_json(ItemModel(22))},
+            "items": {str(key): self._read_json(item) for key, item in enumerate(self.items)},
         }
         for field, value in expected.items():
-            feature.check_equal(f"{self.name}.{field}", found[field], value)
-        fired = {key for key, _ in found["shipped"]}
-        once = [[key, self.prices[key] == key] for key in sorted(fired) if self.delays[key] != _NEVER]
-        feature.check_equal(f"the fired timers of {self.name}", sorted(found["shipped"]), once)
+            feature.check_equal(f"{self.name}.{field}", fields[field], value)
+        self._compare_fired_timers(feature, fields["shipped"])
+
+    def _compare_fired_timers(self, feature: FeatureClient, shipped: list[list[Any]]) -> None:
+        """Check that each timer in ``Stock.shipped`` could be due, has fired once, and had the right item."""
+        fired = {key for key, _ in shipped}
+        expected = []
+        for key in sorted(fired):
+            if self.delays[key] != _NEVER:
+                had_right_item = self.prices[key] not in BROKEN
+                expected.append([key, had_right_item])
+        feature.check_equal(f"the fired timers of {self.name}", sorted(shipped), expected)
         self.fired = fired
 
     def _compare_json(self, feature: FeatureClient, what: str, item: Any, price: int) -> None:
-        """Compare an item of an event or a timer, which gets its defaults only when it is decoded."""
-        expected = ItemModel(price).plain(self.release.machine_version, False)
-        expected["box"] = expected["inner"]["box"] = [4]
+        """Compare the JSON value of an item in an event or in a timer's arguments with the model.
+
+        Such an item gets its defaults only when it is decoded, so it has no colors, and its boxes no height.
+        """
+        expected = ItemModel(price).plain(self.release.machine_version, has_color=False)
+        expected["box"] = [4]
+        expected["inner"]["box"] = [4]
         feature.check_equal(f"{what} of {self.name}", item, expected)
 
     async def _compare_events(self, feature: FeatureClient) -> None:
+        """Wait until the events of ``StockA.fill`` are converted. Exactly the broken ones must fail."""
         request = rpc.EventsRequest(machine=self.name, after=self.last_event - len(self.prices))
 
         async def are_converted() -> bool:
@@ -173,55 +239,79 @@ class _Model:
                 feature.check(bool(event.error) == (price in BROKEN), f"the event for {price} is {event}")
                 if not event.error:
                     data = json.loads(event.data)
-                    self._compare_json(feature, "an event", data.get("item", data), price)
+                    item = data.get("item", data)  # the event contains an item, or is one
+                    self._compare_json(feature, "an event", item, price)
             return len(response.events) == len(self.prices)
 
         await poll(feature, "the converted events", are_converted)
-        broken = [number for number, price in enumerate(self.prices, request.after + 1) if price in BROKEN]
-        if broken:
-            await self._check_subscription_stops(feature, broken[0])
+        for number, price in enumerate(self.prices, request.after + 1):
+            if price in BROKEN:
+                await self._check_subscription_stops(feature, number)
+                break
 
     async def _check_subscription_stops(self, feature: FeatureClient, number: int) -> None:
         """Check that a subscription neither delivers nor skips an event that cannot be converted."""
         response = await expect(feature, "Events", rpc.EventsRequest(machine=self.name, after=number - 1))
-        classes = [make_dataclass(event.type, []) for event in response.events[:1]]
-        for event_class in classes:  # none if a short retention has dropped the event
-            events: Subscription[Any] = feature.db.subscribe(self.name, event_class, since=number - 1)
-            with feature.clock.timeout(feature.client.request_timeout), suppress(Rejected):
-                raise Anomaly(f"a subscription delivered {await anext(events)}, but event {number} is broken")
-            feature.check_equal("the position before a broken event", events.position, number - 1)
+        if not response.events:  # a short retention has dropped the event
+            return
+        event_class = make_dataclass(response.events[0].type, [])  # subscriptions select events by class name
+        events: Subscription[Any] = feature.db.subscribe(self.name, event_class, since=number - 1)
+        with feature.clock.timeout(feature.client.request_timeout), suppress(Rejected):
+            event = await anext(events)
+            raise Anomaly(f"a subscription delivered {event}, but event {number} is broken")
+        feature.check_equal("the position before a broken event", events.position, number - 1)
 
     async def _compare_stored(self, feature: FeatureClient) -> None:
-        """Wait for the rewrite, and compare the rows, which ``Inspect`` does not convert."""
-
-        async def is_rewritten() -> bool:
-            summary = await expect(feature, "Inspect", rpc.InspectRequest(machine=self.name))
-            hidden = ["edits"] if self.edits and not self.release.has_color else []
-            feature.check_equal("the hidden fields", [f.name for f in summary.fields if f.is_hidden], hidden)
-            return all(one.failed and one.visited == one.total for one in summary.rewrites)
-
+        """Wait for the rewrite, and compare the stored items and timers, which ``Inspect`` shows as is."""
         await feature.clock.sleep(0.1)
-        await poll(feature, "the rewrite", is_rewritten)
-        items = await inspect_all(feature, "items", 100, machine=self.name, field="items")
-        for found, item in zip(items, self.items, strict=False):
-            what = f"the stored item {found.key} of {self.name}"
-            feature.check_equal(what, json.loads(found.value), self._plain(item, is_stored=True))
-        timers = await inspect_all(feature, "timers", 100, machine=self.name, part=rpc.InspectRequest.TIMERS)
+        await poll(feature, "the rewrite", partial(self._is_rewritten, feature))
+        stored_items = await inspect_all(feature, "items", limit=100, machine=self.name, field="items")
+        for stored, item in zip(stored_items, self.items, strict=False):
+            what = f"the stored item {stored.key} of {self.name}"
+            feature.check_equal(what, json.loads(stored.value), self._stored_json(item))
+        await self._compare_timers(feature)
+
+    async def _is_rewritten(self, feature: FeatureClient) -> bool:
+        """Return whether the rewrite has converted every row that it can. Also check the hidden fields."""
+        summary = await expect(feature, "Inspect", rpc.InspectRequest(machine=self.name))
+        hidden = [field.name for field in summary.fields if field.is_hidden]
+        is_rolled_back = self.edits > 0 and not self.release.has_color
+        feature.check_equal("the hidden fields", hidden, ["edits"] if is_rolled_back else [])
+        # A rewrite is listed until it is complete, which it never is if a row fails.
+        return all(rewrite.failed and rewrite.visited == rewrite.total for rewrite in summary.rewrites)
+
+    async def _compare_timers(self, feature: FeatureClient) -> None:
+        """Check that each timer is either stored with converted arguments or has fired."""
+        part = rpc.InspectRequest.TIMERS
+        timers = await inspect_all(feature, "timers", limit=100, machine=self.name, part=part)
         for timer in timers:
-            if (price := self.prices[int(timer.name)]) not in BROKEN:
-                feature.check(not timer.failures, f"a timer of {self.name} has failed: {timer.error}")
-                if min(self.prices) >= 0:  # with failures, fired timers can make a pass look complete
-                    given = json.loads(timer.arguments)
-                    self._compare_json(feature, "a timer", given["item" if "item" in given else 1], price)
-        if any(self.delays[int(one.name)] < 1 and not one.failures for one in timers):
+            self._compare_timer(feature, timer)
+        if any(self._is_due_soon(int(timer.name)) and not timer.failures for timer in timers):
             await feature.clock.sleep(0.2)
             await poll(feature, "the imported timers", partial(self._have_fired, feature))
         await self.compare(feature)
-        keys = {int(one.name) for one in timers} | self.fired
+        keys = {int(timer.name) for timer in timers} | self.fired
         feature.check_equal("the timers that are set or have fired", keys, set(range(_TIMERS)))
 
+    def _compare_timer(self, feature: FeatureClient, timer: Any) -> None:
+        """Check that a stored timer has not failed and has the right item, unless that item is broken."""
+        price = self.prices[int(timer.name)]
+        if price in BROKEN:
+            return
+        feature.check(not timer.failures, f"a timer of {self.name} has failed: {timer.error}")
+        if any(other in BROKEN for other in self.prices):
+            return  # with failures, fired timers can make a pass of the rewrite look complete
+        arguments = json.loads(timer.arguments)
+        item = arguments["item"] if isinstance(arguments, dict) else arguments[1]  # by name or by position
+        self._compare_json(feature, "a timer", item, price)
+
+    def _is_due_soon(self, key: int) -> bool:
+        """Return whether the timer with this key has a delay that is short enough to wait for."""
+        return self.delays[key] < 1
+
     async def _have_fired(self, feature: FeatureClient) -> bool:
+        """Return whether all timers have fired that have a short delay and an item that can be converted."""
         await self.compare(feature)
-        due = {key for key, delay in enumerate(self.delays) if delay < 1 and self.prices[key] not in BROKEN}
+        due = {key for key in range(_TIMERS) if self._is_due_soon(key) and self.prices[key] not in BROKEN}
         # An import keeps the Unix time of a timer, which is far away if the time was set back meanwhile.
         return TIME_WAS_RESET in feature.recorder.shared or due <= self.fired

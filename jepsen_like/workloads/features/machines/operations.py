@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, Final, TypeAlias
+from random import Random
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from msgspec import msgpack
 from msgspec.structs import replace
@@ -21,10 +22,12 @@ from ..base import FeatureClient, Indeterminate
 from .releases import ItemC, StockC
 from .requests import TIME_WAS_RESET, expect, export, poll, retry, send, unique_number
 
-__all__ = ["Manage", "check_operations", "finish", "import_request"]
+__all__ = ["Manage", "check_operations", "finish", "import_request", "random_operation_id"]
 
 Manage: TypeAlias = rpc.ManageRequest
 _Row: TypeAlias = rpc.MachineRow
+_ROWS_PER_PART: Final = 20  # of an import, unless the member's limit is lower
+#: Parts that an import must reject.
 _INVALID_ROWS: Final = (
     [_Row(group="x")],
     [_Row(key=b"%d" % number) for number in range(1001)],
@@ -39,12 +42,21 @@ _INVALID_ROWS: Final = (
 )
 
 
-def _schema(steps: tuple[Step, ...] = (), changes: Any = (), **fields: Shape) -> bytes:
-    """Return the schema row of ``StockC`` with other fields, unfinished ``steps``, or other attributes."""
+def _schema(steps: tuple[Step, ...] = (), changes: dict[str, Any] | None = None, **fields: Shape) -> bytes:
+    """Return an encoded variant of the schema of ``StockC``.
+
+    Args:
+        steps: The conversion steps that the rows of every field still have to go through.
+        changes: New values for attributes of the ``Schema``.
+        fields: The types of the fields to add or replace.
+    """
     schema = definition_of(StockC).schema
-    fields = schema.fields | fields
-    stored = {name: Stored(name, shape, len(steps), steps) for name, shape in fields.items()}
-    return msgpack.encode(replace(schema, fields=fields, stored=stored, **dict(changes)))
+    all_fields = schema.fields | fields
+    stored = {name: Stored(name, shape, len(steps), steps) for name, shape in all_fields.items()}
+    variant = replace(schema, fields=all_fields, stored=stored)
+    if changes is not None:
+        variant = replace(variant, **changes)
+    return msgpack.encode(variant)
 
 
 _INT: Final = Shape("int")
@@ -65,20 +77,43 @@ _INCOMPATIBLE: Final = (
 )
 
 
+class _Rejection(NamedTuple):
+    """A request to the Machines service, and the status with which it must fail."""
+
+    method: str
+    request: Any
+    status: Status
+
+
+def random_operation_id(rng: Random) -> int:
+    """Return an ID for an import, a renaming or a deletion: any 64-bit number but 0."""
+    return rng.randrange(1, 1 << 64)
+
+
 def import_request(exported: rpc.ExportResponse, machine: str, number: int) -> Manage:
     """Return the request that starts an import with the ID ``number``."""
     return Manage(
-        kind=Manage.IMPORT, id=number, machine=machine, replace=True, schema=exported.schema,
-        row_count=exported.row_count, time_shift=exported.time_shift, checksum=str(number),
+        kind=Manage.IMPORT,
+        id=number,
+        machine=machine,
+        replace=True,
+        schema=exported.schema,
+        row_count=exported.row_count,
+        time_shift=exported.time_shift,
+        checksum=str(number),
         size=sum(len(row.key) + len(row.value) for row in exported.rows),
-    )  # fmt: skip
+    )
 
 
-def _changed(request: Manage, **fields: Any) -> Manage:
-    return Manage(**{field.name: value for field, value in request.ListFields()} | fields)
+def _changed(request: Manage, **changes: Any) -> Manage:
+    """Return a copy of a request with other values for some fields."""
+    fields = {field.name: value for field, value in request.ListFields()}
+    fields.update(changes)
+    return Manage(**fields)
 
 
 async def _advance(feature: FeatureClient, request: Manage) -> Any:
+    """Send a request of an operation, and return its progress. Only a full database may reject it."""
     response = await send(feature, "Manage", request)
     if isinstance(response, RpcError) and response.code == Status.RESOURCE_EXHAUSTED:
         raise Indeterminate(NO_SPACE.message)
@@ -87,83 +122,132 @@ async def _advance(feature: FeatureClient, request: Manage) -> Any:
 
 
 async def finish(feature: FeatureClient, request: Manage, rows: Sequence[_Row] = ()) -> None:
-    """Start or continue an operation until it is done. After ``Indeterminate``, it can be called again."""
+    """Start or continue an operation until it is done. After ``Indeterminate``, it can be called again.
 
-    async def is_done() -> bool:
+    Args:
+        request: The request that starts the import, renaming or deletion.
+        rows: All rows of an import.
+    """
+
+    async def advance() -> bool:
+        """Do all that is possible without waiting for the leader. Return whether the operation is done."""
         progress = await _advance(feature, request)
         while rows and not progress.is_done and not progress.is_deleting:
-            start = progress.rows_stored
-            end = min(len(rows), start + min(lifecycle.ROWS_MAX, 20))
-            part = _changed(
-                request, schema=b"", has_started=True, offset=start, rows=rows[start:end],
-                is_last=end == len(rows),
-            )  # fmt: skip
-            for _ in range(feature.rng.choice((1, 1, 1, 2))):
-                progress = await retry(partial(_advance, feature, part))
-            text = f"an import has {progress.rows_stored} rows and is not done after {end} of {len(rows)}"
-            feature.check(progress.is_done or end <= progress.rows_stored < len(rows), text)
+            progress = await _send_part(feature, request, rows, start=progress.rows_stored)
         return bool(progress.is_done)
 
-    await poll(feature, f"an operation on {request.machine}", is_done)
+    await poll(feature, f"an operation on {request.machine}", advance)
+
+
+async def _send_part(feature: FeatureClient, request: Manage, rows: Sequence[_Row], start: int) -> Any:
+    """Send the next rows of an import, sometimes twice, and return the import's progress."""
+    part_size = min(lifecycle.ROWS_MAX, _ROWS_PER_PART)
+    end = min(len(rows), start + part_size)
+    is_last = end == len(rows)
+    part = _changed(
+        request, schema=b"", has_started=True, offset=start, rows=rows[start:end], is_last=is_last
+    )
+    copies = feature.rng.choice((1, 1, 1, 2))
+    for _ in range(copies):
+        progress = await retry(partial(_advance, feature, part))
+    text = f"an import has {progress.rows_stored} rows and is not done after {end} of {len(rows)}"
+    feature.check(progress.is_done or end <= progress.rows_stored < len(rows), text)
+    return progress
 
 
 async def check_operations(feature: FeatureClient, exported: rpc.ExportResponse) -> None:
-    """Import under a new name, compare, and delete it. A late request can affect only that name."""
-    new_id, rng = partial(unique_number, feature), feature.rng
-    name = f"copy-{new_id()}"
-    given, expected = _with_subscription(exported, [b"lock", 1, 0]), _with_subscription(exported, None)
-    request = _changed(import_request(given, name, new_id()), replace=rng.random() < 0.5)
+    """Import a state under a new name, compare it, and delete it. A late request affects only that name."""
+    name = f"copy-{unique_number(feature)}"
+    imported = _with_subscription(exported, consumer=[b"lock", 1, 0])
+    request = import_request(imported, name, unique_number(feature))
+    request = _changed(request, replace=feature.rng.random() < 0.5)
     await _advance(feature, request)
-    refused, invalid = Status.FAILED_PRECONDITION, Status.INVALID_ARGUMENT
-    rejections = (
-        ("Manage", _changed(request, rows=rng.choice(_INVALID_ROWS)), invalid),
-        ("Manage", _changed(request, rows=rng.choice(_INVALID_ROWS)), invalid),
-        ("Manage", _changed(request, id=new_id(), has_started=True), refused),
-        ("Manage", _changed(request, id=new_id(), checksum="other"), refused),
-        ("Manage", Manage(kind=Manage.RENAME, id=new_id(), machine=f"{name}-2", source=name), refused),
-        (
-            "Manage",
-            _changed(request, id=new_id(), machine=f"{name}-2", size=1 << 40),
-            Status.RESOURCE_EXHAUSTED,
-        ),
-        ("Inspect", rpc.InspectRequest(machine=name), refused),
-        ("Events", rpc.EventsRequest(machine=name), refused),
-        ("Call", rpc.CallRequest(machine=name, method="read"), refused),
-    )
-    chosen = rng.sample(rejections, 4)
+    await _check_unfinished_import(feature, request)
+    if feature.rng.random() < 0.7:  # otherwise the deletion abandons the import
+        await _finish_and_compare(feature, request, imported.rows, exported)
+    await _check_deletion(feature, name, imported.rows)
+
+
+async def _check_unfinished_import(feature: FeatureClient, request: Manage) -> None:
+    """Check that a state machine is unusable while ``request`` imports it, and that bad imports fail."""
+    rng = feature.rng
+    name = request.machine
+    rejections = rng.sample(_rejections_during_import(feature, request), 4)
     for schema in rng.sample(_INCOMPATIBLE, 2):
-        chosen.append(("Manage", _changed(request, id=new_id(), machine="stock_c", schema=schema), refused))
-    await feature.concurrently(*(partial(expect, feature, *one) for one in chosen))
+        incompatible = _changed(request, id=unique_number(feature), machine="stock_c", schema=schema)
+        rejections.append(_Rejection("Manage", incompatible, Status.FAILED_PRECONDITION))
+    checks = [partial(expect, feature, *rejection) for rejection in rejections]
+    await feature.concurrently(*checks)
     listed = await expect(feature, "List", rpc.ListMachinesRequest())
-    is_usable = any(one.name == name and not one.problem for one in listed.machines)
+    is_usable = any(machine.name == name and not machine.problem for machine in listed.machines)
     feature.check(not is_usable, f"{name} is listed without a problem during its import")
-    if rng.random() < 0.7:  # otherwise the deletion abandons the import
-        resumed = _changed(request, id=rng.choice((request.id, new_id())))
-        await retry(partial(finish, feature, resumed, given.rows))
-        await expect(feature, "Manage", _changed(request, id=new_id(), replace=False), Status.ALREADY_EXISTS)
-        found = await export(feature, name)
-        feature.check_equal("the schema after an import", _stored_schema(found), _stored_schema(exported))
-        feature.check_equal("the rows after an import", _rows(feature, found), _rows(feature, expected))
-    events = (msgpack.decode(row.value, type=Event) for row in given.rows if row.group == EVENTS)
+
+
+def _rejections_during_import(feature: FeatureClient, request: Manage) -> list[_Rejection]:
+    """Return requests that must fail while the import that ``request`` has started is unfinished."""
+    name = request.machine
+    other_name = f"{name}-2"
+    invalid_parts = [_changed(request, rows=feature.rng.choice(_INVALID_ROWS)) for _ in range(2)]
+    part_of_unknown_import = _changed(request, id=unique_number(feature), has_started=True)
+    import_of_other_data = _changed(request, id=unique_number(feature), checksum="other")
+    renaming = Manage(kind=Manage.RENAME, id=unique_number(feature), machine=other_name, source=name)
+    oversized_import = _changed(request, id=unique_number(feature), machine=other_name, size=1 << 40)
+    return [
+        _Rejection("Manage", invalid_parts[0], Status.INVALID_ARGUMENT),
+        _Rejection("Manage", invalid_parts[1], Status.INVALID_ARGUMENT),
+        _Rejection("Manage", part_of_unknown_import, Status.FAILED_PRECONDITION),
+        _Rejection("Manage", import_of_other_data, Status.FAILED_PRECONDITION),
+        _Rejection("Manage", renaming, Status.FAILED_PRECONDITION),
+        _Rejection("Manage", oversized_import, Status.RESOURCE_EXHAUSTED),
+        _Rejection("Inspect", rpc.InspectRequest(machine=name), Status.FAILED_PRECONDITION),
+        _Rejection("Events", rpc.EventsRequest(machine=name), Status.FAILED_PRECONDITION),
+        _Rejection("Call", rpc.CallRequest(machine=name, method="read"), Status.FAILED_PRECONDITION),
+    ]
+
+
+async def _finish_and_compare(
+    feature: FeatureClient, request: Manage, rows: Sequence[_Row], original: rpc.ExportResponse
+) -> None:
+    """Finish an import, under its own ID or a new one, and check that it has preserved the state.
+
+    Args:
+        rows: The rows to import, which ``_with_subscription`` has made from ``original``.
+    """
+    operation_id = feature.rng.choice((request.id, unique_number(feature)))
+    await retry(partial(finish, feature, _changed(request, id=operation_id), rows))
+    second_import = _changed(request, id=unique_number(feature), replace=False)
+    await expect(feature, "Manage", second_import, Status.ALREADY_EXISTS)
+    actual = await export(feature, request.machine)
+    expected = _with_subscription(original, consumer=None)  # an import does not keep the consumer
+    feature.check_equal("the schema after an import", _stored_schema(actual), _stored_schema(original))
+    feature.check_equal("the rows after an import", _rows(feature, actual), _rows(feature, expected))
+
+
+async def _check_deletion(feature: FeatureClient, name: str, rows: Sequence[_Row]) -> None:
+    """Delete a state machine that has these rows, while a subscriber waits for its next event."""
+    events = [msgpack.decode(row.value, type=Event) for row in rows if row.group == EVENTS]
     last_event = max(event.number for event in events)
-    deletion = Manage(kind=Manage.DELETE, id=new_id(), machine=name)
-    await feature.concurrently(
-        partial(_wait_for_event, feature, name, last_event),
-        partial(retry, partial(finish, feature, deletion)),
-    )
+    deletion = Manage(kind=Manage.DELETE, id=unique_number(feature), machine=name)
+    delete = partial(finish, feature, deletion)
+    await feature.concurrently(partial(_wait_for_event, feature, name, last_event), partial(retry, delete))
     await expect(feature, "Inspect", rpc.InspectRequest(machine=name), Status.NOT_FOUND)
 
 
 async def _wait_for_event(feature: FeatureClient, name: str, last: int) -> None:
     """Check that a subscriber gets no event from a state machine that is being deleted."""
-    found = await send(feature, "Events", rpc.EventsRequest(machine=name, after=last, wait_ms=100))
-    feature.check(isinstance(found, RpcError) or not found.events, f"a deletion has emitted {found}")
+    response = await send(feature, "Events", rpc.EventsRequest(machine=name, after=last, wait_ms=100))
+    feature.check(isinstance(response, RpcError) or not response.events, f"a deletion has emitted {response}")
 
 
 def _with_subscription(exported: rpc.ExportResponse, consumer: object) -> rpc.ExportResponse:
-    """Return a copy with an overdue timer and a subscription, whose consumer an import does not keep."""
-    rows = [*exported.rows, _Row(group="/subscriptions", key=b"s", value=msgpack.encode([1, consumer]))]
-    rows.append(_Row(group=TIMERS, key=b"overdue", value=msgpack.encode(Timer("overdue", 0.0, "ship", ""))))
+    """Return a copy of an export with two more rows: an overdue timer, and a subscription at position 1.
+
+    Args:
+        consumer: The stored form of the lock of the subscription's consumer, or None if it has none.
+    """
+    subscription = _Row(group="/subscriptions", key=b"s", value=msgpack.encode([1, consumer]))
+    timer = _Row(group=TIMERS, key=b"overdue", value=msgpack.encode(Timer("overdue", 0.0, "ship", "")))
+    rows = [*exported.rows, subscription, timer]
     rows.sort(key=lambda row: row.group)
     return rpc.ExportResponse(
         schema=exported.schema, time_shift=exported.time_shift, row_count=len(rows), rows=rows
@@ -172,10 +256,16 @@ def _with_subscription(exported: rpc.ExportResponse, consumer: object) -> rpc.Ex
 
 def _stored_schema(exported: rpc.ExportResponse) -> bytes:
     """Return the schema without the summary of the rows, which ``_with_subscription`` does not update."""
-    return msgpack.encode(replace(msgpack.decode(exported.schema, type=Schema), exported=None))
+    schema = msgpack.decode(exported.schema, type=Schema)
+    return msgpack.encode(replace(schema, exported=None))
 
 
 def _rows(feature: FeatureClient, exported: rpc.ExportResponse) -> list[tuple[str, bytes, bytes]]:
     """Return the rows, without the values of timers if an import may have shifted their due times."""
-    shifted = TIMERS if TIME_WAS_RESET in feature.recorder.shared else None
-    return [(row.group, row.key, b"" if row.group == shifted else row.value) for row in exported.rows]
+    was_time_reset = TIME_WAS_RESET in feature.recorder.shared
+    rows = []
+    for row in exported.rows:
+        may_be_shifted = was_time_reset and row.group == TIMERS
+        value = b"" if may_be_shifted else row.value
+        rows.append((row.group, row.key, value))
+    return rows

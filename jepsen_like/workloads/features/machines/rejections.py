@@ -89,7 +89,9 @@ _NEEDS: Final[tuple[tuple[str, Any, dict[str, int]], ...]] = (
     (
         "CallMany",  # the space tells the checker of rejections that these are not the calls above
         rpc.CallManyRequest(
-            calls=[rpc.Calls(machine="gate", method=one, arguments=["[ ]"]) for one in ("time", "serials")]
+            calls=[
+                rpc.Calls(machine="gate", method=method, arguments=["[ ]"]) for method in ("time", "serials")
+            ]
         ),
         {"time": WRITE, "serials": READ},
     ),
@@ -102,46 +104,73 @@ _NEEDS: Final[tuple[tuple[str, Any, dict[str, int]], ...]] = (
 
 
 async def check_invalid_requests(feature: FeatureClient) -> None:
-    """Send a few requests of ``_STATUSES``, and compare the list of methods with the class."""
+    """Check the status of 20 random requests of ``_STATUSES``, a default in a result, and the method list."""
     await call(feature, Gate.time)  # waits for the activation
-    cases = [(*case, status) for status, listed in _STATUSES.items() for case in listed]
-    await feature.concurrently(*(partial(expect, feature, *case) for case in feature.rng.sample(cases, 20)))
+    checks = []
+    for status, requests in _STATUSES.items():
+        for method, request in requests:
+            checks.append(partial(expect, feature, method, request, status))
+    await feature.concurrently(*feature.rng.sample(checks, 20))
     echoed = await expect(feature, "Call", _call(method="echo", arguments='[{"token":1}]'))
     feature.check_equal("a result with a default", echoed.result, '{"token":1,"priority":5}')
+    await _check_listed_methods(feature)
+
+
+async def _check_listed_methods(feature: FeatureClient) -> None:
+    """Check that ``List`` shows the methods of ``Gate``, and which of them are queries."""
     listed = await expect(feature, "List", rpc.ListMachinesRequest())
-    found = {m.name: m.query for one in listed.machines if one.name == "gate" for m in one.methods}
+    is_query = {}
+    for machine in listed.machines:
+        if machine.name == "gate":
+            is_query = {method.name: method.query for method in machine.methods}
     expected = {"enter": False, "time": False, "serials": True, "echo": True, "forbidden": True}
-    feature.check_equal("the listed methods", found, expected)
+    feature.check_equal("the listed methods", is_query, expected)
 
 
 async def check_permissions(feature: FeatureClient) -> None:
-    """Create a user with random permissions, and send each request of ``_NEEDS`` as that user."""
-    name, rng = f"machine-{unique_number(feature)}", feature.rng
-    keys = "time", "lock", "serials", "@events", "@subscriptions/s"
+    """Create a user with random permissions, and check which requests of ``_NEEDS`` it is denied."""
+    rng = feature.rng
+    user = f"machine-{unique_number(feature)}"
+    keys = ("time", "lock", "serials", "@events", "@subscriptions/s")
     granted = {key: rng.choice((READ, WRITE)) for key in keys}
-
-    async def administer(method: str, **fields: Any) -> None:
-        request = getattr(etcd, f"Auth{method}Request")(**fields)
-        await feature.expect_ok(method, partial(call_unary, feature.client, f"Auth/{method}", request))
-
-    await administer("RoleAdd", name=name)
-    await administer("UserAdd", name=name, password=name)
-    grants = [{"permType": kind, "key": f"machine/gate/{key}".encode()} for key, kind in granted.items()]
-    await feature.concurrently(
-        partial(administer, "UserGrantRole", user=name, role=name),
-        *(partial(administer, "RoleGrantPermission", name=name, perm=one) for one in grants),
-    )
-    before, wrong = await auth_status(feature), list[str]()
+    await _create_user(feature, user, granted)
+    auth_before = await auth_status(feature)
+    violations: list[str] = []
 
     async def attempt(method: str, request: Any, needs: dict[str, int]) -> None:
         response = await send(feature, method, request, client)
         if response == AUTH_FAILED:
             raise Indeterminate("the member has not applied the new user yet")
-        if (response == PERMISSION_DENIED) == (needs.items() <= granted.items()):
-            wrong.append(f"{method} needs {needs} and the user has {granted}, but it returned {response}")
+        is_permitted = all(granted.get(key) == permission for key, permission in needs.items())
+        was_accepted = response != PERMISSION_DENIED
+        if was_accepted != is_permitted:
+            violations.append(
+                f"{method} needs {needs} and the user has {granted}, but it returned {response}"
+            )
 
-    async with feature.context.client(request_timeout=2.0, login=(name, name)) as client:
+    async with feature.context.client(request_timeout=2.0, login=(user, user)) as client:
         await attempt(*rng.choice(_NEEDS))  # logs in
-        await feature.concurrently(*(partial(attempt, *case) for case in rng.sample(_NEEDS, 7)))
-    if before[0] and await auth_status(feature) == before:
-        feature.check(not wrong, "; ".join(wrong), violates="authorization")
+        attempts = [partial(attempt, *case) for case in rng.sample(_NEEDS, 7)]
+        await feature.concurrently(*attempts)
+    # The responses prove nothing if another workload has disabled or changed authentication meanwhile.
+    if auth_before.is_enabled:
+        auth_after = await auth_status(feature)
+        if auth_after == auth_before:
+            feature.check(not violations, "; ".join(violations), violates="authorization")
+
+
+async def _create_user(feature: FeatureClient, name: str, permissions: dict[str, int]) -> None:
+    """Create a user whose password and role are also ``name``, with permissions below ``machine/gate/``."""
+
+    async def administer(method: str, **fields: Any) -> None:
+        request_class = getattr(etcd, f"Auth{method}Request")
+        attempt = partial(call_unary, feature.client, f"Auth/{method}", request_class(**fields))
+        await feature.expect_ok(method, attempt)
+
+    await administer("RoleAdd", name=name)
+    await administer("UserAdd", name=name, password=name)
+    grants = [partial(administer, "UserGrantRole", user=name, role=name)]
+    for key, permission_type in permissions.items():
+        permission = {"permType": permission_type, "key": f"machine/gate/{key}".encode()}
+        grants.append(partial(administer, "RoleGrantPermission", name=name, perm=permission))
+    await feature.concurrently(*grants)

@@ -16,7 +16,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import dataclass, make_dataclass
 from enum import Enum
-from typing import Annotated, Any, ClassVar, Final
+from typing import Annotated, Any, ClassVar, Final, NamedTuple
 
 import msgspec
 
@@ -29,6 +29,7 @@ __all__ = [
     "SUCCESSORS",
     "ItemC",
     "ItemModel",
+    "PartModel",
     "Review",
     "Shelf",
     "Stock",
@@ -42,27 +43,51 @@ __all__ = [
 BROKEN: Final = (-1, -2, -3, -4, -5, -6, -7)
 
 
-@dataclass
-class ItemModel:
-    """An item in the units of version 1. A part is a size and a color."""
+class PartModel(NamedTuple):
+    """A part of an item, in the units of version 1."""
 
-    price: int
-    parts: tuple[tuple[int, str], ...] = ((1, "red"), (2, "red"))
+    size: int
+    color: str
 
     def plain(self, version: int, has_color: bool) -> dict[str, Any]:
-        """Return the JSON value of the item in a release."""
+        """Return the JSON value of the part in a release. Version 3 doubles the size."""
+        size = self.size * 2 if version == 3 else self.size
+        value: dict[str, Any] = {"type": "Part", "size": size}
+        if has_color:
+            value["color"] = self.color
+        return value
 
-        def part(size: int, color: str) -> dict[str, Any]:
-            colors = {"color": color} if has_color else {}
-            return {"type": "Part", "size": size * 2 if version == 3 else size, **colors}
 
-        def item(price: int, **attributes: Any) -> dict[str, Any]:
-            cost = {"price": price} if version == 1 else {"cents": price * 100 + version - 2}
-            empty: dict[str, Any] = {"parts": [], "spares": {}, "inner": None}
-            return {**cost, "box": [4] if version == 1 else [4, 7], **empty, **attributes}
+@dataclass
+class ItemModel:
+    """An item, in the units of version 1."""
 
-        inner = item(9, spares={"a": part(3, "red"), "b": 5})
-        return item(self.price, parts=[part(*one) for one in self.parts], inner=inner)
+    price: int
+    parts: tuple[PartModel, ...] = (PartModel(1, "red"), PartModel(2, "red"))
+
+    def plain(self, version: int, has_color: bool) -> dict[str, Any]:
+        """Return the JSON value of the item in a release.
+
+        Every item contains the same inner item, so that conversions must reach nested values.
+        """
+        inner = _empty_item(price=9, version=version)
+        inner["spares"] = {"a": PartModel(3, "red").plain(version, has_color), "b": 5}
+        item = _empty_item(self.price, version)
+        item["parts"] = [part.plain(version, has_color) for part in self.parts]
+        item["inner"] = inner
+        return item
+
+
+def _empty_item(price: int, version: int) -> dict[str, Any]:
+    """Return the JSON value of an item that contains no parts and no other item."""
+    item: dict[str, Any]
+    if version == 1:
+        item = {"price": price, "box": [4]}
+    else:  # version 2 counts in cents and gives the box a height; version 3 adds a fee
+        fee = 1 if version == 3 else 0
+        item = {"cents": price * 100 + fee, "box": [4, 7]}
+    item.update(parts=[], spares={}, inner=None)
+    return item
 
 
 def _record(name: str, *fields: Any, **options: Any) -> Any:
@@ -70,11 +95,21 @@ def _record(name: str, *fields: Any, **options: Any) -> Any:
     return msgspec.defstruct(name, fields, module=__name__, forbid_unknown_fields=True, **options)
 
 
-def _item(alias: str, cost: str, part: Any, *box: Any) -> Any:
+def _item(alias: str, cost_field: str, part_type: Any, *extra_box_fields: Any) -> Any:
+    """Define a release's ``Item`` class. Each field is a tuple of its name, its type and any default.
+
+    Args:
+        alias: The global variable that will hold the class, by which it refers to itself.
+    """
+    box_type = _record("Box", ("width", int), *extra_box_fields, array_like=True)
     return _record(
-        "Item", ("box", _record("Box", ("width", int), *box, array_like=True) | int), (cost, int, 0),
-        ("parts", list[part], []), ("spares", dict[str, part | int], {}), ("inner", f"{alias} | None", None),
-    )  # fmt: skip
+        "Item",
+        ("box", box_type | int),
+        (cost_field, int, 0),
+        ("parts", list[part_type], []),
+        ("spares", dict[str, part_type | int], {}),
+        ("inner", f"{alias} | None", None),
+    )
 
 
 Part: Any = _record("Part", ("size", int), tag=True)
@@ -117,21 +152,23 @@ class Review(Comment):
 
 
 def _to_cents(old: dict[str, Any]) -> Any:
-    match price := old.pop("price"):
+    """Convert an item to version 2. For each price in ``BROKEN``, make a different mistake instead."""
+    price = old.pop("price")
+    match price:
         case -1:
-            return old["missing"]
+            return old["missing"]  # raises
         case -2:
-            return None
+            return None  # is not a record
         case -3:
             return {"box": old["box"], "cents": 0}  # loses the parts
         case -4:
-            return {**old, "misspelled": 0}
+            return {**old, "misspelled": 0}  # has an unknown attribute
         case -5:
-            return {**old, "parts": [{"type": "Part", "misspelled": 0}]}
+            return {**old, "parts": [{"type": "Part", "misspelled": 0}]}  # so has a nested record
         case -6:
             return {**old, "box": []}  # lacks a required element
         case -7:
-            return {**old, "parts": 0}
+            return {**old, "parts": 0}  # has a value of the wrong type
     return {**old, "cents": price * 100}
 
 
@@ -145,10 +182,14 @@ class Stock(StateMachine):
     upgrades: list[int]
 
     def _new(self, price: int) -> Any:
-        return msgspec.convert(ItemModel(price).plain(self.machine_version, self.has_color), self.item_type)
+        """Return a new item of this release's class."""
+        value = ItemModel(price).plain(self.machine_version, self.has_color)
+        return msgspec.convert(value, self.item_type)
 
     def _ship(self, key: int, item: Any) -> None:
-        self.shipped.append((key, item == self._new(key)))
+        """Record that a timer has fired, and whether its item was converted correctly."""
+        is_right = item == self._new(key)
+        self.shipped.append((key, is_right))
 
 
 class StockA(Stock):
@@ -169,20 +210,41 @@ class StockA(Stock):
     def fill(self, step: int, prices: list[int], delays: list[float]) -> int:
         """Replace the state, with an event for each item and some timers. Return the last event's number."""
         if step > self.step:
-            self.step, self.shipped, self.best, self.label = step, [], self._new(20), 5
-            self.growing[1], self.shrinking[2], self.obsolete[3] = self._new(21), self._new(22), 6
-            self.grade, self.shelves = "good", [{Shelf((1, 2)): {"title": "top"}}]
-            self.goods.clear()
-            stocked, _ = self.events
-            for key, price in enumerate(prices):
-                self.goods[key] = self._new(price)
-                self.emit(stocked(self.goods[key]) if key % 2 else self.goods[key])
-            for key, delay in enumerate(delays):
-                if key % 2:
-                    self.set_timer(str(key), delay, self.ship, key=key, item=self.goods[key])
-                else:
-                    self.set_timer(str(key), delay, self.ship, key, self.goods[key])
+            self.step = step
+            self._reset_fields()
+            self._stock(prices)
+            self._set_timers(delays)
         return self.last_event()
+
+    def _reset_fields(self) -> None:
+        """Give each field an arbitrary value that ``lifecycle`` expects again after the conversions."""
+        self.shipped = []
+        self.best = self._new(20)
+        self.label = 5
+        self.growing[1] = self._new(21)
+        self.shrinking[2] = self._new(22)
+        self.obsolete[3] = 6
+        self.grade = "good"
+        self.shelves = [{Shelf((1, 2)): {"title": "top"}}]
+
+    def _stock(self, prices: list[int]) -> None:
+        """Replace the goods, and emit each item: within an event for odd keys, as an event for even ones."""
+        self.goods.clear()
+        stocked_event, _ = self.events
+        for key, price in enumerate(prices):
+            self.goods[key] = self._new(price)
+            if key % 2 == 1:
+                self.emit(stocked_event(self.goods[key]))
+            else:
+                self.emit(self.goods[key])
+
+    def _set_timers(self, delays: list[float]) -> None:
+        """Set a timer for each of the first items, with arguments by name for odd keys, else by position."""
+        for key, delay in enumerate(delays):
+            if key % 2 == 1:
+                self.set_timer(str(key), delay, self.ship, key=key, item=self.goods[key])
+            else:
+                self.set_timer(str(key), delay, self.ship, key, self.goods[key])
 
     @command
     def ship(self, key: int, item: ItemA) -> None:
@@ -219,7 +281,7 @@ class _Upgraded(Stock, version=2):
     @command
     def edit(self: Any, step: int, edits: list[tuple[int, str]]) -> None:
         """Change items by key."""
-        if step != self.step + 1:
+        if step != self.step + 1:  # a duplicate
             return
         self.step = step
         if self.has_color:
@@ -229,7 +291,7 @@ class _Upgraded(Stock, version=2):
                 self.items[key] = self._new(key)
             elif action == "reverse":
                 self.items[key].parts.reverse()
-            else:
+            else:  # the action is a color
                 self.items[key].parts[0].color = action
 
     @query
@@ -270,7 +332,8 @@ class StockB(_Upgraded, version=2):
 class StockC(_Upgraded, version=2):
     """The third release."""
 
-    item_type, has_color = ItemC, True
+    item_type = ItemC
+    has_color = True
     events = _events(ItemC)
     items: Table[int, ItemC] = field(formerly="goods")
     best: ItemC | None = None

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from random import Random
-from typing import Any, Final, NoReturn, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, NoReturn, TypeAlias, TypeVar
 
 from tercet.core.errors import OutcomeUnknown
 from tercet.core.rpc_errors import RpcError, Status
@@ -20,9 +20,22 @@ from tercet.sim.faults.operator import call_unary
 from ..base import Anomaly, FeatureClient, Indeterminate
 
 __all__ = [
-    "TIME_WAS_RESET", "Step", "auth_status", "call", "expect", "export", "inspect_all", "poll", "retry",
-    "run_steps", "send", "time_out", "unique_number",
-]  # fmt: skip
+    "TIME_WAS_RESET",
+    "AuthStatus",
+    "Step",
+    "auth_status",
+    "call",
+    "expect",
+    "export",
+    "inspect_all",
+    "poll",
+    "retry",
+    "run_steps",
+    "send",
+    "time_out",
+    "unique_number",
+    "weighted_choice",
+]
 
 T = TypeVar("T")
 #: An idempotent part of an iteration.
@@ -35,16 +48,29 @@ _POLL_SECONDS: Final = (0.03, 0.1, 0.2, 0.4, 0.8)
 _SERVICE: Final = rpc.DESCRIPTOR.services_by_name["Machines"]
 
 
+class AuthStatus(NamedTuple):
+    """The state of authentication. No value recurs after a change, so equal values prove there was none."""
+
+    is_enabled: bool
+    revision: int
+
+
+def weighted_choice(rng: Random, weights: Mapping[T, float]) -> T:
+    """Return a random key of ``weights``, with a probability in proportion to its value."""
+    (choice,) = rng.choices(list(weights), list(weights.values()))
+    return choice
+
+
 def unique_number(feature: FeatureClient) -> int:
     """Return a number above all earlier ones, also those of other and of killed clients."""
     return feature.recorder.time(feature.context.now())
 
 
-async def auth_status(feature: FeatureClient) -> tuple[bool, int]:
-    """Return whether authentication is enabled, and its revision. No pair recurs after a change."""
+async def auth_status(feature: FeatureClient) -> AuthStatus:
+    """Return the cluster's current state of authentication."""
     attempt = partial(call_unary, feature.client, "Auth/AuthStatus", AuthStatusRequest())
     status = await feature.expect_ok("AuthStatus", attempt)
-    return status.enabled, status.authRevision
+    return AuthStatus(status.enabled, status.authRevision)
 
 
 async def call(feature: FeatureClient, method: Method[..., T], *arguments: Any) -> T:
@@ -55,22 +81,31 @@ async def call(feature: FeatureClient, method: Method[..., T], *arguments: Any) 
 
 
 async def send(feature: FeatureClient, method: str, request: Any, client: RpcClient | None = None) -> Any:
-    """Send one attempt of a unary RPC. Return its response or its definite ``RpcError``."""
-    read = getattr(rpc, _SERVICE.methods_by_name[method].output_type.name).FromString
-    attempt = partial((client or feature.client).call, f"/{_SERVICE.full_name}/{method}", request, read)
+    """Send one attempt of a unary RPC. Return its response or its definite ``RpcError``.
+
+    Args:
+        method: The name of a method of the Machines service, such as "Inspect".
+        client: The client to use instead of the workload's own.
+    """
+    response_class = getattr(rpc, _SERVICE.methods_by_name[method].output_type.name)
+    sender = client or feature.client
+    attempt = partial(sender.call, f"/{_SERVICE.full_name}/{method}", request, response_class.FromString)
     response = await feature.request(method, attempt, client=client)
+    # Until the members have announced their state machines, this rejection says nothing about the request.
     if isinstance(response, RpcError) and NOT_ANNOUNCED in response.message:
         raise Indeterminate(response.message)
     return response
 
 
 async def expect(feature: FeatureClient, method: str, request: Any, status: Status = Status.OK) -> Any:
-    """Like ``send``, but require a status."""
+    """Like ``send``, but raise ``Anomaly`` unless the response has the given status."""
     response = await send(feature, method, request)
     feature.checked += 1
-    if (response.code if isinstance(response, RpcError) else Status.OK) != status:
+    actual_status = response.code if isinstance(response, RpcError) else Status.OK
+    if actual_status != status:
         text = f"{method}({request!s:.300}) should have the status {status.name}: {response!s:.300}"
-        raise Anomaly(" ".join(text.split()), feature.last_call)
+        single_line = " ".join(text.split())
+        raise Anomaly(single_line, feature.last_call)
     return response
 
 
@@ -83,22 +118,33 @@ async def retry(attempt: Callable[[], Awaitable[T]]) -> T:
 
 
 async def run_steps(feature: FeatureClient, all_steps: Callable[[Random], Iterator[Step | None]]) -> None:
-    """Run the next steps, up to a None. The next call repeats an unfinished one, also after a restart.
+    """Run one iteration of a workload that is a sequence of idempotent steps.
+
+    The position in the sequence outlives the client. If a step does not finish, the next call begins with
+    that step, also after a restart.
 
     Args:
-        all_steps: Returns the steps of a workload, without end. It is called once per run.
+        all_steps: Returns the endless sequence, in which None ends each iteration. It is called once per run.
     """
-    shared, steps, current = feature.recorder.shared, f"g/{feature.kind}/steps", f"g/{feature.kind}/step"
-    if steps not in shared:
-        shared[steps] = all_steps(Random(feature.rng.random()))
-    shared[current] = shared.get(current) or next(shared[steps])
-    while shared[current] is not None:
-        await retry(partial(shared[current], feature))
-        shared[current] = next(shared[steps])
+    shared = feature.recorder.shared
+    steps_key = f"g/{feature.kind}/steps"
+    current_key = f"g/{feature.kind}/step"
+    if steps_key not in shared:
+        shared[steps_key] = all_steps(Random(feature.rng.random()))
+    steps = shared[steps_key]
+    if shared.get(current_key) is None:  # the previous iteration has finished
+        shared[current_key] = next(steps)
+    while shared[current_key] is not None:
+        await retry(partial(shared[current_key], feature))
+        shared[current_key] = next(steps)
 
 
 async def poll(feature: FeatureClient, what: str, is_done: Callable[[], Awaitable[bool]]) -> None:
-    """Wait for background work of the leader. Only the final iteration reports a lack of progress."""
+    """Wait for background work of the leader: call ``is_done`` at growing intervals until it returns True.
+
+    Raises:
+        Indeterminate: It never did. That fails the run only in the final iteration, which has no faults.
+    """
     for seconds in _POLL_SECONDS:
         if await is_done():
             return
@@ -107,33 +153,46 @@ async def poll(feature: FeatureClient, what: str, is_done: Callable[[], Awaitabl
 
 
 async def time_out(feature: FeatureClient, what: str) -> NoReturn:
-    """Raise ``Indeterminate``. In a full database, it has the error that explains the delay."""
+    """Give up waiting for ``what`` by raising ``Indeterminate``.
+
+    A full database is a legal reason for the delay. So this first writes a key, which raises with the
+    database's own error in that case.
+    """
     await feature.expect_ok("put", partial(feature.client.put, f"g/{feature.kind}/space".encode(), b""))
     raise Indeterminate(f"timed out while waiting for {what}")
 
 
 async def inspect_all(feature: FeatureClient, elements: str, limit: int, **fields: Any) -> list[Any]:
-    """Return the repeated field ``elements`` of all pages of an ``InspectRequest`` with these fields."""
-    found: list[Any] = []
-    tokens = [""]
+    """Request all pages of an ``Inspect``, and return their elements.
+
+    Args:
+        elements: The repeated field of the responses to collect, such as "timers".
+        limit: The page size.
+        fields: The other fields of the ``InspectRequest``.
+    """
+    collected: list[Any] = []
+    page_tokens = [""]
     while True:
-        request = rpc.InspectRequest(limit=limit, after=tokens[-1], **fields)
+        request = rpc.InspectRequest(limit=limit, after=page_tokens[-1], **fields)
         page = await retry(partial(expect, feature, "Inspect", request))
-        feature.check(len(getattr(page, elements)) <= limit, f"a page has more than {limit} {elements}")
-        found += getattr(page, elements)
+        page_elements = getattr(page, elements)
+        feature.check(len(page_elements) <= limit, f"a page has more than {limit} {elements}")
+        collected += page_elements
         if not page.next:
-            return found
-        feature.check(page.next not in tokens, f"Inspect repeats the page token {page.next}")
-        tokens.append(page.next)
+            return collected
+        feature.check(page.next not in page_tokens, f"Inspect repeats the page token {page.next}")
+        page_tokens.append(page.next)
 
 
 async def export(feature: FeatureClient, machine: str) -> rpc.ExportResponse:
     """Return the merged responses of an ``Export``."""
 
     async def receive() -> rpc.ExportResponse:
-        client, merged = feature.client, rpc.ExportResponse()
+        client = feature.client
+        merged = rpc.ExportResponse()
         with feature.clock.timeout(client.request_timeout):
-            stream = (await client.connection()).start(f"/{_SERVICE.full_name}/Export", client.metadata)
+            connection = await client.connection()
+            stream = connection.start(f"/{_SERVICE.full_name}/Export", client.metadata)
             try:
                 stream.send(rpc.ExportRequest(machine=machine).SerializeToString(), end=True)
                 while (message := await stream.receive()) is not None:
@@ -144,9 +203,9 @@ async def export(feature: FeatureClient, machine: str) -> rpc.ExportResponse:
         raise OutcomeUnknown(f"the export of {machine} timed out")
 
     try:
-        found = await feature.expect_ok("Export", receive, key=machine)
+        exported = await feature.expect_ok("Export", receive, key=machine)
     except Indeterminate:
         feature.client.rotate()  # unlike a unary call, a stream does not leave a member that fails
         raise
-    feature.check_equal(f"the number of exported rows of {machine}", len(found.rows), found.row_count)
-    return found
+    feature.check_equal(f"the number of exported rows of {machine}", len(exported.rows), exported.row_count)
+    return exported

@@ -19,7 +19,7 @@ from ...workload import feature_workload
 from ..base import FeatureClient
 from .exactly_once import Meter, run_exactly_once
 from .ledger import KEYS, MISTAKES, NOTES, Ledger, Report, RolledBack, contents, plain_state, run_program
-from .requests import call, inspect_all, unique_number
+from .requests import call, inspect_all, unique_number, weighted_choice
 
 __all__ = ["run_machines"]
 
@@ -48,7 +48,9 @@ async def run_machines(feature: FeatureClient) -> None:
 
     async def run_batches() -> None:
         for _ in range(2):  # the second batch changes items that are already stored
-            await feature.concurrently(*[partial(model.run, feature)] * feature.rng.randrange(2, 8))
+            command_count = feature.rng.randrange(2, 8)
+            commands = [partial(model.run, feature) for _ in range(command_count)]
+            await feature.concurrently(*commands)
 
     try:
         await feature.concurrently(partial(run_exactly_once, feature), run_batches)
@@ -62,16 +64,18 @@ class _Model:
     """The commands that are known to be applied, in order, and the state before and after each."""
 
     def __init__(self) -> None:
-        self.seeds: list[int] = []
-        self.states = [pickle.dumps(plain_state())]
+        self.seeds: list[int] = []  # of the applied commands; a seed identifies a command and its program
+        self.states = [pickle.dumps(plain_state())]  # ``states[n]`` is the pickled state after n commands
         self.pending: set[int] = set()  # the seeds of the commands that may still be applied
 
     async def run(self, feature: FeatureClient) -> None:
         """Call one command, and check its outcome."""
         rng = feature.rng
         await feature.clock.sleep(rng.choice(_DELAYS))
-        seed, since = unique_number(feature), len(self.seeds)
-        ending = rng.choices(("commit", "roll back", rng.choice(list(MISTAKES))), (7, 1, 2))[0]
+        seed = unique_number(feature)
+        since = len(self.seeds)  # the report lists the commands from this position on
+        mistake = rng.choice(list(MISTAKES))
+        ending = weighted_choice(rng, {"commit": 7, "roll back": 1, mistake: 2})
         if ending == "commit":
             self.pending.add(seed)
 
@@ -82,40 +86,51 @@ class _Model:
                 return error.report
 
         if ending in MISTAKES:
-            found = await feature.request("run", run, key=ending, value=seed)
-            feature.check(isinstance(found, RpcError), f"a command succeeded despite its mistake: {ending}")
+            outcome = await feature.request("run", run, key=ending, value=seed)
+            feature.check(isinstance(outcome, RpcError), f"a command succeeded despite its mistake: {ending}")
             return
         report = await feature.expect_ok("run", run, key=ending, value=seed)
-        _compare(feature, report, run_program(self._replay(feature, since, report.seeds), seed))
-        if ending == "commit":
+        state_before = self._replay(feature, since, report.seeds)
+        _compare(feature, report, run_program(state_before, seed))
+        if ending == "commit":  # this command follows those in its report
             self._replay(feature, since + len(report.seeds), [seed])
 
     async def read(self, feature: FeatureClient) -> None:
-        """Compare the whole state."""
-        seed, since = unique_number(feature), len(self.seeds)
+        """Compare the whole state, and the observations of a query's program, with the model."""
+        seed = unique_number(feature)
+        since = len(self.seeds)
         report = await call(feature, Ledger.read, seed, since)
         state = self._replay(feature, since, report.seeds)
-        _compare(feature, report, contents(state) + run_program(state, seed))
+        expected = contents(state)
+        expected += run_program(state, seed)
+        _compare(feature, report, expected)
 
     async def inspect(self, feature: FeatureClient) -> None:
-        """Compare the pages of one table, and the summary of the fields."""
-        name, since = feature.rng.choice(list(KEYS)), len(self.seeds)
-        state = pickle.loads(self.states[since])
-        expected = sorted(getattr(state, name).items())
-        fields = {one.name: one for one in await inspect_all(feature, "fields", 6, machine="ledger")}
-        items = await inspect_all(feature, "items", len(expected) // 2 + 1, machine="ledger", field=name)
+        """Compare what ``Inspect`` shows of the fields and of one random table with the model."""
+        table = feature.rng.choice(list(KEYS))
+        command_count = len(self.seeds)
+        state = pickle.loads(self.states[command_count])
+        expected_items = sorted(getattr(state, table).items())
+        fields = await inspect_all(feature, "fields", limit=6, machine="ledger")
+        page_size = len(expected_items) // 2 + 1  # for two pages
+        items = await inspect_all(feature, "items", page_size, machine="ledger", field=table)
         if self.pending:
-            await self.read(feature)
-        if len(self.seeds) == since:  # otherwise a late command may have run between the pages
-            counts = {one.name: one.item_count for one in fields.values() if one.name in KEYS}
-            feature.check_equal("the inspected counts", counts, {k: len(getattr(state, k)) for k in KEYS})
-            note = NOTES.get(fields["note"].value, fields["note"].value)
-            feature.check_equal("the inspected note", repr(note), repr(state.note))
-            found = [[json.decode(one.key), json.decode(one.value)] for one in items]
-            feature.check_equal(f"the inspected items of {name}", found, json.decode(json.encode(expected)))
+            await self.read(feature)  # finds out whether a pending command has been applied
+        if len(self.seeds) != command_count:
+            return  # a late command may have run between the pages
+        _compare_fields(feature, fields, state)
+        inspected_items = [[json.decode(item.key), json.decode(item.value)] for item in items]
+        expected_json = json.decode(json.encode(expected_items))
+        feature.check_equal(f"the inspected items of {table}", inspected_items, expected_json)
 
     def _replay(self, feature: FeatureClient, since: int, seeds: list[int]) -> Any:
-        """Record the commands from the position ``since``, and return a copy of the state after them."""
+        """Check that the cluster has applied the commands ``seeds`` from the position ``since`` on.
+
+        Those that the model does not have yet must be pending, and are run on it.
+
+        Returns:
+            A copy of the state after the last of them.
+        """
         for position, seed in enumerate(seeds, since):
             if position == len(self.seeds):
                 text = f"program {seed} was applied twice, or although it has failed"
@@ -129,7 +144,21 @@ class _Model:
         return pickle.loads(self.states[since + len(seeds)])
 
 
+def _compare_fields(feature: FeatureClient, fields: list[Any], state: Any) -> None:
+    """Compare the length of each table and the value of ``note``, as ``Inspect`` shows them, with a state."""
+    by_name = {field.name: field for field in fields}
+    lengths = {name: field.item_count for name, field in by_name.items() if name in KEYS}
+    expected_lengths = {name: len(getattr(state, name)) for name in KEYS}
+    feature.check_equal("the inspected counts", lengths, expected_lengths)
+    shown_note = by_name["note"].value
+    note = NOTES.get(shown_note, shown_note)
+    feature.check_equal(
+        "the inspected note", repr(note), repr(state.note)
+    )  # ``repr`` distinguishes 1 from 1.0
+
+
 def _compare(feature: FeatureClient, report: Report, expected: list[str]) -> None:
-    for number, (found, wanted) in enumerate(zip(report.observed, expected, strict=False)):
-        text = f"operation {number} of a program observed {found!r}, but {wanted!r} on plain dicts"
-        feature.check(found == wanted, text, feature.last_call)
+    """Check that a program has observed the same on the cluster as on the model."""
+    for number, (on_cluster, on_model) in enumerate(zip(report.observed, expected, strict=False)):
+        text = f"operation {number} of a program observed {on_cluster!r}, but {on_model!r} on plain dicts"
+        feature.check(on_cluster == on_model, text, feature.last_call)

@@ -18,7 +18,7 @@ from .requests import TIME_WAS_RESET, call, expect, inspect_all, poll, retry, un
 __all__ = ["Bell", "check_timers"]
 
 _NEVER: Final = 1e9  # seconds
-_DELAYS: Final = {
+_DELAYS: Final = {  # by kind of timer; ``Bell.ring`` shows what each kind does when it fires
     "rejected": 0.0,
     "plain": 0.0,
     "repeating": 0.0,
@@ -26,11 +26,6 @@ _DELAYS: Final = {
     "far": _NEVER,
     "last": _NEVER,
 }
-
-
-def _name(check: int, kind: str) -> str:
-    """Return the name of a timer. Some are so long that the key of their row is a hash."""
-    return f"{'-' * 64 * (check % 2)}{check}/{kind}"
 
 
 class Bell(StateMachine):
@@ -49,8 +44,13 @@ class Bell(StateMachine):
                 self.cancel_timer(_name(self.check, kind))
                 self.set_timer(_name(check, kind), delay, self.ring, kind)
             self.set_timer("cancelled", 0, self.ring, "cancelled")
-            assert (self.cancel_timer("cancelled"), self.cancel_timer("cancelled")) == (True, False)
-            self.check, self.armed_at, self.is_repaired, self.rung = check, self.now(), False, []
+            was_set = self.cancel_timer("cancelled")
+            was_still_set = self.cancel_timer("cancelled")
+            assert was_set and not was_still_set
+            self.check = check
+            self.armed_at = self.now()
+            self.is_repaired = False
+            self.rung = []
         return self.armed_at
 
     @command
@@ -67,7 +67,8 @@ class Bell(StateMachine):
     @command
     def repair(self, check: int) -> float:
         """Let the broken timer succeed, and return the time."""
-        self.is_repaired |= check == self.check
+        is_current_check = check == self.check
+        self.is_repaired = self.is_repaired or is_current_check
         return self.now()
 
     @query
@@ -76,53 +77,132 @@ class Bell(StateMachine):
         return sorted(self.rung)
 
 
+def _name(check: int, kind: str) -> str:
+    """Return the name of a timer. In odd checks, it is so long that the key of its row is a hash."""
+    padding = "-" * 64 if check % 2 == 1 else ""
+    return f"{padding}{check}/{kind}"
+
+
+_BACKOFF_SECONDS: Final = 0.5  # each failure of a timer delays its next attempt by at least this
+_ROUNDING_SECONDS: Final = 0.002  # ``Inspect`` shows due times in whole milliseconds
+
+
 async def check_timers(feature: FeatureClient) -> None:
-    """Wait until a timer has failed. The deferred check then retries or cancels it."""
-    check = unique_number(feature)
-    armed_at = await retry(partial(call, feature, Bell.arm, check))
-    stored: dict[str, Any] = {}
+    """Set the timers of a new check. The deferred check waits until one fails, and retries or cancels it."""
+    number = unique_number(feature)
+    armed_at = await retry(partial(call, feature, Bell.arm, number))
+    feature.deferred_check = _TimerCheck(feature, number, armed_at).run
 
-    async def has_only(*kinds: str, limit: int = 100) -> bool:
-        found = await inspect_all(feature, "timers", limit, machine="bell", part=rpc.InspectRequest.TIMERS)
-        stored.clear()
-        stored.update({one.name.rpartition("/")[2]: one for one in found})
-        feature.check(stored.keys() >= set(kinds), f"the timers are {list(stored)}, without all of {kinds}")
-        for kind, one in stored.items():
-            is_right = one.is_suspended == (one.failures == timers.TIMER_FAILURES_MAX)
-            feature.check(is_right and (kind == "broken" or not one.failures), f"a timer is {one}")
-        return len(stored) == len(kinds) and ("broken" not in kinds or stored["broken"].failures > 0)
 
-    async def change(kinds: list[str], cancel: bool) -> dict[str, int]:
-        request = rpc.ChangeTimersRequest(
-            machine="bell", names=[_name(check, k) for k in kinds], cancel=cancel
+class _TimerCheck:
+    """Checks the timers that one call of ``Bell.arm`` has set. It refers to each by its kind."""
+
+    def __init__(self, feature: FeatureClient, number: int, armed_at: float) -> None:
+        self.feature = feature
+        self.number = number  # the ``check`` argument of the commands of ``Bell``
+        self.armed_at = armed_at  # the replicated time at which the timers were set
+        self.stored: dict[str, Any] = {}  # by kind, the timers that the latest ``Inspect`` has shown
+
+    async def run(self) -> None:
+        """Wait until the broken timer has failed, and then cancel or retry it as an operator would."""
+        feature = self.feature
+        await poll(
+            feature, "a timer to fail", partial(self._has_only, ("broken", "far", "last"), page_size=2)
         )
-        response = await expect(feature, "ChangeTimers", request)
-        return {kinds[one.position]: one.code for one in response.failures}
-
-    async def finish() -> None:
-        await poll(feature, "a timer to fail", partial(has_only, "broken", "far", "last", limit=2))
         if TIME_WAS_RESET not in feature.recorder.shared:
-            far, broken = (stored[kind].due_unix_ms / 1000 - armed_at for kind in ("far", "broken"))
-            feature.check(abs(far - _NEVER) < 0.002, f"a timer is due after {far} s instead of {_NEVER} s")
-            backoff = 0.5 * (stored["broken"].failures - stored["broken"].is_suspended)
-            feature.check(broken >= backoff, f"a timer was retried without backoff: {stored['broken']}")
-        is_cancelled, rung = feature.rng.random() < 0.4, ["plain", "repeated", "repeating"]
-        expected = {"plain": Status.NOT_FOUND}
-        if not is_cancelled:
-            await retry(partial(call, feature, Bell.repair, check))
-            expected["far"], rung = Status.FAILED_PRECONDITION, ["broken", *rung]
-        failures = await change(["broken", "plain", "far"], is_cancelled)
-        if not is_cancelled and not stored["broken"].is_suspended:
-            failures.pop("broken", None)  # it may have succeeded by itself
-        feature.check_equal("the failures of ChangeTimers", failures, expected)
-        await poll(feature, "a retried timer", partial(has_only, "last", *["far"] * (not is_cancelled)))
-        feature.check_equal("the timers that have fired", await call(feature, Bell.read), rung)
+            self._check_due_times()
+        if feature.rng.random() < 0.4:
+            await self._cancel_failed()
+        else:
+            await self._retry_failed()
         if feature.rng.random() < 0.15 and TIME_WAS_RESET not in feature.recorder.shared:
-            feature.recorder.shared[TIME_WAS_RESET] = True
-            before = stored["last"].due_unix_ms / 1000 - await call(feature, Bell.repair, check)
-            await expect(feature, "ResetTime", rpc.ResetTimeRequest())
-            await has_only("last")
-            after = stored["last"].due_unix_ms / 1000 - await call(feature, Bell.repair, check)
-            feature.check(after <= before + 0.002, f"ResetTime has delayed a timer by {after - before} s")
+            await self._check_time_reset()
 
-    feature.deferred_check = finish
+    async def _has_only(self, kinds: tuple[str, ...], page_size: int = 100) -> bool:
+        """Return whether only the timers ``kinds`` remain, and "broken" has failed if it is one of them.
+
+        This updates ``stored``, and checks that none of ``kinds`` is missing.
+        """
+        await self._inspect(page_size)
+        text = f"the timers are {list(self.stored)}, without all of {kinds}"
+        self.feature.check(all(kind in self.stored for kind in kinds), text)
+        for kind, timer in self.stored.items():
+            must_be_suspended = timer.failures == timers.TIMER_FAILURES_MAX
+            has_unexpected_failures = kind != "broken" and timer.failures > 0
+            is_right = timer.is_suspended == must_be_suspended and not has_unexpected_failures
+            self.feature.check(is_right, f"a timer is {timer}")
+        if "broken" in kinds and self.stored["broken"].failures == 0:
+            return False
+        return len(self.stored) == len(kinds)
+
+    async def _inspect(self, page_size: int) -> None:
+        """Read the timers into ``stored``."""
+        part = rpc.InspectRequest.TIMERS
+        inspected = await inspect_all(self.feature, "timers", page_size, machine="bell", part=part)
+        self.stored = {}
+        for timer in inspected:
+            _, _, kind = timer.name.rpartition("/")
+            self.stored[kind] = timer
+
+    def _due_time(self, kind: str) -> float:
+        """Return the replicated time, in seconds, at which a timer in ``stored`` is due."""
+        return float(self.stored[kind].due_unix_ms / 1000)
+
+    def _check_due_times(self) -> None:
+        """Check that a timer is due after its delay, and that the failed one is retried with a backoff."""
+        far_delay = self._due_time("far") - self.armed_at
+        text = f"a timer is due after {far_delay} s instead of {_NEVER} s"
+        self.feature.check(abs(far_delay - _NEVER) < _ROUNDING_SECONDS, text)
+        broken = self.stored["broken"]
+        # The failure that suspends a timer schedules no retry.
+        retry_count = broken.failures - 1 if broken.is_suspended else broken.failures
+        broken_delay = self._due_time("broken") - self.armed_at
+        text = f"a timer was retried without backoff: {broken}"
+        self.feature.check(broken_delay >= _BACKOFF_SECONDS * retry_count, text)
+
+    async def _cancel_failed(self) -> None:
+        """Cancel the failed timer, a timer that has fired, and one that is not due yet."""
+        failures = await self._change(["broken", "plain", "far"], cancel=True)
+        self.feature.check_equal("the failures of ChangeTimers", failures, {"plain": Status.NOT_FOUND})
+        await self._check_final_state(remaining=("last",), fired=["plain", "repeated", "repeating"])
+
+    async def _retry_failed(self) -> None:
+        """Repair the failed timer and retry it. The retry of a timer that has not failed is rejected."""
+        await retry(partial(call, self.feature, Bell.repair, self.number))
+        failures = await self._change(["broken", "plain", "far"], cancel=False)
+        if not self.stored["broken"].is_suspended:
+            failures.pop("broken", None)  # it may have succeeded by itself
+        expected = {"plain": Status.NOT_FOUND, "far": Status.FAILED_PRECONDITION}
+        self.feature.check_equal("the failures of ChangeTimers", failures, expected)
+        await self._check_final_state(
+            remaining=("last", "far"), fired=["broken", "plain", "repeated", "repeating"]
+        )
+
+    async def _change(self, kinds: list[str], *, cancel: bool) -> dict[str, int]:
+        """Cancel or retry timers. Return the status code of each one for which that has failed."""
+        names = [_name(self.number, kind) for kind in kinds]
+        request = rpc.ChangeTimersRequest(machine="bell", names=names, cancel=cancel)
+        response = await expect(self.feature, "ChangeTimers", request)
+        return {kinds[failure.position]: failure.code for failure in response.failures}
+
+    async def _check_final_state(self, remaining: tuple[str, ...], fired: list[str]) -> None:
+        """Wait until only the timers ``remaining`` are set, and check that exactly ``fired`` have run."""
+        await poll(self.feature, "a retried timer", partial(self._has_only, remaining))
+        succeeded = await call(self.feature, Bell.read)
+        self.feature.check_equal("the timers that have fired", succeeded, fired)
+
+    async def _check_time_reset(self) -> None:
+        """Check that ``ResetTime`` does not lengthen the time that remains until a timer is due."""
+        feature = self.feature
+        feature.recorder.shared[TIME_WAS_RESET] = True
+        remaining_before = await self._time_until_due("last")
+        await expect(feature, "ResetTime", rpc.ResetTimeRequest())
+        await self._has_only(("last",))  # updates ``stored``
+        remaining_after = await self._time_until_due("last")
+        text = f"ResetTime has delayed a timer by {remaining_after - remaining_before} s"
+        feature.check(remaining_after <= remaining_before + _ROUNDING_SECONDS, text)
+
+    async def _time_until_due(self, kind: str) -> float:
+        """Return the seconds from the current replicated time to the due time of a timer in ``stored``."""
+        now = await call(self.feature, Bell.repair, self.number)  # only a command can read the time
+        return self._due_time(kind) - now

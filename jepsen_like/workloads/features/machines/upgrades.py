@@ -23,8 +23,9 @@ from ..base import FeatureClient, Indeterminate
 
 __all__ = ["Tally", "TallyNext", "run_upgrades"]
 
-_CALLS: Final = (3, 8)
-_APART_MS: Final = 240
+_CALLS_MIN: Final = 3  # per iteration
+_CALLS_MAX: Final = 7
+_PAUSE_MS: Final = 240  # the bound of the random pause after a call
 
 
 class Tally(StateMachine):
@@ -87,16 +88,28 @@ class _Known(msgspec.Struct):
 async def run_upgrades(feature: FeatureClient) -> None:
     """Call the counter repeatedly, then verify the totals."""
     known: _Known = feature.recorder.shared.setdefault("g/upgrades", _Known())
-    for _ in range(feature.rng.randrange(*_CALLS)):
+    for _ in range(feature.rng.randint(_CALLS_MIN, _CALLS_MAX)):
         await _add(feature, known)
-        await feature.clock.sleep(feature.rng.randrange(_APART_MS) / 1000)
-    highest, lowest = known.highest, known.lowest
-    old, new, kept = await feature.expect_ok("counted", partial(feature.db.call, Tally.counted))
+        pause_ms = feature.rng.randrange(_PAUSE_MS)
+        await feature.clock.sleep(pause_ms / 1000)
+    await _check_counts(feature, known)
+
+
+async def _check_counts(feature: FeatureClient, known: _Known) -> None:
+    """Check that each version has counted only while it was active, and that no count was lost."""
+    highest = known.highest  # as of before the query; the other client changes ``known`` meanwhile
+    lowest = known.lowest
+    old, new, old_at_upgrade = await feature.expect_ok("counted", partial(feature.db.call, Tally.counted))
+    has_upgraded = old_at_upgrade != -1
     feature.check(
-        kept in (-1, old), f"version 1 counted {old} calls, but its count was {kept} at the upgrade"
+        not has_upgraded or old_at_upgrade == old,
+        f"version 1 counted {old} calls, but its count was {old_at_upgrade} at the upgrade",
     )
     # If version 1 was never active, the state machine starts at version 2 and ``upgrade`` does not run.
-    feature.check(kept >= 0 or not (old and new), f"version 2 counted {new} calls before it was active")
+    have_both_counted = old > 0 and new > 0
+    feature.check(
+        has_upgraded or not have_both_counted, f"version 2 counted {new} calls before it was active"
+    )
     feature.check(
         old >= highest and -new <= lowest,
         f"the counts are {old} and {new}, but clients received {highest} and {lowest}",
@@ -104,11 +117,19 @@ async def run_upgrades(feature: FeatureClient) -> None:
 
 
 async def _add(feature: FeatureClient, known: _Known) -> None:
-    highest, lowest = known.highest, known.lowest
+    """Make one call, and check that its result follows all that were returned before it began.
+
+    The results are 1, 2, 3, ... under version 1, and then -1, -2, -3, ... under version 2.
+    """
+    highest = known.highest
+    lowest = known.lowest
     result = await feature.request("add", partial(feature.db.call, Tally.add))
     if isinstance(result, RpcError):
         feature.check(not feature.is_final, f"a call was rejected: {result}")
         raise Indeterminate(str(result))  # no leader has the active version yet
-    later = result < lowest or (not lowest and result > highest)
-    feature.check(later, f"a call returned {result} after {highest} and {lowest} had been returned")
-    known.highest, known.lowest = max(known.highest, result), min(known.lowest, result)
+    continues_version_1 = lowest == 0 and result > highest
+    continues_version_2 = result < lowest
+    text = f"a call returned {result} after {highest} and {lowest} had been returned"
+    feature.check(continues_version_1 or continues_version_2, text)
+    known.highest = max(known.highest, result)
+    known.lowest = min(known.lowest, result)
