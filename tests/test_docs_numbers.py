@@ -20,10 +20,20 @@ from tercet.core.wire.http2.limits import Http2Limits
 from tercet.jepsen_like.campaign import concrete, design, guided, plan
 from tercet.jepsen_like.testing import distinct_failures, placement, search
 from tercet.jepsen_like.workloads.features import base as feature_base
-from tercet.net import connection_limits, member, process, request_memory, response_memory, work_budget
+from tercet.net import (
+    channel,
+    connection_limits,
+    member,
+    process,
+    request_memory,
+    response_memory,
+    work_budget,
+)
 from tercet.net.auth import jwt, passwords
 from tercet.net.background import corruption_check, lease_expiry
+from tercet.net.client import lease
 from tercet.net.client.rpc import batcher
+from tercet.net.client.rpc.lease import TRUSTED_FRACTION
 from tercet.net.config import MemberConfig, SharedLimits
 from tercet.net.flags import resolve
 from tercet.net.node import persist, read_index
@@ -57,12 +67,15 @@ from tercet.net.statemachine import requests
 from tercet.net.storage import committer, defrag_schedule, quota, record_chunks
 from tercet.net.telemetry import flight_recorder, log_queue, trace_writer
 from tercet.net.tls import commands as certs
+from tercet.reports.lab import grader, parts
 from tercet.sim import run, simulation
 from tercet.sim.checkers import pending_work, restart
 from tercet.sim.faults import catalog, mixed_settings, nemesis
 from tercet.sim.host_os import kernel, preemption
 from tercet.sim.host_os.isolation import watchdog
 from tercet.sim.host_os.servers import lockstep, relay
+from tercet.sim.model.lab.election_rules import MAX_IDLE_TIMEOUTS
+from tercet.sim.model.lab.scenarios import store as store_scenarios
 from tercet.sim.testbed import call_log
 from tercet.sim.world import backend as simulated_backend
 
@@ -360,6 +373,54 @@ def simulated_servers_phrases() -> list[str]:
     ]
 
 
+def concurrency_phrases() -> list[str]:
+    server = server_limits.ServerLimits()
+    appends = Config(node_id=1, voters=(1,)).max_inflight_appends
+    return [
+        f"{TRUSTED_FRACTION:.0%} of the TTL",
+        f"with a {seconds(lease.REVOKE_SECONDS)} timeout",
+        f"have no response | {size(request_memory.MEMBER_BYTES)} |",
+        f"has not committed | {size(write_queue.BACKLOG_BYTES)} |",
+        f"proposals of a member | {size(NODE.waiting_bytes)} |",
+        f"on the leader | {size(MEMBER.max_uncommitted_bytes)} |",
+        f"unapplied entries | {NODE.apply_gap:,}, or {2 * NODE.apply_gap:,} for",
+        f"per follower | {appends}, or {size(MEMBER.max_inflight_bytes)} |",
+        f"peer messages | {NODE.inbox_messages:,} |",
+        f"bytes per peer | {size(channel.PENDING_BYTES_MAX)} |",
+        f"to a peer | {SHARED.peer_calls} |",
+        f"per client connection | {size(server.pause_bytes)} |",
+        f"{size(server.max_backlog_bytes)}, or {seconds(server.stall_seconds)} without progress",
+        f"response bytes | {size(response_memory.CONNECTION_BYTES)} per connection",
+        f"{size(response_memory.MEMBER_BYTES)} per member",
+        f"one stream | {size(server.stream_queue_bytes)} |",
+        f"per watcher | {SHARED.watcher_events:,}, or {size(watcher._MAX_PENDING_BYTES)} |",
+        f"Client connections | {connection_limits.CLIENTS_MAX:,} |",
+        f"up to {seconds(member.TRANSFER_SECONDS)} for a new leader",
+        f"in-flight requests up to {seconds(member.DRAIN_SECONDS)}",
+        f"up to {seconds(member.SAVE_SECONDS)} until the backend",
+    ]
+
+
+def teaching_phrases() -> list[str]:
+    return [
+        f"`--time-limit` ({seconds(grader.SECONDS)})",
+        f"took more than {seconds(grader._IMPORT_SECONDS)}",
+        f"{grader.MEMORY_MIB:,} MiB of virtual memory",
+    ]
+
+
+def lab_phrases() -> list[str]:
+    return [
+        f"{parts.RUNS} runs each",
+        f"The first {parts.LENIENT_SEEDS} of every {parts._SEED_CYCLE} seeds",
+        f"skip up to {MAX_IDLE_TIMEOUTS} election timeouts",
+    ]
+
+
+def kv_handout_phrases() -> list[str]:
+    return [f"the sessions of {store_scenarios._MANY_CLIENTS} clients"]
+
+
 PAGES: dict[str, Callable[[], list[str]]] = {
     "reference/limits.md": limits_phrases,
     "storage.md": storage_phrases,
@@ -375,6 +436,10 @@ PAGES: dict[str, Callable[[], list[str]]] = {
     "faults.md": faults_phrases,
     "reference/simulated-hosts.md": simulated_hosts_phrases,
     "reference/simulated-servers.md": simulated_servers_phrases,
+    "structured-concurrency.md": concurrency_phrases,
+    "teaching.md": teaching_phrases,
+    "lab.md": lab_phrases,
+    "course/5-kv.md": kv_handout_phrases,
 }
 
 
