@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tercet.core import machine_rows
 from tercet.core.mvcc import changelog, chunks, evaluate, incremental, range_counts
 from tercet.core.raft.state import Config
 from tercet.core.v2 import store as v2_store
@@ -31,21 +32,30 @@ from tercet.net import (
 )
 from tercet.net.auth import jwt, passwords
 from tercet.net.background import corruption_check, lease_expiry
-from tercet.net.client import lease
-from tercet.net.client.rpc import batcher
-from tercet.net.client.rpc.lease import TRUSTED_FRACTION
+from tercet.net.client import lease, transaction
+from tercet.net.client.recipes import health, registry
+from tercet.net.client.rpc import batcher, commands
+from tercet.net.client.rpc import channel as client_channel
+from tercet.net.client.rpc import connection as client_connection
+from tercet.net.client.rpc import lease as lease_calls
+from tercet.net.client.rpc import watch as client_watch
 from tercet.net.config import MemberConfig, SharedLimits
+from tercet.net.discovery import catalog as dns_catalog
+from tercet.net.discovery import instance, zone
+from tercet.net.discovery import server as dns_server
 from tercet.net.flags import resolve
 from tercet.net.node import persist, read_index
 from tercet.net.node.node import Limits
 from tercet.net.peers import pings, snapshot_send, transport
 from tercet.net.peers import server as peer_server
 from tercet.net.real import backend, poller
+from tercet.net.real import watchdog as call_watchdog
 from tercet.net.server import limits as server_limits
 from tercet.net.server import read_scheduler
 from tercet.net.server.console import local_state
 from tercet.net.server.grpc import connection, large_requests
 from tercet.net.server.http import protocol, uploads
+from tercet.net.server.machines import attempt_checks
 from tercet.net.server.services import (
     auth,
     cluster,
@@ -63,7 +73,23 @@ from tercet.net.server.services import (
 )
 from tercet.net.server.traffic import keys, monitor, sampler, summary
 from tercet.net.server.v2 import watch as v2_watch
-from tercet.net.statemachine import requests
+from tercet.net.statemachine import (
+    attempts,
+    clock,
+    codec,
+    definition,
+    evaluator,
+    idempotency,
+    inspection,
+    layout,
+    lifecycle,
+    preview,
+    requests,
+    rewrite,
+    sessions,
+    subscriptions,
+    timers,
+)
 from tercet.net.storage import committer, defrag_schedule, quota, record_chunks
 from tercet.net.telemetry import flight_recorder, log_queue, trace_writer
 from tercet.net.tls import commands as certs
@@ -78,6 +104,7 @@ from tercet.sim.model.lab.election_rules import MAX_IDLE_TIMEOUTS
 from tercet.sim.model.lab.scenarios import store as store_scenarios
 from tercet.sim.testbed import call_log
 from tercet.sim.world import backend as simulated_backend
+from tercet.sim.world import user_code
 
 DOCS = Path(__file__).parent.parent / "docs"
 MEMBER = MemberConfig()
@@ -377,7 +404,7 @@ def concurrency_phrases() -> list[str]:
     server = server_limits.ServerLimits()
     appends = Config(node_id=1, voters=(1,)).max_inflight_appends
     return [
-        f"{TRUSTED_FRACTION:.0%} of the TTL",
+        f"{lease_calls.TRUSTED_FRACTION:.0%} of the TTL",
         f"with a {seconds(lease.REVOKE_SECONDS)} timeout",
         f"have no response | {size(request_memory.MEMBER_BYTES)} |",
         f"has not committed | {size(write_queue.BACKLOG_BYTES)} |",
@@ -421,6 +448,82 @@ def kv_handout_phrases() -> list[str]:
     return [f"the sessions of {store_scenarios._MANY_CLIENTS} clients"]
 
 
+def client_phrases() -> list[str]:
+    return [
+        f"requests one every {seconds(client_watch.PROGRESS_SECONDS)}",
+        f"for up to {transaction.ATTEMPTS_MAX} attempts",
+        f"clock drift stays below {1 - lease_calls.TRUSTED_FRACTION:.0%}",
+        f"At the next renewal, within {seconds(lease_calls.RENEWAL_SECONDS_MAX)}",
+        f"if one arrives within {seconds(lease.REVOKE_SECONDS)}",
+        f"more than {seconds(client_connection.DEFAULT_KEEPALIVE.dial)}, the client also dials",
+        f"request of up to {size(client_channel.PROBED_BYTES_MAX)}",
+        f"stays silent for {seconds(client_connection.RETIRED_PING_TIMEOUT)}",
+    ]
+
+
+def state_machine_phrases() -> list[str]:
+    return [
+        f"batches up to {batcher.BATCH_CALLS_MAX} concurrent",
+        f"when one exceeds {size(evaluator.LARGE_FIELD_BYTES)}",
+        f"A key has at most {machine_rows.KEY_BYTES_MAX} bytes",
+        f"`--machine-call-timeout` ({milliseconds(MEMBER.machine_call_timeout)})",
+        f"`--max-request-bytes` ({size(MEMBER.max_request_bytes)})",
+        f"returns more than {size(definition.RESULT_BYTES_MAX)}",
+        f"nested more than {codec.NESTING_MAX} levels",
+        f"It does so {call_watchdog.CONFIRM_SECONDS} seconds after",
+        f"does not answer for {attempt_checks.ANSWER_SECONDS:g} seconds",
+        f"share the rejection for {attempts._REJECTED_SECONDS:g} seconds",
+        f"more than {user_code.CPU_SECONDS:g} seconds of CPU time",
+        f"in batches of about {milliseconds(rewrite._SECONDS)}",
+    ]
+
+
+def state_machine_feature_phrases() -> list[str]:
+    return [
+        f"is repeated after {commands.ATTEMPT_SHARE:.0%}",
+        f"expires after {sessions.IDLE_SECONDS / 60:g} minutes without",
+        f"A key has 1 to {requests.IDEMPOTENCY_KEY_BYTES_MAX} bytes",
+        f"expires after {idempotency.RETENTION_SECONDS / 3600:g} hours",
+        f"after {idempotency.KEYS_MAX:,} newer keys",
+        f"An outcome of more than {size(sessions.ROW_BYTES_MAX)}",
+        f"beyond {size(idempotency.OUTCOME_BYTES_MAX)} per user",
+        f"by more than {clock.TOLERANCE_SECONDS:g} seconds",
+        f"is retried after {seconds(timers._BACKOFF_SECONDS)}",
+        f"After {timers.TIMER_FAILURES_MAX} failures",
+        f"at most {size(layout.EVENT_BYTES_MAX)} each",
+        f"its latest {layout.EVENTS_MAX:,} events",
+        f"is {subscriptions.UNACKNOWLEDGED_MAX:,} events behind",
+        f"A state machine can have {subscriptions.SUBSCRIPTIONS_MAX}.",
+    ]
+
+
+def state_machine_operation_phrases() -> list[str]:
+    return [
+        f"({inspection.LIMIT_DEFAULT} by default, at most {inspection.LIMIT_MAX:,})",
+        f"ends early after about {size(inspection.RESPONSE_BYTES)}",
+        f"after about {size(preview.PREVIEW_BYTES)}",
+        f"or {preview._DEPTH_MAX} levels",
+        f"up to {requests.CALLS_MAX:,} names",
+        f"steps of at most {lifecycle.ROWS_MAX:,} rows",
+    ]
+
+
+def service_discovery_phrases() -> list[str]:
+    return [
+        f"at most {health.REDIRECTS_MAX} redirects",
+        f"up to {2 * health.OUTPUT_BYTES} bytes of the command's output",
+        f"a weight from 1 to {registry.WEIGHT_MAX}",
+        f"of at most {instance.VALUE_BYTES_MAX:,} bytes",
+        f"An SRV weight is {zone.WEIGHT_SCALE} times",
+        f"cacheable for {seconds(zone.NEGATIVE_TTL)}",
+        f"one above {zone.QUERY_BYTES_MAX:,} bytes",
+        f"with EDNS up to {zone.UDP_BYTES_MAX:,}",
+        f"accepts {dns_server.TCP_CONNECTIONS_MAX:,} TCP connections",
+        f"stall for {seconds(dns_server.TCP_IDLE_SECONDS)}",
+        f"the whole registry every {seconds(dns_catalog.RESYNC_SECONDS)}",
+    ]
+
+
 PAGES: dict[str, Callable[[], list[str]]] = {
     "reference/limits.md": limits_phrases,
     "storage.md": storage_phrases,
@@ -440,6 +543,11 @@ PAGES: dict[str, Callable[[], list[str]]] = {
     "teaching.md": teaching_phrases,
     "lab.md": lab_phrases,
     "course/5-kv.md": kv_handout_phrases,
+    "client.md": client_phrases,
+    "state-machines.md": state_machine_phrases,
+    "state-machine-features.md": state_machine_feature_phrases,
+    "state-machine-operations.md": state_machine_operation_phrases,
+    "reference/service-discovery.md": service_discovery_phrases,
 }
 
 
