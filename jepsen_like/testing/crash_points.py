@@ -10,10 +10,11 @@ Crash-Consistency Bugs with Bounded Black-Box Crash Testing" (CrashMonkey), OSDI
 
 from __future__ import annotations
 
+import random
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
 from itertools import chain, count, zip_longest
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from tercet.sim.engine.seeds import stream
 from tercet.sim.faults.catalog import Fault
@@ -29,13 +30,16 @@ __all__ = [
     "PointSeeds",
     "after_last_call",
     "crash_points",
+    "interleaved",
     "lines_first",
     "most_varied_first",
     "recovery_points",
 ]
 
+T = TypeVar("T")
+
 _DOWN_MS: Final = 20  # short, so that the rest of the test sees the restarted program
-#: After a restart, this many operations count as the recovery, and so do all from lines that only it runs.
+#: After a restart, this many operations count as the recovery, and so do all from code that only it runs.
 _RECOVERY_OPERATIONS: Final = 6
 
 
@@ -48,19 +52,29 @@ class CrashPoint(NamedTuple):
 
     @property
     def site(self) -> Hashable:
-        """A value that is equal for the points of one place in the code."""
+        """The code location: a key that is equal for all points at which a host runs the same call stack."""
         return self.io.host, self.io.event, self.io.peer, self.io.site, self.io.line, self.is_before
 
     @property
     def line(self) -> Hashable:
-        """A value that is equal for the points of one host in one line of the user's own code."""
+        """A key that is equal for all points that a host reaches from one line of the user's own code."""
         return self.io.host, self.io.line
 
     def fault(self, kind: str, lag: int = 0) -> Fault:
         """Return a fault of this kind that starts at this point, or ``lag`` ms later."""
         host = self.io.host
         duration = 0 if kind in CALL_FAULTS else _DOWN_MS
-        return Fault(0, kind, duration, (host,), 0, self.io.event, host, "", self.number, lag, self.is_before)
+        return Fault(
+            at=0,
+            kind=kind,
+            duration=duration,
+            targets=(host,),
+            event=self.io.event,
+            host=host,
+            count=self.number,
+            lag=lag,
+            is_before=self.is_before,
+        )
 
 
 class PointSeeds:
@@ -74,25 +88,34 @@ class PointSeeds:
     def __init__(self, baseline_seed: int) -> None:
         self._baseline_seed = baseline_seed
         self._new_seeds = count()  # the baseline's seed is among them, which does no harm
-        self._visited: set[Hashable] = set()  # pairs of a kind and a site
-        self._first_seeds: dict[CrashPoint, int] = {}  # of the first run at each point
+        #: The pairs of a kind of fault and a ``CrashPoint.site`` that have had a run.
+        self._visited: set[Hashable] = set()
+        #: The seed of the first run at each point.
+        self._first_seeds: dict[CrashPoint, int] = {}
 
     def choose(self, kind: str, points: Sequence[CrashPoint]) -> int:
-        """Return the seed for a run with a fault at each point. A second point is in the recovery."""
+        """Return the seed for a run with a fault at each of up to two points.
+
+        A second point is in the recovery from the first fault. No points: the fault is not exactly at one.
+        """
         if kind in POWER_CUTS:
             return next(self._new_seeds)
         if not points:
             return self._baseline_seed
         point = points[0]
-        if len(points) > 1:
+        if len(points) > 1:  # repeat the run that has revealed the second point
             return self._first_seeds[point]
-        seed = next(self._new_seeds) if (kind, point.site) in self._visited else self._baseline_seed
-        self._visited.add((kind, point.site))
+        if (kind, point.site) in self._visited:
+            seed = next(self._new_seeds)
+        else:
+            seed = self._baseline_seed
+            self._visited.add((kind, point.site))
         self._first_seeds.setdefault(point, seed)
         return seed
 
 
-def _numbered(result: SimulationResult, hosts: Collection[str]) -> Iterator[tuple[HostIo, int]]:
+def _numbered_operations(result: SimulationResult, hosts: Collection[str]) -> Iterator[tuple[HostIo, int]]:
+    """Yield each write, sync and send of these hosts, with its number (from 1) for its host and event."""
     counts: Counter[tuple[str, str]] = Counter()
     for io in result.activity:
         if io.host in hosts and io.event != "receive":
@@ -100,22 +123,30 @@ def _numbered(result: SimulationResult, hosts: Collection[str]) -> Iterator[tupl
             yield io, counts[io.host, io.event]
 
 
-def _around(operations: Iterable[tuple[HostIo, int]]) -> list[CrashPoint]:
-    return [
-        CrashPoint(io, number, is_before)
-        for io, number in operations
-        for is_before in ((False,) if io.event == "send" else (True, False))
-    ]
+def _points_around(operations: Iterable[tuple[HostIo, int]]) -> list[CrashPoint]:
+    """Return the points before and after each write or sync, and the point after each send."""
+    points = []
+    for io, number in operations:
+        if io.event != "send":
+            points.append(CrashPoint(io, number, is_before=True))
+        points.append(CrashPoint(io, number, is_before=False))
+    return points
 
 
 def crash_points(result: SimulationResult, hosts: Collection[str]) -> list[CrashPoint]:
     """Return the crash points of these hosts in a run, in the order of time. A real server has none."""
-    return _around(_numbered(result, set(hosts) - set(result.servers)))
+    simulated_hosts = set(hosts) - set(result.servers)
+    return _points_around(_numbered_operations(result, simulated_hosts))
 
 
 def after_last_call(points: Iterable[CrashPoint]) -> list[CrashPoint]:
-    """Return the last point of each host that uses files. No later point shows what the host then forgets."""
-    return list({point.io.host: point for point in points if point.io.site is not None}.values())
+    """Return each host's last point at a file call. A crash there reveals data that it never syncs."""
+    last_by_host = {}
+    for point in points:
+        is_file_call = point.io.site is not None
+        if is_file_call:
+            last_by_host[point.io.host] = point
+    return list(last_by_host.values())
 
 
 def recovery_points(
@@ -124,50 +155,85 @@ def recovery_points(
     """Return the crash points of the recovery in a run in which ``host`` crashed once.
 
     Args:
-        usual_sites: The sites of the points in the run without faults.
+        usual_sites: The ``CrashPoint.site`` of each point in the run without faults.
     """
-    crashes = (event for event in result.timeline if isinstance(event, CrashEvent) and event.host == host)
-    if (restarted := next((event.end for event in crashes), None)) is None:
+    restarted_at = _restart_time(result, host)
+    if restarted_at is None:
         return []
-    later = [(io, number) for io, number in _numbered(result, (host,)) if io.at >= restarted and io.site]
-    unusual = [point for point in _around(later[_RECOVERY_OPERATIONS:]) if point.site not in usual_sites]
-    return _around(later[:_RECOVERY_OPERATIONS]) + unusual
+    file_calls = []
+    for io, number in _numbered_operations(result, (host,)):
+        if io.at >= restarted_at and io.site is not None:
+            file_calls.append((io, number))
+    early_points = _points_around(file_calls[:_RECOVERY_OPERATIONS])
+    later_points = _points_around(file_calls[_RECOVERY_OPERATIONS:])
+    points_in_recovery_code = [point for point in later_points if point.site not in usual_sites]
+    return early_points + points_in_recovery_code
+
+
+def _restart_time(result: SimulationResult, host: str) -> float | None:
+    """Return when a host restarted after its first crash, or None if it did not."""
+    for event in result.timeline:
+        if isinstance(event, CrashEvent) and event.host == host:
+            return event.end
+    return None
 
 
 def lines_first(points: Sequence[CrashPoint]) -> tuple[list[CrashPoint], list[CrashPoint]]:
-    """Return one point for each line of the user's own code, and the others in the order to try.
+    """Split crash points into one for each line of the user's own code, and the others in the order to try.
 
-    One line that commits a transaction or starts a framework has dozens of points in libraries. Its first
-    turn is its last point, where it has had its whole effect and the next line has had none. The lines then
-    keep taking turns, each with its points in the order of ``most_varied_first``.
+    One line that commits a transaction or starts a framework has dozens of points in libraries. Its last
+    point represents it, because the line has then had its whole effect and the next line has had none. The
+    second list takes the other points from the lines in round-robin order.
 
     Args:
         points: In the order of time.
     """
-    last_points = {point.line: point for point in points}
-    others: dict[Hashable, list[CrashPoint]] = {}
+    last_by_line = {point.line: point for point in points}
+    others_by_line: dict[Hashable, list[CrashPoint]] = {}
     for (point,) in most_varied_first((point,) for point in points):
-        of_line = others.setdefault(point.line, [])
-        if point is not last_points[point.line]:
-            of_line.append(point)
-    turns = chain.from_iterable(zip_longest(*others.values()))
-    return [last_points[line] for line in others], [point for point in turns if point is not None]
+        others = others_by_line.setdefault(point.line, [])
+        if point is not last_by_line[point.line]:
+            others.append(point)
+    one_per_line = [last_by_line[line] for line in others_by_line]
+    return one_per_line, interleaved(others_by_line.values())
 
 
 def most_varied_first(sequences: Iterable[tuple[CrashPoint, ...]]) -> list[tuple[CrashPoint, ...]]:
-    """Order sequences of points so that each place in the code has its turn before any has a second one.
+    """Order sequences of crash points so that every code location is tried once before any is tried twice.
 
-    A rename that happens once is then tried early, even among thousands of writes from one line. Rare places
-    come first, and among them late ones, at which a program has more to lose than while it creates its files.
-    Within one place, the last and the first sequence precede the others, whose order is random but fixed.
+    A rename that happens once is then tried early, even among thousands of writes from one line.
     """
-    by_site: dict[Hashable, list[tuple[CrashPoint, ...]]] = {}
+    by_location: dict[Hashable, list[tuple[CrashPoint, ...]]] = {}
     for sequence in sequences:
-        by_site.setdefault(tuple(point.site for point in sequence), []).append(sequence)
-    rng, groups = stream(0, "crash points"), []
-    for group in by_site.values():
-        middle = group[1:-1]
-        rng.shuffle(middle)
-        groups.append([group[-1], *group[:-1][:1], *middle])
-    groups.sort(key=lambda group: (len(group), -group[0][0].io.at))
-    return [sequence for sequence in chain.from_iterable(zip_longest(*groups)) if sequence is not None]
+        location = tuple(point.site for point in sequence)
+        by_location.setdefault(location, []).append(sequence)
+
+    rng = stream(0, "crash points")  # a fixed seed, so that all shards agree on the order
+    groups = [_ends_first(group, rng) for group in by_location.values()]
+    groups.sort(key=_rare_and_late_first)
+    return interleaved(groups)
+
+
+def _ends_first(items: list[T], rng: random.Random) -> list[T]:
+    """Return the last item, then the first, and then the others in random order."""
+    if len(items) == 1:
+        return items
+    first, *middle, last = items
+    rng.shuffle(middle)
+    return [last, first, *middle]
+
+
+def _rare_and_late_first(group: list[tuple[CrashPoint, ...]]) -> tuple[int, float]:
+    """Return the sort key for the sequences of one code location, which ``_ends_first`` has ordered.
+
+    Among equally rare locations, late ones win: a program then has more to lose than while it starts.
+    """
+    last_sequence = group[0]
+    crash_time = last_sequence[0].io.at
+    return len(group), -crash_time
+
+
+def interleaved(lists: Iterable[list[T]]) -> list[T]:
+    """Return the first item of each list, then the second of each, and so on. No item may be None."""
+    padded = chain.from_iterable(zip_longest(*lists))
+    return [item for item in padded if item is not None]

@@ -31,7 +31,7 @@ class DistinctFailure(msgspec.Struct):
 
 
 class DistinctFailures:
-    """The first run for each of the first 10 signatures."""
+    """Groups failing runs by the ``signature`` of their errors. Keeps the first run of up to 10 groups."""
 
     def __init__(self) -> None:
         #: In the order in which they were found.
@@ -48,16 +48,20 @@ class DistinctFailures:
 
 
 def signature(error: BaseException) -> Hashable:
-    """Return an error's type and code, and its innermost lines in the user's code and in any package."""
+    """Return a key that is equal for errors that probably come from the same bug.
+
+    It consists of the error's type, its errno or SQLite code, and two lines of its traceback: the innermost
+    one in the user's own code, and the innermost one in any code under test, including third-party packages.
+    """
     leaf = only_leaf(error)
-    code = getattr(leaf, "errno", None), getattr(leaf, "sqlite_errorcode", None)
-    tested = [
-        (frame.f_code.co_filename, number)
-        for frame, number in walk_tb(leaf.__traceback__)
-        if ORIGINS[frame.f_globals.get("__name__")] == TESTED
-    ]
-    # By name, because a program that is imported again in each run has new classes.
-    return type(leaf).__qualname__, code, raising_line(leaf), tuple(tested[-1:])
+    error_codes = (getattr(leaf, "errno", None), getattr(leaf, "sqlite_errorcode", None))
+    innermost_tested_line = None
+    for frame, line_number in walk_tb(leaf.__traceback__):
+        module = frame.f_globals.get("__name__")
+        if ORIGINS[module] == TESTED:
+            innermost_tested_line = (frame.f_code.co_filename, line_number)
+    # Compare types by name, because a program that is imported again in each run has new classes.
+    return type(leaf).__qualname__, error_codes, raising_line(leaf), innermost_tested_line
 
 
 def raising_line(error: BaseException) -> SourceLine | None:

@@ -1,13 +1,14 @@
 """Generate the fault schedules of a simulated test from what its programs did in a run without faults.
 
-Uniformly random faults mostly hit idle hosts and unused links. This generator first picks a place, such as
-the middle of a broadcast or a reply that follows a write, then one of the programs' own operations of that
-sort, and then a fault that suits it. Three more rules raise the yield:
+Uniformly random faults mostly hit idle hosts and unused links. This generator starts each fault at one of the
+programs' own operations instead. It classifies the operations of the baseline (the run without faults) by
+role, such as "a send in the middle of a broadcast" or "a reply that follows a write", and pairs each role
+with the kinds of fault that suit it. Three more rules raise the yield:
 
 - It picks a host before one of its operations, so that heartbeats do not crowd out the rest.
 - A fault often starts during or just after the previous one, because many bugs need faults that overlap.
-- Each schedule uses only one or two themes (Groce et al., "Swarm testing", ISSTA 2012). Otherwise crashes
-  would keep most runs from reaching the states in which a late message matters.
+- Each schedule uses only one or two fault scenarios (Groce et al., "Swarm testing", ISSTA 2012). Otherwise
+  crashes would keep most runs from reaching the states in which a late message matters.
 
 All choices come from a ``Random``, which is either seeded or backed by Hypothesis.
 """
@@ -16,6 +17,7 @@ from __future__ import annotations
 
 import random
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
@@ -31,50 +33,114 @@ from .runs import SimulationResult
 
 __all__ = ["DrawnRandom", "FaultPlacer", "weighted_kinds"]
 
-#: Each theme lists kinds of fault with their places (see ``_places``) and their weights.
-_THEMES: Final = {
+
+class _Option(NamedTuple):
+    """A kind of fault, and the role (see ``_classify``) of the operations at which it starts."""
+
+    kind: str
+    role: str
+    weight: int  # relative to the other options of its scenario
+
+
+#: The fault scenarios by name.
+_SCENARIOS: Final = {
     "late messages": (
-        ("slow-sender", "broadcast", 6), ("slow-sender", "send", 1), ("slow-link", "send", 2),
-        ("delay-message", "send", 2), ("loss-all", "send", 1),
+        _Option("slow-sender", "broadcast", weight=6),
+        _Option("slow-sender", "send", weight=1),
+        _Option("slow-link", "send", weight=2),
+        _Option("delay-message", "send", weight=2),
+        _Option("loss-all", "send", weight=1),
     ),
     "lost messages": (
-        ("drop-message", "send", 3), ("delay-message", "send", 3), ("duplicate-message", "datagram", 3),
-        ("slow-sender", "broadcast", 2), ("crash-at-network", "send", 1),
+        _Option("drop-message", "send", weight=3),
+        _Option("delay-message", "send", weight=3),
+        _Option("duplicate-message", "datagram", weight=3),
+        _Option("slow-sender", "broadcast", weight=2),
+        _Option("crash-at-network", "send", weight=1),
     ),
     "unreachable hosts": (
-        ("cut-link", "send", 3), ("one-way", "send", 1), ("isolate", "send", 1), ("partition", "send", 2),
-        ("pause", "send", 1),
+        _Option("cut-link", "send", weight=3),
+        _Option("one-way", "send", weight=1),
+        _Option("isolate", "send", weight=1),
+        _Option("partition", "send", weight=2),
+        _Option("pause", "send", weight=1),
     ),
-    "stale actors": (("pause", "wait", 3), ("pause", "receive", 1), ("delay-message", "send", 2)),
+    "stale actors": (
+        _Option("pause", "wait", weight=3),
+        _Option("pause", "receive", weight=1),
+        _Option("delay-message", "send", weight=2),
+    ),
     "crashes": (
-        ("power-cut", "send", 2), ("kill", "send", 2), ("kill", "receive", 1), ("power-cut-all", "send", 1),
+        _Option("power-cut", "send", weight=2),
+        _Option("kill", "send", weight=2),
+        _Option("kill", "receive", weight=1),
+        _Option("power-cut-all", "send", weight=1),
     ),
-    "one process": (("kill-process", "write", 3), ("kill-process", "sync", 1), ("kill-process", "send", 2)),
-    "shutdowns": (("terminate", "receive", 2), ("terminate", "send", 1), ("terminate", "write", 1)),
+    "one process": (
+        _Option("kill-process", "write", weight=3),
+        _Option("kill-process", "sync", weight=1),
+        _Option("kill-process", "send", weight=2),
+    ),
+    "shutdowns": (
+        _Option("terminate", "receive", weight=2),
+        _Option("terminate", "send", weight=1),
+        _Option("terminate", "write", weight=1),
+    ),
     "failed calls": (
-        ("no-space", "write", 2), ("short-write", "write", 2), ("io-error", "write", 1),
-        ("io-error", "sync", 3),
+        _Option("no-space", "write", weight=2),
+        _Option("short-write", "write", weight=2),
+        _Option("io-error", "write", weight=1),
+        _Option("io-error", "sync", weight=3),
     ),
     "lost writes": (
-        ("power-cut", "reply", 4), ("power-cut-all", "reply", 3), ("power-cut", "write", 2),
-        ("power-cut", "sync", 1), ("kill", "write", 1), ("kill", "sync", 1), ("crash-at-disk", "write", 1),
+        _Option("power-cut", "reply", weight=4),
+        _Option("power-cut-all", "reply", weight=3),
+        _Option("power-cut", "write", weight=2),
+        _Option("power-cut", "sync", weight=1),
+        _Option("kill", "write", weight=1),
+        _Option("kill", "sync", weight=1),
+        _Option("crash-at-disk", "write", weight=1),
     ),
-}  # fmt: skip
+}
 _DISK_KINDS: Final = ("crash-at-disk", "crash-in-sync", "torn-write", "slow-disk")
 _NETWORK_FAMILIES: Final = ("partition", "delay", "loss", "clog", "tcp-split", "reset", "link", "message")
 #: These only delay, so they may also affect the messages of the test's own host.
 _DELAYS: Final = ("slow-sender", "slow-link", "delay-message")
-_SIZES: Final = (1, 2, 3, 4, 6, 8)
-#: Ranges in ms for durations and delays: below, around and above the timeouts of most programs.
-_LENGTHS: Final = ((4, 256), (256, 4096), (4096, 16384))
+_SCHEDULE_SIZES: Final = (1, 2, 3, 4, 6, 8)
+#: Ranges for durations and delays: below, around and above the timeouts of most programs.
+_SHORT_MS: Final = (4, 256)
+_MEDIUM_MS: Final = (256, 4096)
+_LONG_MS: Final = (4096, 16384)
 _MARGIN: Final = 1.5  # faults make a test run longer than its baseline
-_SHORTEST_MS: Final = 20
+_WINDOW_MS_MIN: Final = 20
 _BROADCAST_MS: Final = 10  # the largest gap between two sends of a broadcast
 _COUNT_MAX: Final = 8  # a trigger with a start time waits for at most this many operations
 #: The weights of fault families other than 1. Most consistency bugs need a crash, a pause or a partition.
 _WEIGHTS: Final = {"crash": 6, "partition": 2, "pause": 3, "step": 8}
-_WITH_DNS: Final = 0.15  # the probability that a schedule of other faults also gets a DNS fault
-_DIGIT_RANGE: Final = 32
+_ARMED_COUNT_MAX: Final = 64  # of the operations that an armed fault awaits in a test without members
+_LAG_MS_MAX: Final = 32  # between an operation and a fault that starts shortly after it
+
+# The probabilities of the generator's choices.
+_P_ADD_DNS: Final = 0.15  # a schedule of other faults also gets a DNS fault
+_P_DNS_WITH_OTHER_FAULT: Final = 0.5  # that fault starts together with one of the others
+_P_DNS_AT_START: Final = 0.3  # a DNS fault without targets starts with the test
+_P_FOLLOW: Final = 0.5  # a fault starts near the previous one
+_P_DURING_PREVIOUS: Final = 0.3  # such a fault starts while the previous one lasts
+_P_NUMBERED: Final = 0.75  # a trigger counts operations from the start of the test
+_P_CRASH_AT_LAST: Final = 0.2  # a crash starts at the host's last operation
+_P_LAG: Final = 0.25  # a fault starts shortly after its operation
+_P_UNTRIGGERED: Final = 0.25  # such a fault has only a start time
+_P_BEFORE_CALL: Final = 0.5  # a fault starts before its file call takes effect
+_P_ONLY_BROADCAST: Final = 0.7  # a fault in a broadcast ends with the broadcast
+#: Each schedule takes one of these as the probability that a fault starts at a uniformly random time. It is
+#: high with members, because the campaigns' kinds of fault, such as crashes at failpoints, suit them.
+_P_UNIFORM_WITH_MEMBERS: Final = (0.5, 1.0, 1.0)
+_P_UNIFORM_WITHOUT_MEMBERS: Final = (0.0, 0.0, 0.0, 0.2, 0.6)
+
+_DIGIT_BASE: Final = 32  # ``DrawnRandom`` draws a large integer as digits in this base
+_SINGLE_DRAW_MAX: Final = _DIGIT_BASE**2 // 2  # it draws from a range of up to this size in one step
+_FLOAT_STEPS: Final = 20  # the number of values that ``DrawnRandom.random`` can return
+_LOGARITHMIC_STEPS: Final = 32  # the number of values that ``_logarithmic`` can return
 
 
 class DrawnRandom(random.Random):
@@ -89,78 +155,108 @@ class DrawnRandom(random.Random):
         self._draw_integer = draw_integer
 
     def _randbelow(self, n: int) -> int:
-        if n <= _DIGIT_RANGE**2 // 2:
+        """Return an integer from 0 to ``n - 1``. ``Random`` builds ``choice`` and ``randint`` on this."""
+        if n <= _SINGLE_DRAW_MAX:
             return self._draw_integer(0, n - 1)
-        unit = n // _DIGIT_RANGE + 1
-        return min(n - 1, self._randbelow(_DIGIT_RANGE) * unit + self._randbelow(unit))
+        digit_value = n // _DIGIT_BASE + 1
+        leading_digit = self._randbelow(_DIGIT_BASE)
+        remainder = self._randbelow(digit_value)
+        return min(n - 1, leading_digit * digit_value + remainder)
 
     def random(self) -> float:
-        return self._randbelow(20) / 20
+        return self._randbelow(_FLOAT_STEPS) / _FLOAT_STEPS
 
 
 def weighted_kinds(names: Sequence[str]) -> list[str]:
     """Return the kinds, each repeated as often as it should be picked."""
-    return [name for name in names for _ in range(_WEIGHTS.get(KINDS[name].family, 1))]
+    weighted = []
+    for name in names:
+        weight = _WEIGHTS.get(KINDS[name].family, 1)
+        weighted += [name] * weight
+    return weighted
 
 
-class _Site(NamedTuple):
-    """An operation of the baseline, and its numbers from 1 among the like ones of its host and its link."""
+class _Operation(NamedTuple):
+    """An operation of the baseline, with the numbers (from 1) by which a trigger finds it again."""
 
     io: HostIo
-    on_host: int
-    on_link: int
-    wait_ms: int = 0  # at a "wait", the time until the host sends again
+    number_on_host: int  # among the host's operations with the same event
+    number_on_link: int  # among those that also have the same peer
+    wait_ms: int = 0  # in the role "wait", the time until the host sends again
 
 
 class _Choice(NamedTuple):
-    """A kind of fault, and for each host the sites at which it can start."""
+    """An ``_Option`` that applies to the test, with the operations at which its fault can start."""
 
-    name: str
-    place: str
-    sites: list[list[_Site]]
+    kind: str
+    role: str
+    operations_by_host: list[list[_Operation]]
 
 
-class _Placed(NamedTuple):
-    """A fault, with its time in the baseline in seconds."""
+class _PlacedFault(NamedTuple):
+    """A fault, and the time in seconds at which it would start in the baseline."""
 
     fault: Fault
     at: float
 
 
-def _places(activity: Sequence[HostIo]) -> Iterator[tuple[str, _Site]]:
-    """Yield each operation under the name of its event, and under those of the following that apply.
+def _classify(activity: Sequence[HostIo]) -> Iterator[tuple[str, _Operation]]:
+    """Yield a pair of a role and an operation for each role that each operation has.
 
-    "datagram" is a send over UDP, "broadcast" a send that closely follows one to another host, and "reply"
-    one of the first sends after a write or a receipt on a host that has files. "wait" is a receipt after
-    which the host lets time pass before it sends, so that it may act on stale information.
+    Every operation has the role of its event: "send", "receive", "write" or "sync". The other roles are:
+
+    - "datagram": a send over UDP.
+    - "broadcast": a send that closely follows a send to another host.
+    - "reply": on a host that writes files, the first send after a receive, or the first two after a write.
+    - "wait": a receive after which time passes before the host sends, so it may act on stale information.
     """
     writers = {io.host for io in activity if io.event == "write"}
-    counts: dict[tuple[str, ...], int] = {}
+    host_counts: Counter[tuple[str, str]] = Counter()
+    link_counts: Counter[tuple[str, str, str]] = Counter()
     last_send: dict[str, HostIo] = {}
-    last_receipt: dict[str, _Site] = {}
-    replies_left: dict[str, int] = {}
+    last_receive: dict[str, _Operation] = {}  # only if the host has not sent since
+    replies_left: Counter[str] = Counter()  # how many of the host's next sends count as replies
     for io in activity:
-        keys = (io.host, io.event), (io.host, io.event, io.peer)
-        counts.update({key: counts.get(key, 0) + 1 for key in keys})
-        site = _Site(io, counts[keys[0]], counts[keys[1]])
-        yield io.event, site
+        host = io.host
+        host_counts[host, io.event] += 1
+        link_counts[host, io.event, io.peer] += 1
+        operation = _Operation(io, host_counts[host, io.event], link_counts[host, io.event, io.peer])
+        yield io.event, operation
+
         if io.event == "receive":
-            last_receipt[io.host] = site
-        if io.event != "send":
-            if io.host in writers and io.event != "sync":
-                replies_left[io.host] = max(replies_left.get(io.host, 0), 2 if io.event == "write" else 1)
-            continue
-        previous, last_send[io.host] = last_send.get(io.host, io), io
-        receipt = last_receipt.pop(io.host, site)
-        if (wait_ms := int((io.at - receipt.io.at) * 1000)) > 1:
-            yield "wait", receipt._replace(wait_ms=wait_ms)
-        if io.is_datagram:
-            yield "datagram", site
-        if previous.peer != io.peer and io.at - previous.at < _BROADCAST_MS / 1000:
-            yield "broadcast", site
-        if replies_left.get(io.host):
-            replies_left[io.host] -= 1
-            yield "reply", site
+            last_receive[host] = operation
+            if host in writers:
+                replies_left[host] = max(replies_left[host], 1)
+        elif io.event == "write":
+            replies_left[host] = 2
+        elif io.event == "send":
+            receive = last_receive.pop(host, None)
+            if receive is not None:
+                wait_ms = int((io.at - receive.io.at) * 1000)
+                if wait_ms > 1:
+                    yield "wait", receive._replace(wait_ms=wait_ms)
+            if io.is_datagram:
+                yield "datagram", operation
+            if host in last_send and _continues_broadcast(last_send[host], io):
+                yield "broadcast", operation
+            last_send[host] = io
+            if replies_left[host] > 0:
+                replies_left[host] -= 1
+                yield "reply", operation
+
+
+def _continues_broadcast(previous_send: HostIo, send: HostIo) -> bool:
+    return previous_send.peer != send.peer and send.at - previous_send.at < _BROADCAST_MS / 1000
+
+
+def _index_operations(baseline: SimulationResult) -> dict[str, dict[str, list[_Operation]]]:
+    """Return the operations from before the test waits for healing, by role and then by host."""
+    activity = [io for io in baseline.activity if io.at <= baseline.active_seconds]
+    by_role: dict[str, dict[str, list[_Operation]]] = {}
+    for role, operation in _classify(activity):
+        by_host = by_role.setdefault(role, {})
+        by_host.setdefault(operation.io.host, []).append(operation)
+    return by_role
 
 
 class FaultPlacer:
@@ -170,201 +266,332 @@ class FaultPlacer:
         baseline: A run of the test without faults.
         kinds: The allowed kinds of fault.
         members: The number of cluster members.
-        loses_writes: Whether each schedule has the theme "lost writes", if that applies.
+        loses_writes: Whether each schedule includes the scenario "lost writes", if that applies to the test.
     """
 
     def __init__(
         self, baseline: SimulationResult, kinds: Sequence[str], members: int, *, loses_writes: bool = False
     ) -> None:
-        self._hosts, self._members = baseline.hosts, members
-        self._window = max(int(baseline.active_seconds * _MARGIN * 1000), _SHORTEST_MS)
-        # A cluster's faults are as long as in a campaign. A long test may have long timeouts.
-        low, high = _LENGTHS[1 if members else 2]
-        self._long = low, high * (1 + (not members and self._window > 2 * high))
-        self._sites: dict[str, dict[str, list[_Site]]] = {}  # by place and host
-        for place, site in _places([io for io in baseline.activity if io.at <= baseline.active_seconds]):
-            self._sites.setdefault(place, {}).setdefault(site.io.host, []).append(site)
-        self._writers = tuple(host for host in self._hosts if host in self._sites.get("write", ()))
-        self._shared = baseline.shared_hosts
-        kinds, dns = split_dns(kinds)
-        self._dns = dns if self._hosts and (members or "send" in self._sites) else []
-        useless = [
-            *["kill-process"] * (not self._shared),
-            *(() if self._writers else _DISK_KINDS),
-            *["duplicate-message"] * ("datagram" not in self._sites),
-        ]
+        self._has_members = members > 0
+        #: The possible targets of faults.
+        self._hosts = baseline.hosts
+        #: The hosts that run several programs at once.
+        self._shared_hosts = baseline.shared_hosts
+        #: The operations at which faults can start, by role and then by host.
+        self._operations = _index_operations(baseline)
+        #: The hosts that write files.
+        self._writers = tuple(host for host in self._hosts if host in self._operations.get("write", ()))
+        #: A fault at a uniformly random time starts within this time from the start of the test.
+        self._window_ms = max(int(baseline.active_seconds * _MARGIN * 1000), _WINDOW_MS_MIN)
+
+        other_kinds, dns_kinds = split_dns(kinds)
+        uses_network = self._has_members or "send" in self._operations
+        #: The kinds that ``with_dns_fault`` may add.
+        self._dns_kinds = dns_kinds if self._hosts and uses_network else []
+        useful_kinds = self._useful_kinds(other_kinds)
+        #: The kinds that may start at a uniformly random time, each repeated according to its weight.
+        self._uniform_kinds = weighted_kinds([kind for kind in useful_kinds if self._has_hosts_for(kind)])
+
+        choices = {name: self._choices_for(options, useful_kinds) for name, options in _SCENARIOS.items()}
+        #: The scenario that every schedule includes. Empty if there is none.
+        self._required_scenario = choices["lost writes"] if loses_writes else []
+        #: The scenarios that apply to the test, each repeated according to its weight.
+        self._scenarios: list[list[_Choice]] = []
+        for name, scenario in choices.items():
+            if scenario:
+                self._scenarios += [scenario] * self._scenario_weight(name)
+
+    def _useful_kinds(self, kinds: Sequence[str]) -> list[str]:
+        """Return the kinds of fault that can affect the test. If none can, return all of them."""
+        useless: set[str] = set()
+        if not self._shared_hosts:
+            useless.add("kill-process")
+        if not self._writers:
+            useless.update(_DISK_KINDS)
+        if "datagram" not in self._operations:
+            useless.add("duplicate-message")
         # Hardly any program survives a failed fsync that a power cut follows. So by default, calls fail only
         # at crash points, without other faults.
-        if not self._writers or not {"disk-errors", "disk-full"} & set(kinds):
-            useless += CALL_FAULTS
-        if not members and len(self._hosts) < 2 and "send" not in self._sites:
-            useless += [name for name in kinds if KINDS[name].family in _NETWORK_FAMILIES]
-        allowed = [name for name in kinds if name not in useless] or list(kinds)
-        if len(self._hosts) < 2:
-            anywhere = [name for name in allowed if KINDS[name].targets != "pair"]
-        else:
-            anywhere = allowed
-        self._anywhere = weighted_kinds(anywhere) if self._hosts else []
-        self._themes: list[list[_Choice]] = []
-        self._required: list[_Choice] = []
-        for theme, entries in _THEMES.items():
-            choices = []
-            for name, place, weight in entries:
-                if name in allowed and (sites := self._sites_for(name, place)):
-                    choices += [_Choice(name, place, sites)] * weight
-            # A system with files gets more power cuts, and one with broadcasts more late messages.
-            is_likely = theme == "lost writes" or (theme == "late messages" and "broadcast" in self._sites)
-            if loses_writes and theme == "lost writes":
-                self._required = choices
-            self._themes += [choices] * (bool(choices) * (1 + is_likely))
+        has_requested_disk_errors = "disk-errors" in kinds or "disk-full" in kinds
+        if not self._writers or not has_requested_disk_errors:
+            useless.update(CALL_FAULTS)
+        has_network = self._has_members or len(self._hosts) > 1 or "send" in self._operations
+        if not has_network:
+            useless.update(kind for kind in kinds if KINDS[kind].family in _NETWORK_FAMILIES)
+        useful = [kind for kind in kinds if kind not in useless]
+        return useful or list(kinds)
 
-    def _sites_for(self, name: str, place: str) -> list[list[_Site]]:
-        found = []
-        for host, sites in self._sites.get(place, {}).items():
-            if name in CALL_FAULTS:
-                found.append([site for site in sites if name in site.io.faults and host in self._hosts])
-            elif name in _DELAYS:
-                found.append(sites)
-            elif host in (self._shared if name == "kill-process" else self._hosts):
-                is_pair = KINDS[name].targets == "pair"
-                found.append([site for site in sites if not is_pair or site.io.peer in self._hosts])
-        # A server that responds to two clients in a row does not broadcast, and has few such sites.
-        least = max(map(len, found), default=0) // 2 if place == "broadcast" else 0
-        return [sites for sites in found if len(sites) > least]
+    def _has_hosts_for(self, kind: str) -> bool:
+        """Return whether the test has enough hosts for the targets of this kind of fault."""
+        hosts_needed = 2 if KINDS[kind].targets == "pair" else 1
+        return len(self._hosts) >= hosts_needed
+
+    def _scenario_weight(self, name: str) -> int:
+        """Favor power cuts in a system with files, and late messages in one with broadcasts."""
+        if name == "lost writes":
+            return 2
+        if name == "late messages" and "broadcast" in self._operations:
+            return 2
+        return 1
+
+    def _choices_for(self, options: Sequence[_Option], allowed_kinds: Sequence[str]) -> list[_Choice]:
+        """Return the options of a scenario that apply to the test, each repeated according to its weight."""
+        choices = []
+        for option in options:
+            if option.kind not in allowed_kinds:
+                continue
+            operations_by_host = self._operations_for(option)
+            if operations_by_host:
+                choices += [_Choice(option.kind, option.role, operations_by_host)] * option.weight
+        return choices
+
+    def _operations_for(self, option: _Option) -> list[list[_Operation]]:
+        """Return the operations at which the option's fault can start: a list for each host that has any."""
+        by_host = []
+        for operations in self._operations.get(option.role, {}).values():
+            eligible = [operation for operation in operations if self._can_start(option.kind, operation.io)]
+            if eligible:
+                by_host.append(eligible)
+        if option.role != "broadcast":
+            return by_host
+        # A server that responds to two clients in a row only seems to broadcast, and does so rarely.
+        highest_count = max(map(len, by_host), default=0)
+        return [operations for operations in by_host if len(operations) > highest_count // 2]
+
+    def _can_start(self, kind: str, io: HostIo) -> bool:
+        """Return whether this kind of fault can start at an operation."""
+        if kind in CALL_FAULTS:
+            return kind in io.faults and io.host in self._hosts
+        if kind in _DELAYS:
+            return True
+        if kind == "kill-process":
+            return io.host in self._shared_hosts
+        if KINDS[kind].targets == "pair":
+            return io.host in self._hosts and io.peer in self._hosts
+        return io.host in self._hosts
 
     def schedule(self, rng: random.Random) -> Schedule:
         """Return a schedule of up to 8 faults. It is empty only if no fault can apply."""
-        if not self._anywhere:
+        if not self._uniform_kinds:
             return ()
-        themes = [rng.choice(self._themes) for _ in range(rng.randint(1, 2))] if self._themes else []
-        if self._required:
-            themes[0] = self._required
-        # The campaigns' kinds, such as crashes at failpoints, suit a cluster's members.
-        anywhere = rng.choice((0.5, 1.0, 1.0) if self._members else (0.0, 0.0, 0.0, 0.2, 0.6))
+        scenarios = self._pick_scenarios(rng)
+        p_uniform = rng.choice(_P_UNIFORM_WITH_MEMBERS if self._has_members else _P_UNIFORM_WITHOUT_MEMBERS)
+        size = rng.choice(_SCHEDULE_SIZES)
         faults: list[Fault] = []
-        last: _Placed | None = None
-        for _ in range(rng.choice(_SIZES)):
-            if not themes or rng.random() < anywhere:
-                faults.append(self._anywhere_fault(rng))
+        last_placed: _PlacedFault | None = None
+        for _ in range(size):
+            if not scenarios or rng.random() < p_uniform:
+                faults.append(self._uniform_fault(rng))
                 continue
-            follows = last is not None and rng.random() < 0.5
-            last = self._placed_fault(rng, rng.choice(rng.choice(themes)), last if follows else None)
-            faults.append(last.fault)
+            predecessor = None
+            if last_placed is not None and rng.random() < _P_FOLLOW:
+                predecessor = last_placed
+            scenario = rng.choice(scenarios)
+            choice = rng.choice(scenario)
+            last_placed = self._place_fault(rng, choice, predecessor)
+            faults.append(last_placed.fault)
         return in_order(faults)
+
+    def _pick_scenarios(self, rng: random.Random) -> list[list[_Choice]]:
+        """Return one or two scenarios for a schedule, or none if none applies to the test."""
+        if not self._scenarios:
+            return []
+        count = rng.randint(1, 2)
+        scenarios = [rng.choice(self._scenarios) for _ in range(count)]
+        if self._required_scenario:
+            scenarios[0] = self._required_scenario
+        return scenarios
 
     def with_dns_fault(self, schedule: Schedule, seed: int) -> Schedule:
         """Return the schedule, sometimes with a DNS fault added. Only the arguments determine the result."""
         rng = stream(seed, "dns", repr(schedule))  # Hypothesis repeats both seeds and schedules
-        if not self._dns or rng.random() >= _WITH_DNS:
+        if not self._dns_kinds or rng.random() >= _P_ADD_DNS:
             return schedule
-        fault = self._dns_fault(rng, rng.choice(self._dns))
-        if schedule and rng.random() < 0.5:  # the lookups that follow another fault
+        fault = self._dns_fault(rng, rng.choice(self._dns_kinds))
+        if schedule and rng.random() < _P_DNS_WITH_OTHER_FAULT:
+            # Copy the start of another fault, to affect the lookups of the programs that then reconnect.
+            other_fault = rng.choice(schedule)
             fault = replace(
-                rng.choice(schedule), kind=fault.kind, duration=fault.duration, targets=fault.targets,
-                amount=fault.amount, is_before=False,
-            )  # fmt: skip
+                other_fault,
+                kind=fault.kind,
+                duration=fault.duration,
+                targets=fault.targets,
+                amount=fault.amount,
+                is_before=False,
+            )
         return in_order([*schedule, fault])
 
-    def _dns_fault(self, rng: random.Random, name: str) -> Fault:
+    def _dns_fault(self, rng: random.Random, kind: str) -> Fault:
+        """Return a DNS fault that starts at a random time, or with the test."""
         fault = generate_fault(
-            rng, name, self._hosts, self._window, leader=self._members > 0, open_ended=True
+            rng, kind, self._hosts, self._window_ms, leader=self._has_members, open_ended=True
         )
-        if not fault.targets and rng.random() < 0.3:
+        if not fault.targets and rng.random() < _P_DNS_AT_START:
             return replace(fault, at=0)  # many programs look up names only when they start
         return fault
 
-    def _anywhere_fault(self, rng: random.Random) -> Fault:
-        name = rng.choice(self._anywhere)
-        if KINDS[name].family == DNS:
-            return self._dns_fault(rng, name)
-        hosts = self._writers if name in _DISK_KINDS and self._writers else self._hosts
-        if name == "kill-process":
-            hosts = self._shared or hosts
-        fault = generate_fault(rng, name, hosts, self._window, leader=self._members > 0, open_ended=True)
-        if Trait.ARMED in KINDS[name].traits and not self._members:
-            return replace(fault, amount=min(fault.amount, _logarithmic(rng, 1, 64)))
+    def _uniform_fault(self, rng: random.Random) -> Fault:
+        """Return a fault of a random kind that starts at a random time, regardless of any operation."""
+        kind = rng.choice(self._uniform_kinds)
+        if KINDS[kind].family == DNS:
+            return self._dns_fault(rng, kind)
+        if kind in _DISK_KINDS and self._writers:
+            hosts = self._writers
+        elif kind == "kill-process" and self._shared_hosts:
+            hosts = self._shared_hosts
+        else:
+            hosts = self._hosts
+        fault = generate_fault(rng, kind, hosts, self._window_ms, leader=self._has_members, open_ended=True)
+        if Trait.ARMED in KINDS[kind].traits and not self._has_members:
+            # The fault waits for ``amount`` operations, and a program makes far fewer than a member.
+            count_max = _logarithmic(rng, 1, _ARMED_COUNT_MAX)
+            return replace(fault, amount=min(fault.amount, count_max))
         return fault
 
-    def _placed_fault(self, rng: random.Random, choice: _Choice, previous: _Placed | None) -> _Placed:
-        """Return a fault at one of its sites. It follows ``previous``, unless that is None."""
-        name, kind, sites = choice.name, KINDS[choice.name], rng.choice(choice.sites)
-        # An operation's number is a position in the protocol, which other seeds and faults rarely change.
-        is_numbered = rng.random() < 0.75
-        if previous is not None:
-            position = bisect_left(sites, previous.at, key=lambda site: site.io.at)
-            site = sites[min(position + rng.randrange(4), len(sites) - 1)]
-        elif kind.family == "crash" and rng.random() < 0.2:
-            site = sites[-1]  # no later operation repairs the damage of this crash
-        else:
-            site = rng.choice(sites)
-        io, at = site.io, site.io.at
-        if previous is not None and rng.random() < 0.3:
-            # Failovers and recoveries have no sites, because the baseline has none.
-            length = previous.fault.duration or previous.fault.amount
-            is_numbered, at = False, previous.at + length * rng.randint(1, 4) / 4000
-        fault = Fault(int(at * 1000), name, targets=self._targets(rng, name, io))
-        fault = _with_length(rng, fault, self._long, is_broadcast=choice.place == "broadcast")
-        if name == "kill-process":
-            fault = replace(fault, amount=0)  # the process that makes the call
-        if Trait.ARMED in kind.traits:  # it counts operations by itself
-            return _Placed(replace(fault, amount=rng.randint(1, _COUNT_MAX)), at)
-        if name in CALL_FAULTS:
-            trigger = replace(fault, at=0, event=io.event, host=io.host, count=site.on_host, is_before=True)
-            return _Placed(trigger, io.at)
-        lag = site.wait_ms * rng.randint(2, 3) // 4
-        if not lag and Trait.ON_SEND not in kind.traits and rng.random() < 0.25:
-            lag = _logarithmic(rng, 1, 32)  # between operations
-            if rng.random() < 0.25:  # a fault without a trigger also starts while the test waits for healing
-                return _Placed(replace(fault, at=fault.at + lag), at)
-        peer = io.peer if kind.targets == "pair" else ""
-        if is_numbered:
-            fault, count = replace(fault, at=0), site.on_link if peer else site.on_host
-        else:
-            count = _logarithmic(rng, 1, _COUNT_MAX)
-        is_before = io.site is not None and not lag and rng.random() < 0.5
-        triggered = replace(
-            fault,
-            event=io.event,
-            host=io.host,
-            peer=peer,
-            count=count,
-            lag=lag,
-            is_before=is_before,
-        )
-        return _Placed(triggered, at)
+    def _place_fault(
+        self, rng: random.Random, choice: _Choice, previous: _PlacedFault | None
+    ) -> _PlacedFault:
+        """Return a fault that starts at one of the choice's operations.
 
-    def _targets(self, rng: random.Random, name: str, io: HostIo) -> tuple[str, ...]:
-        match KINDS[name].targets:
+        Args:
+            previous: If not None, the new fault starts during or soon after this one.
+        """
+        operations = rng.choice(choice.operations_by_host)
+        # An operation's number is a position in the protocol, which other seeds and faults rarely change.
+        is_numbered = rng.random() < _P_NUMBERED
+        operation = _pick_operation(rng, choice.kind, operations, previous)
+        at = operation.io.at
+        if previous is not None and rng.random() < _P_DURING_PREVIOUS:
+            # The baseline has no failover or recovery, so only a time can refer to their operations.
+            is_numbered = False
+            at = _time_during(rng, previous)
+
+        targets = self._targets(rng, choice.kind, operation.io)
+        fault = Fault(at=int(at * 1000), kind=choice.kind, targets=targets)
+        fault = _with_length(rng, fault, self._longest_range_ms(), is_broadcast=choice.role == "broadcast")
+        if choice.kind == "kill-process":
+            fault = replace(fault, amount=0)  # 0 selects the process that makes the call
+
+        if Trait.ARMED in KINDS[choice.kind].traits:  # it counts operations by itself, and needs no trigger
+            fault = replace(fault, amount=rng.randint(1, _COUNT_MAX))
+            return _PlacedFault(fault, at)
+        if choice.kind in CALL_FAULTS:  # it must start just before the call that it fails
+            io = operation.io
+            fault = replace(
+                fault, at=0, event=io.event, host=io.host, count=operation.number_on_host, is_before=True
+            )
+            return _PlacedFault(fault, io.at)
+        return _PlacedFault(_with_trigger(rng, fault, operation, is_numbered=is_numbered), at)
+
+    def _longest_range_ms(self) -> tuple[int, int]:
+        """Return the range of the longest durations and delays for this test."""
+        if self._has_members:
+            return _MEDIUM_MS  # as in a campaign
+        low, high = _LONG_MS
+        if self._window_ms > 2 * high:
+            return low, 2 * high  # a long test may have long timeouts
+        return low, high
+
+    def _targets(self, rng: random.Random, kind: str, io: HostIo) -> tuple[str, ...]:
+        """Return the targets of a fault that starts at an operation. Any targets include its host."""
+        match KINDS[kind].targets:
             case "pair":
                 return io.host, io.peer
             case "some":
                 others = [host for host in self._hosts if host != io.host]
-                return tuple(sorted({io.host, *rng.sample(others, rng.randint(0, len(others) // 2))}))
+                count = rng.randint(0, len(others) // 2)
+                targets = {io.host, *rng.sample(others, count)}
+                return tuple(sorted(targets))
             case "one":
                 return (io.host,)
             case _:
                 return ()
 
 
-def _with_length(rng: random.Random, fault: Fault, long: tuple[int, int], *, is_broadcast: bool) -> Fault:
-    """Give a fault a duration and an amount. ``long`` is the range of the longest ones in ms."""
-    kind, (short, medium, _) = KINDS[fault.kind], _LENGTHS
-    if kind.family in ("crash", "process") and Trait.ARMED not in kind.traits:
-        ranges = [short, short, medium, long]  # mostly short, so that the workload sees the host again
-    elif Trait.ON_SEND in kind.traits:
-        ranges = [short, medium, medium, long]
+def _pick_operation(
+    rng: random.Random, kind: str, operations: list[_Operation], previous: _PlacedFault | None
+) -> _Operation:
+    """Return one of a host's operations. With ``previous``, it is among the first 4 after that fault."""
+    if previous is not None:
+        first_after = bisect_left(operations, previous.at, key=lambda operation: operation.io.at)
+        index = first_after + rng.randrange(4)
+        return operations[min(index, len(operations) - 1)]
+    if KINDS[kind].family == "crash" and rng.random() < _P_CRASH_AT_LAST:
+        return operations[-1]  # no later operation repairs the damage of this crash
+    return rng.choice(operations)
+
+
+def _time_during(rng: random.Random, placed: _PlacedFault) -> float:
+    """Return the time in seconds at which 25%, 50%, 75% or 100% of a fault has passed."""
+    length_ms = placed.fault.duration or placed.fault.amount  # a delayed message has only an amount
+    quarters = rng.randint(1, 4)
+    elapsed_ms = length_ms * quarters / 4
+    return placed.at + elapsed_ms / 1000
+
+
+def _with_trigger(rng: random.Random, fault: Fault, operation: _Operation, *, is_numbered: bool) -> Fault:
+    """Return the fault changed to start at an operation, or shortly after it.
+
+    Args:
+        is_numbered: Identify the operation by its number since the start of the test. Otherwise the fault
+            starts at one of the first few similar operations after ``fault.at``.
+    """
+    kind = KINDS[fault.kind]
+    io = operation.io
+    lag_ms = operation.wait_ms * rng.randint(2, 3) // 4  # 50% or 75% of the host's wait, if it waits
+    if lag_ms == 0 and Trait.ON_SEND not in kind.traits and rng.random() < _P_LAG:
+        lag_ms = _logarithmic(rng, 1, _LAG_MS_MAX)  # start between two operations
+        if rng.random() < _P_UNTRIGGERED:
+            # Only a fault without a trigger also starts while the test waits for healing.
+            return replace(fault, at=fault.at + lag_ms)
+
+    peer = io.peer if kind.targets == "pair" else ""
+    if is_numbered:
+        count_from_ms = 0
+        count = operation.number_on_link if peer else operation.number_on_host
     else:
-        ranges = [medium, long]  # a short cut or pause is only a delay
-    length = _logarithmic(rng, *rng.choice(ranges))
-    duration = length if kind.durations[1] else 0
-    if is_broadcast and rng.random() < 0.7:
+        count_from_ms = fault.at
+        count = _logarithmic(rng, 1, _COUNT_MAX)
+    is_file_call = io.site is not None
+    is_before = is_file_call and lag_ms == 0 and rng.random() < _P_BEFORE_CALL
+    return replace(
+        fault,
+        at=count_from_ms,
+        event=io.event,
+        host=io.host,
+        peer=peer,
+        count=count,
+        lag=lag_ms,
+        is_before=is_before,
+    )
+
+
+def _with_length(rng: random.Random, fault: Fault, long_ms: tuple[int, int], *, is_broadcast: bool) -> Fault:
+    """Return the fault with a random duration and amount. ``long_ms`` is the range of the longest ones."""
+    kind = KINDS[fault.kind]
+    if kind.family in ("crash", "process") and Trait.ARMED not in kind.traits:
+        # Mostly short, so that the workload sees the host again.
+        ranges = [_SHORT_MS, _SHORT_MS, _MEDIUM_MS, long_ms]
+    elif Trait.ON_SEND in kind.traits:
+        ranges = [_SHORT_MS, _MEDIUM_MS, _MEDIUM_MS, long_ms]
+    else:
+        ranges = [_MEDIUM_MS, long_ms]  # a short cut or pause is only a delay
+    low_ms, high_ms = rng.choice(ranges)
+    length_ms = _logarithmic(rng, low_ms, high_ms)
+
+    _, duration_max = kind.durations
+    duration = length_ms if duration_max > 0 else 0
+    if is_broadcast and rng.random() < _P_ONLY_BROADCAST:
         duration = _BROADCAST_MS  # the sender's later messages may overtake the broadcast
-    # A grace period of a few ms would be a kill, and would fail correct shutdown code.
+
+    # The amount of "terminate" is a grace period. A few ms would be a kill, and fail correct shutdown code.
     is_delay = kind.unit == "ms" and fault.kind != "terminate"
-    return replace(fault, duration=duration, amount=length if is_delay else rng.randint(*kind.amounts))
+    amount = length_ms if is_delay else rng.randint(*kind.amounts)
+    return replace(fault, duration=duration, amount=amount)
 
 
 def _logarithmic(rng: random.Random, low: int, high: int) -> int:
     """Return an integer from ``low`` >= 1 to ``high`` whose logarithm is about uniform."""
-    steps: float = (high / low) ** (rng.randrange(32) / 31)
-    return round(low * steps)
+    exponent = rng.randrange(_LOGARITHMIC_STEPS) / (_LOGARITHMIC_STEPS - 1)  # from 0 to 1
+    factor: float = (high / low) ** exponent
+    return round(low * factor)

@@ -33,7 +33,7 @@ _PREEMPTION = re.compile(
     r"(?P<kind>[\w-]+):(?P<host>[^/]+)/(?P<thread>[1-9]\d*)(\+(?P<rounds>\d+))?"
     r"(=(?P<stall>\d+))?~(?P<site>[\w.:-]+)(\*(?P<count>[1-9]\d*))?"
 )
-_MODES = {str(one.name).lower(): one for one in Preempt}
+_MODES = {str(mode.name).lower(): mode for mode in Preempt}
 _CODE_SHARE = 0.2  # of the runs, which also preempt inside Python code
 _DELAY_SHARE = 0.75  # of the runs of a test with faults, in which each preemption takes time
 _STALL_SHARE = 0.33  # of the runs that may have pauses, in which threads and processes also stall
@@ -51,10 +51,16 @@ class TestPlan(msgspec.Struct, frozen=True):
     file_system: FileSystem = "common"
 
     def __str__(self) -> str:
-        modes = "+".join(name for name, mode in _MODES.items() if mode in self.preempt)
-        preempt = [f"preempt={modes}"] if modes else []
-        options = ["pct"] * self.pct + ["posix"] * (self.file_system == "posix")
-        return ",".join([str(self.seed), *options, *preempt, *map(_format_fault, self.schedule)])
+        parts = [str(self.seed)]
+        if self.pct:
+            parts.append("pct")
+        if self.file_system == "posix":
+            parts.append("posix")
+        modes = [name for name, mode in _MODES.items() if mode in self.preempt]
+        if modes:
+            parts.append("preempt=" + "+".join(modes))
+        parts += [_format_fault(fault) for fault in self.schedule]
+        return ",".join(parts)
 
 
 def choose_preemption(rng: random.Random, kinds: Collection[str], *, may_delay: bool) -> Preempt:
@@ -70,11 +76,13 @@ def choose_preemption(rng: random.Random, kinds: Collection[str], *, may_delay: 
 
 
 def _format_fault(fault: Fault) -> str:
-    if isinstance(fault, Preemption):
-        stall, count = f"={fault.amount}" * bool(fault.amount), f"*{fault.count}" * (fault.count > 1)
-        rounds = f"+{fault.duration}" * bool(fault.duration)
-        return f"{fault.kind}:{fault.targets[0]}/{fault.thread}{rounds}{stall}~{fault.site}{count}"
-    return format_fault(fault)
+    """Return the text form of a fault. That of a preemption omits the parts that have default values."""
+    if not isinstance(fault, Preemption):
+        return format_fault(fault)
+    rounds = f"+{fault.duration}" if fault.duration else ""
+    microseconds = f"={fault.amount}" if fault.amount else ""
+    visit = f"*{fault.count}" if fault.count > 1 else ""
+    return f"{fault.kind}:{fault.targets[0]}/{fault.thread}{rounds}{microseconds}~{fault.site}{visit}"
 
 
 def in_order(faults: Iterable[Fault]) -> Schedule:
@@ -90,32 +98,55 @@ def read_plan(text: str) -> TestPlan:
     """
     seed, *parts = text.strip().split(",")
     preempt = Preempt.NEVER
-    for part in [one for one in parts if one.startswith("preempt=")]:
-        parts.remove(part)
-        for name in part.removeprefix("preempt=").split("+"):
-            if name not in _MODES:
-                raise ValueError(unknown_name_message("kind of preemption", name, _MODES))
-            preempt |= _MODES[name]
+    fault_texts = []
+    for part in parts:
+        if part.startswith("preempt="):
+            preempt |= _parse_modes(part.removeprefix("preempt="))
+        elif part not in ("pct", "posix"):
+            fault_texts.append(part)
     if not seed.isdecimal():
         raise ValueError(f"a plan must start with a seed, as in 7,pause@120+400:c1; got {seed!r}")
-    faults = in_order(_parse_fault(part) for part in parts if part not in ("pct", "posix"))
-    return TestPlan(int(seed), faults, "pct" in parts, preempt, "posix" if "posix" in parts else "common")
+    schedule = in_order(_parse_fault(fault_text) for fault_text in fault_texts)
+    return TestPlan(
+        seed=int(seed),
+        schedule=schedule,
+        pct="pct" in parts,
+        preempt=preempt,
+        file_system="posix" if "posix" in parts else "common",
+    )
+
+
+def _parse_modes(text: str) -> Preempt:
+    """Parse kinds of preemption, such as "calls+code"."""
+    modes = Preempt.NEVER
+    for name in text.split("+"):
+        if name not in _MODES:
+            raise ValueError(unknown_name_message("kind of preemption", name, _MODES))
+        modes |= _MODES[name]
+    return modes
 
 
 def _parse_preemption(text: str) -> Preemption:
-    found = _PREEMPTION.fullmatch(text)
-    if found is None:
+    """Parse a preemption, such as "preempt:a/2=50~jobs.py:31:acquire*3"."""
+    match = _PREEMPTION.fullmatch(text)
+    if match is None:
         raise ValueError(
             f"expected preempt:HOST/THREAD+ROUNDS=MICROSECONDS~FILE:LINE:CALL*VISIT, got {text!r}"
         )
-    stall, thread, count = int(found["stall"] or 0), int(found["thread"]), int(found["count"] or 1)
-    rounds = int(found["rounds"] or 0)
     return Preemption(
-        0, found["kind"], rounds, (found["host"],), stall, count=count, thread=thread, site=found["site"]
+        at=0,
+        kind=match["kind"],
+        duration=int(match["rounds"] or 0),
+        targets=(match["host"],),
+        amount=int(match["stall"] or 0),
+        count=int(match["count"] or 1),
+        thread=int(match["thread"]),
+        site=match["site"],
     )
 
 
 def _parse_fault(text: str) -> Fault:
-    if text.partition(":")[0] in ("preempt", STALL_THREAD, STALL_PROCESS):
+    kind, _, _ = text.partition(":")
+    if kind in ("preempt", STALL_THREAD, STALL_PROCESS):
         return _parse_preemption(text)
     return read_fault(text)

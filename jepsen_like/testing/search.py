@@ -17,7 +17,7 @@ import random
 import time
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from itertools import chain, combinations, count, cycle, islice, zip_longest
+from itertools import combinations, count, cycle, islice
 from math import ceil, inf
 from typing import Final, NamedTuple, TypeVar
 
@@ -38,7 +38,7 @@ from msgspec.structs import replace
 
 from tercet.net.common.exception_groups import only_leaf
 from tercet.sim.engine.seeds import stream
-from tercet.sim.faults.catalog import Schedule
+from tercet.sim.faults.catalog import Fault, Schedule
 from tercet.sim.faults.kind import CALL_FAULTS
 from tercet.sim.host_os.preemption import Preempt
 
@@ -48,6 +48,7 @@ from .crash_points import (
     PointSeeds,
     after_last_call,
     crash_points,
+    interleaved,
     lines_first,
     most_varied_first,
     recovery_points,
@@ -63,21 +64,30 @@ from .summary import Summary
 
 __all__ = ["Search", "Shard", "for_simulations", "shrink"]
 
-_SEEDS: Final = 2**32 - 1
+_SEED_MAX: Final = 2**32 - 1
 _HYPOTHESIS_EXAMPLES: Final = 100  # the default of ``max_examples``
 #: With that default, a test without members continues until it reaches one of these two limits.
 _EXAMPLES_MAX: Final = 2000
 _SEARCH_CPU_SECONDS: Final = 40.0
-#: The part of the runs for crash points after which those of the recovery have their turn.
+#: The share of a stage's budget that goes to crash points. The random runs get the rest.
+_CRASH_SHARE_WITHOUT_FILES: Final = 0.1
+_CRASH_SHARE_CONCURRENT: Final = 0.5
+_CRASH_SHARE_SEQUENTIAL: Final = 0.9
+#: Crashes during the recovery begin after this share of the budget for crash points.
 _FIRST_CRASH_SHARE: Final = 0.7
-#: The part of the runs for crash points that kills leave for failed calls, if the test has any.
+#: The share of the budget for crash points that is reserved for failing file calls, if the test makes any.
 _FAILED_CALL_SHARE: Final = 0.25
 #: If there is time, each point is killed at this many more times, with other seeds.
 _KILL_REPEATS: Final = 2
 #: With the default budget, each kind of crash is tried at this many lines, however slow the runs are.
 _LINES_MAX: Final = 200
 _AFTER_LAST_CALL_MS: Final = 5  # longer than an fsync
-_OTHER_SEEDS: Final = 5
+#: To remove a fault, the shrinker makes this many attempts for each fault in the schedule.
+_ATTEMPTS_PER_FAULT: Final = 5
+#: The shrinker tries this many other seeds to reproduce a failure on a common file system.
+_COMMON_FILE_SYSTEM_SEEDS: Final = 50
+_TRIGGER_SHIFT_MAX: Final = 3  # the shrinker moves a trigger by at most this many operations
+_SHRINK_RUNS_PER_PREEMPTION: Final = 4
 _SHRINK_RUNS: Final = 60  # for each pass
 #: A run that polls until the time limit takes seconds, and shrinking makes hundreds of runs.
 _SHRINK_CPU_SECONDS: Final = 60.0
@@ -94,12 +104,25 @@ class Shard(NamedTuple):
     number: int = 1
     total: int = 1
 
+    def share_of(self, items: list[T]) -> list[T]:
+        """Return the items that belong to this shard: every ``total``-th one."""
+        return items[self.number - 1 :: self.total]
+
+
+class _FailedCall(NamedTuple):
+    """A file call of the baseline, and the kind of fault that makes it fail."""
+
+    kind: str
+    point: CrashPoint
+
 
 class _Budget:
-    """Measures how much of a search has been spent: the larger of the parts of its runs and of its time.
+    """The limit of a search in runs and in time, and how much of it has been spent.
 
     Args:
-        runs_min: The time does not end a search before this many runs.
+        runs: The maximum number of runs.
+        seconds: The maximum time, as measured by ``clock``.
+        runs_min: The time limit does not end a search before this many runs.
     """
 
     def __init__(
@@ -109,14 +132,22 @@ class _Budget:
         clock: Callable[[], float] = time.monotonic,
         runs_min: int = 1,
     ) -> None:
-        self.runs, self.runs_made = runs, 0
-        self._seconds, self._clock, self._begun, self._runs_min = seconds, clock, clock(), runs_min
+        self.runs = runs
+        #: The runs that have been charged to this budget.
+        self.runs_made = 0
+        self._runs_min = runs_min
+        self._seconds = seconds
+        self._clock = clock
+        self._started_at = clock()
 
     @property
     def spent(self) -> float:
-        """0 at the start, and 1 or more at the end."""
-        of_time = min((self._clock() - self._begun) / self._seconds, self.runs_made / self._runs_min)
-        return max(self.runs_made / self.runs, of_time)
+        """The fraction that has been spent of the runs or of the time, whichever is larger. 1 is all."""
+        elapsed = self._clock() - self._started_at
+        # The second term keeps this below 1 until ``runs_min`` runs have been made.
+        time_spent = min(elapsed / self._seconds, self.runs_made / self._runs_min)
+        runs_spent = self.runs_made / self.runs
+        return max(runs_spent, time_spent)
 
 
 class _StageEnded(BaseException):
@@ -163,16 +194,25 @@ class Search:
         failures: DistinctFailures | None = None,
         on_shrink: Callable[[], None] = lambda: None,
     ) -> None:
-        self._on_shrink = on_shrink
-        self._run, self._baseline, self._kinds, self._members = run, baseline, kinds, members
-        self._shard, self._summary = shard, summary
+        self._run = run
+        self._baseline = baseline
+        self._kinds = kinds
+        self._members = members
+        self._shard = shard
+        self._summary = summary
         self._failures = failures
+        self._on_shrink = on_shrink
+        #: The stages, in the order in which they run.
         self._stages = stages_for(baseline, kinds, file_system)
-        points = crash_points(baseline, baseline.hosts[members:])  # campaigns crash the members
-        self._points = _before_healing(points, baseline)
-        summary.add_late_points(points[len(self._points) :])
-        #: The user has set no budget, so the search may exceed it to crash at every line.
+        #: The user has set no budget, so the search may exceed the default one to crash at every line.
         self._covers_all_lines = False
+
+        program_hosts = baseline.hosts[members:]  # the members come first; campaigns crash those
+        all_points = crash_points(baseline, program_hosts)
+        #: The baseline's crash points at which a fault can start, in the order of time.
+        self._points = _before_healing(all_points, baseline)
+        points_after_healing = all_points[len(self._points) :]
+        summary.add_late_points(points_after_healing)
 
     @_frozen_heap()
     def with_hypothesis(
@@ -186,73 +226,84 @@ class Search:
             seed: The argument of ``hypothesis.seed``, or None.
             seconds: The wall time of the search, > 0. With None, the settings determine its length.
         """
-        baseline = self._baseline
-        has_many_runs = baseline.has_threads or bool(self._kinds and baseline.activity)
         self._covers_all_lines = seconds is None and user_settings.max_examples == _HYPOTHESIS_EXAMPLES
-        if seconds is not None:
-            budget = _Budget(inf, seconds)
-        elif has_many_runs and not self._members and user_settings.max_examples == _HYPOTHESIS_EXAMPLES:
-            budget = _Budget(_EXAMPLES_MAX, _SEARCH_CPU_SECONDS, cpu_seconds, _HYPOTHESIS_EXAMPLES)
-        else:
-            budget = _Budget(user_settings.max_examples)
-        for stage, end in self._stage_ends():
-            key = f"{stage.name}/{self._shard.number}"
-            failure = self._try_crash_points(stage, budget, end)
-            for batch in count():  # Hypothesis remembers every example, so a long search restarts it
-                runs_before = budget.runs_made
-                if failure is not None or budget.spent >= end:
-                    break
-                batch_seed = None if seed is None else f"{seed}/{key}/{batch}"
-                failure = self._generate(
-                    stage, budget, end, user_settings, f"{name}/{key}/{batch}", batch_seed
-                )
-                if budget.runs_made == runs_before:  # the settings may exclude the phase that generates
-                    break
+        budget = self._choose_budget(user_settings.max_examples, seconds)
+        may_shrink = Phase.shrink in user_settings.phases
+        for stage, stage_end in self._stage_ends():
+            failure = self._try_crash_points(stage, budget, stage_end)
+            if failure is None:
+                failure = self._try_random_runs(stage, budget, stage_end, user_settings, name, seed)
             if failure is not None:
-                return self._shrink(failure) if Phase.shrink in user_settings.phases else failure
+                return self._shrink(failure) if may_shrink else failure
+
+        # A search that collects its failures gets here even if runs have failed.
         if self._failures is None or not self._failures.by_signature:
             return None
         failures = list(self._failures.by_signature.values())
-        if Phase.shrink in user_settings.phases:
-            for distinct in failures:  # by its type alone, one failure could shrink into another
+        if may_shrink:
+            for distinct in failures:
+                # If only the types of errors were compared, one failure could shrink into another.
                 distinct.result = self._shrink(distinct.result, signature)
         return failures[0].result
+
+    def _choose_budget(self, max_examples: int, seconds: float | None) -> _Budget:
+        """Return the budget that the user has set. By default, a test with cheap, varied runs gets more."""
+        if seconds is not None:
+            return _Budget(runs=inf, seconds=seconds)
+        has_io_and_faults = bool(self._kinds and self._baseline.activity)
+        has_varied_runs = self._baseline.has_threads or has_io_and_faults
+        if has_varied_runs and not self._members and max_examples == _HYPOTHESIS_EXAMPLES:
+            return _Budget(
+                runs=_EXAMPLES_MAX,
+                seconds=_SEARCH_CPU_SECONDS,
+                clock=cpu_seconds,
+                runs_min=_HYPOTHESIS_EXAMPLES,
+            )
+        return _Budget(runs=max_examples)
 
     def with_seeds(self, seeds: Iterable[int], *, tries_crash_points: bool) -> SimulationResult | None:
         """Make one random run for each seed, and at most as many at crash points. Odd seeds use PCT.
 
         A failure that depends on drawn data is not shrunk here, because each run would draw other values.
         """
-        own = list(seeds)[self._shard.number - 1 :: self._shard.total]
-        weights = [stage.weight for stage in self._stages]
-        stage_of = {seed: stream(seed, "stage").choices(self._stages, weights)[0] for seed in own}
-        budget, runs_before = _Budget(max(len(own), 1)), self._summary.runs
-        for stage, end in self._stage_ends():
-            failure = self._try_crash_points(stage, budget, end) if tries_crash_points else None
-            placer = self._placer(stage)
-            for seed in own:
-                if failure is None and stage_of[seed] is stage:
-                    plan = self._plan(stage, placer, seed, stream(seed, "schedule"), pct=seed % 2 == 1)
-                    result = self._count(plan)
-                    failure = None if result.error is None else result
+        own_seeds = self._shard.share_of(list(seeds))
+        stage_of = {seed: self._stage_for_seed(seed) for seed in own_seeds}
+        crash_budget = _Budget(runs=max(len(own_seeds), 1))
+        runs_before = self._summary.runs
+        for stage, stage_end in self._stage_ends():
+            failure = None
+            if tries_crash_points:
+                failure = self._try_crash_points(stage, crash_budget, stage_end)
+            if failure is None:
+                stage_seeds = [seed for seed in own_seeds if stage_of[seed] is stage]
+                failure = self._try_seeds(stage, stage_seeds)
             if failure is not None:
                 return failure if failure.has_drawn else self._shrink(failure)
-        if self._baseline.is_rejected and self._summary.runs == runs_before:
+
+        were_all_runs_discarded = self._baseline.is_rejected and self._summary.runs == runs_before
+        if were_all_runs_discarded:
             if currently_in_test_context():
-                reject()  # the example
+                reject()  # discards the current example of ``@given``
             raise Unsatisfiable(
                 "assume() discarded the test's run in every world, or no recorded call succeeded"
             )
         return None
 
+    def _stage_for_seed(self, seed: int) -> Stage:
+        """Assign a seed to a stage, pseudo-randomly and in proportion to the weights of the stages."""
+        weights = [stage.weight for stage in self._stages]
+        (stage,) = stream(seed, "stage").choices(self._stages, weights)
+        return stage
+
     def _shrink(
         self, failure: SimulationResult, kind_of: Callable[[BaseException], Hashable] | None = None
     ) -> SimulationResult:
+        """Announce that shrinking begins, and return the shrunk failure. See ``shrink``."""
         self._on_shrink()
         return shrink(self._run, failure, kind_of or _type_of)
 
     def _stage_ends(self) -> Iterator[tuple[Stage, float]]:
-        """Yield each stage with the part of the budget that may be spent by its end."""
+        """Yield each stage with the fraction of the budget that may be spent by its end."""
         total = sum(stage.weight for stage in self._stages)
         so_far = 0.0
         for stage in self._stages:
@@ -260,10 +311,14 @@ class Search:
             yield stage, so_far / total
 
     def _count(self, plan: TestPlan, budget: _Budget | None = None) -> SimulationResult:
+        """Run a plan, and count the run in the summary and in ``budget``, if that is given.
+
+        If the search collects its failures, store a failure and return it without its error.
+        """
         result = self._run(plan)
         self._summary.add_run(result)
-        if budget is not None:
-            budget.runs_made += not result.is_rejected
+        if budget is not None and not result.is_rejected:
+            budget.runs_made += 1
         if result.error is not None and self._failures is not None:
             self._failures.add(result)
             return replace(result, error=None)  # the search goes on as after a pass
@@ -272,49 +327,73 @@ class Search:
     # -- crash points -----------------------------------------------------------------------------
 
     def _try_crash_points(self, stage: Stage, budget: _Budget, stage_end: float) -> SimulationResult | None:
-        """Try the stage's crashes at their points, within a part of the stage."""
-        crashes = {stage.crash: self._points}
-        if stage.crash == "kill":  # the programs that survive may see what the killed one has left
-            shared_hosts = self._baseline.shared_hosts
-            crashes["kill-process"] = _before_healing(
-                crash_points(self._baseline, shared_hosts), self._baseline
-            )
-        crashes = {kind: points for kind, points in crashes.items() if points and kind in stage.kinds}
-        # The bugs of protocols and threads need several faults, so the random runs matter more for those.
-        is_concurrent = self._baseline.has_threads or any(one.io.event == "send" for one in self._points)
-        share = 0.1 if not self._baseline.uses_files else 0.5 if is_concurrent else 0.9
-        length = (stage_end - budget.spent) * share
-        end = budget.spent + length
-        call_faults = [kind for kind in CALL_FAULTS if kind in stage.kinds and stage.crash == "kill"]
+        """Crash the programs at their crash points, and then fail their file calls. Return the first failure.
+
+        Args:
+            stage_end: The value of ``budget.spent`` at which the stage ends. This uses only a share of that.
+        """
+        points_by_kind = self._crash_points_by_kind(stage)
+        call_faults = []
+        if stage.crash == "kill":
+            call_faults = [kind for kind in CALL_FAULTS if kind in stage.kinds]
+
+        allowance = (stage_end - budget.spent) * self._crash_share()
+        end = budget.spent + allowance
         if call_faults and self._baseline.uses_files:
-            length *= 1 - _FAILED_CALL_SHARE
-        length /= max(len(crashes), 1)
-        for kind, points in crashes.items():
-            if (failure := self._try_crash(stage._replace(crash=kind), points, budget, length)) is not None:
+            allowance *= 1 - _FAILED_CALL_SHARE
+
+        for kind, points in points_by_kind.items():
+            sweep = _CrashSweep(
+                stage._replace(crash=kind),
+                points,
+                run=self._count,
+                budget=budget,
+                allowance=allowance / len(points_by_kind),
+                shard=self._shard,
+                seeds=PointSeeds(self._baseline.plan.seed),
+                summary=self._summary,
+                covers_all_lines=self._covers_all_lines,
+            )
+            failure = sweep.find_failure()
+            if failure is not None:
                 return failure
         return self._try_failed_calls(stage, call_faults, budget, end)
+
+    def _crash_points_by_kind(self, stage: Stage) -> dict[str, list[CrashPoint]]:
+        """Return the points to try for each kind of crash that the stage allows and that has any."""
+        by_kind = {stage.crash: self._points}
+        if stage.crash == "kill":
+            # Also kill only one of a host's programs. The others may see the files that it has left.
+            shared_points = crash_points(self._baseline, self._baseline.shared_hosts)
+            by_kind["kill-process"] = _before_healing(shared_points, self._baseline)
+        return {kind: points for kind, points in by_kind.items() if points and kind in stage.kinds}
+
+    def _crash_share(self) -> float:
+        """Return the share of a stage's budget that goes to crash points rather than to random runs."""
+        if not self._baseline.uses_files:
+            return _CRASH_SHARE_WITHOUT_FILES
+        # The bugs of protocols and threads need several faults, so the random runs matter more for those.
+        sends_messages = any(point.io.event == "send" for point in self._points)
+        if self._baseline.has_threads or sends_messages:
+            return _CRASH_SHARE_CONCURRENT
+        return _CRASH_SHARE_SEQUENTIAL
 
     def _try_failed_calls(
         self, stage: Stage, kinds: Sequence[str], budget: _Budget, end: float
     ) -> SimulationResult | None:
-        """Fail each file call in each way that applies to it, until the budget has reached ``end``."""
-        first_turns: list[list[tuple[str, CrashPoint]]] = []
-        later_turns: list[list[tuple[str, CrashPoint]]] = []
-        own = slice(self._shard.number - 1, None, self._shard.total)
-        for kind in kinds:
-            points = [point for point in self._points if point.is_before and kind in point.io.faults]
-            of_lines, others = lines_first(points)
-            first_turns.append([(kind, point) for point in of_lines[own]])
-            later_turns.append([(kind, point) for point in others[own]])
-            self._summary.add_seen(kind, (_identity([point]) for point in (*of_lines[own], *others[own])))
-        first = _interleaved(first_turns)
-        runs_required = min(len(first), _LINES_MAX) if self._covers_all_lines else 0
+        """Fail one file call in each run, until ``budget.spent`` reaches ``end``. Return the first failure.
+
+        If the search covers all lines, it tries one call of each source line even beyond the budget.
+        """
+        one_per_line, other_calls = self._list_failed_calls(kinds)
+        runs_required = min(len(one_per_line), _LINES_MAX) if self._covers_all_lines else 0
         seeds = PointSeeds(self._baseline.plan.seed)
-        for number, (kind, point) in enumerate([*first, *_interleaved(later_turns)]):
+        for runs_made, (kind, point) in enumerate(one_per_line + other_calls):
             is_in_budget = budget.spent < end
-            if not is_in_budget and number >= runs_required:
+            if not is_in_budget and runs_made >= runs_required:
                 break
-            plan = self._crash_plan(stage, (point.fault(kind),), seeds.choose(kind, [point]))
+            seed = seeds.choose(kind, [point])
+            plan = _crash_plan(stage, [point.fault(kind)], seed)
             result = self._count(plan, budget if is_in_budget else None)
             if kind in result.fired:
                 self._summary.add_tried(kind, _identity([point]))
@@ -322,86 +401,91 @@ class Search:
                 return result
         return None
 
-    def _try_crash(
-        self, stage: Stage, all_points: list[CrashPoint], budget: _Budget, length: float
-    ) -> SimulationResult | None:
-        """Crash at each point, and then at the points of each recovery, in ``length`` of the budget."""
-        begin, usual_sites = budget.spent, {point.site for point in all_points}
-        of_lines, others = lines_first(all_points)
-        first = [(point,) for point in (*of_lines, *others)][self._shard.number - 1 :: self._shard.total]
-        line_count = len(of_lines[self._shard.number - 1 :: self._shard.total])
-        runs_required = min(line_count, _LINES_MAX) if self._covers_all_lines else 0
-        second: dict[object, tuple[CrashPoint, ...]] = {}
-        # The seed decides what a power cut loses, so the points are tried repeatedly.
-        is_power_cut = stage.crash in POWER_CUTS
-        seeds = PointSeeds(self._baseline.plan.seed)
-        labels = stage.crash, f"{stage.crash} during recovery"
-        self._summary.add_seen(labels[0], map(_identity, first))
-        self._summary.add_points(point for (point,) in first)
+    def _list_failed_calls(self, kinds: Sequence[str]) -> tuple[list[_FailedCall], list[_FailedCall]]:
+        """Return this shard's file calls to fail, and add them to the summary.
 
-        def try_one(points: tuple[CrashPoint, ...], charged: _Budget | None) -> SimulationResult:
-            faults = tuple(point.fault(stage.crash) for point in points)
-            result = self._count(self._crash_plan(stage, faults, seeds.choose(stage.crash, points)), charged)
-            if sum(event.kind == "fault" for event in result.timeline) >= len(points):
-                self._summary.add_tried(labels[len(points) - 1], _identity(points))
-                self._summary.add_crash(points[0])
-            if len(points) == 1:
-                for later in recovery_points(result, points[0].io.host, usual_sites):
-                    second[_identity((*points, later))] = (*points, later)
-            return result
-
-        def try_each(sequences: Iterator[tuple[CrashPoint, ...]], part: float) -> Iterator[SimulationResult]:
-            while budget.spent < begin + length * part and (points := next(sequences, None)) is not None:
-                yield try_one(points, budget)
-
-        def results() -> Iterator[SimulationResult]:
-            for point in after_last_call(all_points) if budget.spent < begin + length else ():
-                fault = point.fault(stage.crash, _AFTER_LAST_CALL_MS)
-                yield self._count(self._crash_plan(stage, (fault,), seeds.choose(stage.crash, [])), budget)
-            remaining = cycle(first) if is_power_cut else iter(first * (1 + _KILL_REPEATS))
-            for points in islice(remaining, runs_required):
-                # Runs beyond the share are extra, or a large program would get no random runs.
-                yield try_one(points, budget if budget.spent < begin + length else None)
-            yield from try_each(islice(remaining, line_count - runs_required), 1.0)
-            yield from try_each(remaining, _FIRST_CRASH_SHARE)
-            yield from try_each(iter(most_varied_first(second.values())), 1.0)
-            yield from try_each(remaining, 1.0)
-
-        failure = next((result for result in results() if result.error is not None), None)
-        self._summary.add_seen(labels[1], second)
-        return failure
-
-    def _crash_plan(self, stage: Stage, faults: Schedule, seed: int) -> TestPlan:
-        return TestPlan(seed, in_order(faults), file_system=stage.file_system)
+        Returns:
+            One call for each source line and kind of fault, and then all others. The kinds alternate in both.
+        """
+        one_per_line: list[list[_FailedCall]] = []  # a list for each kind
+        other_calls: list[list[_FailedCall]] = []
+        for kind in kinds:
+            points = [point for point in self._points if point.is_before and kind in point.io.faults]
+            line_points, other_points = lines_first(points)
+            line_points = self._shard.share_of(line_points)
+            other_points = self._shard.share_of(other_points)
+            one_per_line.append([_FailedCall(kind, point) for point in line_points])
+            other_calls.append([_FailedCall(kind, point) for point in other_points])
+            self._summary.add_seen(kind, [_identity([point]) for point in line_points + other_points])
+        return interleaved(one_per_line), interleaved(other_calls)
 
     # -- random runs ------------------------------------------------------------------------------
 
     def _placer(self, stage: Stage) -> FaultPlacer:
+        """Return a generator of fault schedules for a stage."""
         return FaultPlacer(self._baseline, stage.kinds, self._members, loses_writes=stage.crash in POWER_CUTS)
 
     def _plan(
         self, stage: Stage, placer: FaultPlacer, seed: int, rng: random.Random, *, pct: bool
     ) -> TestPlan:
+        """Return the plan of a random run. ``rng`` chooses its faults, and ``seed`` everything else."""
         preempt = choose_preemption(stream(seed, "preemption"), stage.kinds, may_delay=bool(self._kinds))
-        schedule = placer.with_dns_fault(placer.schedule(rng), seed)
+        schedule = placer.schedule(rng)
+        schedule = placer.with_dns_fault(schedule, seed)
         return TestPlan(seed, schedule, pct, preempt, stage.file_system)
+
+    def _try_seeds(self, stage: Stage, seeds: list[int]) -> SimulationResult | None:
+        """Make one random run for each seed, and return the first failure."""
+        placer = self._placer(stage)
+        for seed in seeds:
+            plan = self._plan(stage, placer, seed, stream(seed, "schedule"), pct=seed % 2 == 1)
+            result = self._count(plan)
+            if result.error is not None:
+                return result
+        return None
+
+    def _try_random_runs(
+        self, stage: Stage, budget: _Budget, end: float, user_settings: settings, name: str, seed: object
+    ) -> SimulationResult | None:
+        """Let Hypothesis generate runs until ``budget.spent`` reaches ``end``. Return the first failure.
+
+        Hypothesis remembers every example, so a long search restarts it for each batch of runs.
+        """
+        batch_numbers = count()
+        while budget.spent < end:
+            batch = f"{stage.name}/{self._shard.number}/{next(batch_numbers)}"
+            batch_seed = None if seed is None else f"{seed}/{batch}"
+            runs_before = budget.runs_made
+            failure = self._generate(stage, budget, end, user_settings, f"{name}/{batch}", batch_seed)
+            if failure is not None:
+                return failure
+            if budget.runs_made == runs_before:  # the settings may exclude the phase that generates examples
+                break
+        return None
 
     def _generate(
         self, stage: Stage, budget: _Budget, end: float, user_settings: settings, key: str, seed: str | None
     ) -> SimulationResult | None:
-        """Run Hypothesis once, until the budget has reached ``end``. Return the failure, not yet shrunk."""
+        """Run Hypothesis once, until ``budget.spent`` reaches ``end``. Return the failure, not yet shrunk.
+
+        Args:
+            key: Identifies this batch of runs in Hypothesis's database.
+            seed: The argument for ``hypothesis.seed``, or None.
+        """
         placer = self._placer(stage)
-        failed: list[SimulationResult] = []
-        passed: set[Schedule] = set()
-        passed_seeds: set[int] = set()  # of the runs without a schedule
+        failed: list[SimulationResult] = []  # the latest failing run, if there is one
+        passed: set[Schedule] = set()  # the schedules of the runs that have passed
+        passed_seeds: set[int] = set()  # the seeds of those that had no schedule
 
         @st.composite
         def plans(draw: st.DrawFn) -> TestPlan:
-            seed, pct = draw(st.integers(0, _SEEDS)), draw(st.booleans())
+            seed = draw(st.integers(0, _SEED_MAX))
+            pct = draw(st.booleans())
             return self._plan(stage, placer, seed, DrawnRandom(draw_integer), pct=pct)
 
         def test(plan: TestPlan) -> None:
-            assume(plan.schedule or plan.seed not in passed_seeds)  # the seed chooses the preemptions
+            # Skip repeats. Runs without faults differ by their seeds, which choose the preemptions.
+            assume(plan.schedule or plan.seed not in passed_seeds)
             assume(plan.schedule not in passed)  # Hypothesis tries the simplest schedule about 30 times
             if not failed and budget.spent >= end:
                 raise _StageEnded
@@ -422,20 +506,154 @@ class Search:
         searched = given(plan=plans())(test)
         if seed is not None:
             searched = hypothesis.seed(seed)(searched)
-        examples = max(ceil(min(budget.runs * end - budget.runs_made, _EXAMPLES_MAX)), 1)
+        runs_left = budget.runs * end - budget.runs_made
+        batch_size = min(runs_left, _EXAMPLES_MAX)
+        examples = max(ceil(batch_size), 1)
         searched._hypothesis_internal_use_settings = _quiet(user_settings, examples)  # type: ignore[attr-defined]
         try:
             with suppress(_StageEnded):
                 searched()
         except BaseException as error:  # ``pytest.fail`` raises no ``Exception``
+            # The error of a failing run is expected here. The caller reports it after shrinking.
             if not failed or isinstance(error, KeyboardInterrupt | TimedOut):
                 raise
         return failed[0] if failed else None
 
 
-def _interleaved(lists: Iterable[list[T]]) -> list[T]:
-    """Return the first item of each list, then the second of each, and so on."""
-    return [item for item in chain.from_iterable(zip_longest(*lists)) if item is not None]
+class _CrashSweep:
+    """Tries one kind of crash at each crash point, and then a second crash at each point of the recovery.
+
+    Args:
+        stage: Its attribute ``crash`` is the kind of crash.
+        points: The crash points of the baseline, in the order of time.
+        run: Runs a plan, and charges the run to the given budget unless that is None.
+        allowance: The fraction of ``budget`` that the sweep may spend.
+        covers_all_lines: Whether to exceed the allowance in order to crash once at each source line.
+    """
+
+    def __init__(
+        self,
+        stage: Stage,
+        points: list[CrashPoint],
+        *,
+        run: Callable[[TestPlan, _Budget | None], SimulationResult],
+        budget: _Budget,
+        allowance: float,
+        shard: Shard,
+        seeds: PointSeeds,
+        summary: Summary,
+        covers_all_lines: bool,
+    ) -> None:
+        self._stage = stage
+        self._points = points
+        self._run = run
+        self._budget = budget
+        self._allowance = allowance
+        self._seeds = seeds
+        self._summary = summary
+        #: The value of ``budget.spent`` when the sweep began.
+        self._spent_before = budget.spent
+        #: The code locations that crash points have without any fault. Only a recovery reaches others.
+        self._usual_sites = {point.site for point in points}
+        #: The name of the second crashes in the summary.
+        self._recovery_label = f"{stage.crash} during recovery"
+        #: The pairs of a crash point and a point of the recovery from it that runs have revealed so far.
+        self._double_crashes: dict[Hashable, tuple[CrashPoint, ...]] = {}
+
+        line_points, other_points = lines_first(points)
+        #: This shard's points, in the order to try.
+        self._own_points = shard.share_of(line_points + other_points)
+        #: This many of them, at the front, each stand for a different source line.
+        self._line_count = len(shard.share_of(line_points))
+        #: This many of those are tried even beyond the allowance.
+        self._runs_required = min(self._line_count, _LINES_MAX) if covers_all_lines else 0
+
+    def find_failure(self) -> SimulationResult | None:
+        """Make the runs, and return the first one that fails, or None."""
+        self._summary.add_seen(self._stage.crash, [_identity([point]) for point in self._own_points])
+        self._summary.add_points(self._own_points)
+        failure = None
+        for result in self._runs():
+            if result.error is not None:
+                failure = result
+                break
+        self._summary.add_seen(self._recovery_label, self._double_crashes)
+        return failure
+
+    def _runs(self) -> Iterator[SimulationResult]:
+        """Make the runs one at a time, the most promising first, and yield their results."""
+        if self._has_allowance():
+            for point in after_last_call(self._points):
+                yield self._crash_shortly_after(point)
+
+        # Crash once at each source line. The required runs are free once the allowance has been spent.
+        # Otherwise a large program would get no random runs.
+        single_crashes = self._single_crashes()
+        for points in islice(single_crashes, self._runs_required):
+            yield self._crash_at(points, self._budget if self._has_allowance() else None)
+        remaining_lines = islice(single_crashes, self._line_count - self._runs_required)
+        yield from self._crash_at_each(remaining_lines)
+
+        # Go on with the other points, but reserve some of the allowance for crashes during the recovery.
+        yield from self._crash_at_each(single_crashes, share=_FIRST_CRASH_SHARE)
+        double_crashes = most_varied_first(self._double_crashes.values())
+        yield from self._crash_at_each(iter(double_crashes))
+        yield from self._crash_at_each(single_crashes)
+
+    def _single_crashes(self) -> Iterator[tuple[CrashPoint, ...]]:
+        """Return an iterator that passes over the points several times, with each point in a 1-tuple."""
+        one_pass = [(point,) for point in self._own_points]
+        if self._stage.crash in POWER_CUTS:
+            return cycle(one_pass)  # the seed decides what a power cut loses, so every repeat is useful
+        return iter(one_pass * (1 + _KILL_REPEATS))
+
+    def _has_allowance(self, share: float = 1.0) -> bool:
+        """Return whether the sweep has spent less than this share of its allowance."""
+        return self._budget.spent < self._spent_before + self._allowance * share
+
+    def _crash_at_each(
+        self, sequences: Iterator[tuple[CrashPoint, ...]], share: float = 1.0
+    ) -> Iterator[SimulationResult]:
+        """Make a run for each sequence of points, until this share of the allowance has been spent."""
+        while self._has_allowance(share):
+            points = next(sequences, None)
+            if points is None:
+                return
+            yield self._crash_at(points, self._budget)
+
+    def _crash_shortly_after(self, point: CrashPoint) -> SimulationResult:
+        """Make a run with a crash a few ms after a point, when an fsync that began there has finished."""
+        fault = point.fault(self._stage.crash, lag=_AFTER_LAST_CALL_MS)
+        seed = self._seeds.choose(self._stage.crash, points=[])
+        return self._run(_crash_plan(self._stage, [fault], seed), self._budget)
+
+    def _crash_at(self, points: tuple[CrashPoint, ...], budget: _Budget | None) -> SimulationResult:
+        """Make a run with a crash at each of one or two points. Charge it to ``budget``, unless that is None.
+
+        After a single crash, remember the points of the recovery, so that later runs can crash there too.
+        """
+        kind = self._stage.crash
+        faults = [point.fault(kind) for point in points]
+        seed = self._seeds.choose(kind, points)
+        result = self._run(_crash_plan(self._stage, faults, seed), budget)
+
+        first_point = points[0]
+        is_single_crash = len(points) == 1
+        fired_faults = [event for event in result.timeline if event.kind == "fault"]
+        if len(fired_faults) >= len(points):  # with another seed, a run may not reach a point
+            label = kind if is_single_crash else self._recovery_label
+            self._summary.add_tried(label, _identity(points))
+            self._summary.add_crash(first_point)
+        if is_single_crash:
+            for second_point in recovery_points(result, first_point.io.host, self._usual_sites):
+                pair = (first_point, second_point)
+                self._double_crashes[_identity(pair)] = pair
+        return result
+
+
+def _crash_plan(stage: Stage, faults: Iterable[Fault], seed: int) -> TestPlan:
+    """Return a plan with only these faults, on the stage's file system."""
+    return TestPlan(seed, in_order(faults), file_system=stage.file_system)
 
 
 def _before_healing(points: list[CrashPoint], baseline: SimulationResult) -> list[CrashPoint]:
@@ -444,120 +662,187 @@ def _before_healing(points: list[CrashPoint], baseline: SimulationResult) -> lis
 
 
 def _identity(points: Sequence[CrashPoint]) -> tuple[object, ...]:
+    """Return a key that identifies a sequence of crash points across runs, whose timing may differ."""
     return tuple((point.io.host, point.io.event, point.number, point.is_before) for point in points)
 
 
 def _quiet(user_settings: settings, examples: int) -> settings:
     """Return settings without Hypothesis's shrinker and report, because ``simulate`` has its own."""
     adjusted = for_simulations(user_settings)
+    verbosity = user_settings.verbosity
+    if verbosity == Verbosity.normal:
+        verbosity = Verbosity.quiet
     return settings(
         adjusted,
         max_examples=examples,
         phases=[phase for phase in adjusted.phases if phase is not Phase.shrink],
         report_multiple_bugs=False,
         print_blob=False,
-        verbosity=Verbosity.quiet if user_settings.verbosity == Verbosity.normal else user_settings.verbosity,
+        verbosity=verbosity,
     )
 
 
 def for_simulations(user_settings: settings) -> settings:
     """Return ``user_settings`` without deadlines, the explain phase, and health checks that do not apply."""
-    checks = [*user_settings.suppress_health_check, HealthCheck.too_slow, HealthCheck.data_too_large]
-    checks.append(HealthCheck.function_scoped_fixture)  # each run gets new ones
+    checks = [
+        *user_settings.suppress_health_check,
+        HealthCheck.too_slow,
+        HealthCheck.data_too_large,
+        HealthCheck.function_scoped_fixture,  # each run gets new ones
+    ]
     phases = [phase for phase in user_settings.phases if phase is not Phase.explain]
     return settings(user_settings, deadline=None, suppress_health_check=checks, phases=phases)
 
 
 def _type_of(error: BaseException) -> type:
+    """Return the type of an error, or that of the only exception in a group."""
     return type(only_leaf(error))
 
 
 def shrink(
     run: RunPlan, result: SimulationResult, kind_of: Callable[[BaseException], Hashable] = _type_of
 ) -> SimulationResult:
-    """Return a run with as few and as weak faults as were found to raise an error of the same kind."""
-    assert result.error is not None
-    smallest = result
-    kind = kind_of(result.error)
-    deadline = cpu_seconds() + _SHRINK_CPU_SECONDS
+    """Return the simplest run that was found to fail like ``result``: with fewer and weaker faults.
 
-    def fails(plan: TestPlan) -> bool:
-        nonlocal smallest
-        if cpu_seconds() > deadline:
+    Args:
+        kind_of: Two errors count as the same failure if this function returns equal values for them.
+    """
+    shrinker = _Shrinker(run, result, kind_of)
+    shrinker.make_preemptions_explicit()
+    shrinker.remove_faults()
+    shrinker.apply(_with_simpler_triggers)
+    if shrinker.smallest.uses_files:
+        shrinker.apply(_with_weaker_assumption)
+    else:
+        shrinker.try_plan(replace(shrinker.smallest.plan, file_system="common"))  # shortens the plan's text
+    if shrinker.smallest.plan.pct:
+        shrinker.try_plan(replace(shrinker.smallest.plan, pct=False))
+    return shrinker.smallest
+
+
+class _Shrinker:
+    """Runs simpler variants of a failing plan, and adopts each one that fails in the same way."""
+
+    def __init__(
+        self, run: RunPlan, failure: SimulationResult, kind_of: Callable[[BaseException], Hashable]
+    ) -> None:
+        assert failure.error is not None
+        #: The simplest failing run so far.
+        self.smallest = failure
+        self._run = run
+        self._kind_of = kind_of
+        #: The kind of error that a variant must raise.
+        self._error_kind = kind_of(failure.error)
+        #: No variant is run after this value of ``cpu_seconds``.
+        self._deadline = cpu_seconds() + _SHRINK_CPU_SECONDS
+
+    def try_plan(self, plan: TestPlan) -> bool:
+        """Run a plan, and make the run ``smallest`` if it fails in the same way. Return whether it does."""
+        if cpu_seconds() > self._deadline:
             return False
-        other = run(plan)
-        if other.error is None or kind_of(other.error) != kind:
+        result = self._run(plan)
+        if result.error is None or self._kind_of(result.error) != self._error_kind:
             return False
-        smallest = other
+        self.smallest = result
         return True
 
-    if result.plan.preempt:  # list the seed's preemptions, so that they shrink like other faults
-        plan = replace(result.plan, preempt=Preempt.NEVER)
-        if not result.preemptions:
-            smallest = replace(result, plan=plan)
-        elif not fails(plan):
-            fails(replace(plan, schedule=in_order({*plan.schedule, *result.preemptions})))
-    extra_runs = 4 * min(len(smallest.preemptions), _SHRINK_RUNS)
-    shrink_schedule(smallest.plan, fails, runs=_SHRINK_RUNS + extra_runs)
-    size = len(smallest.plan.schedule)
-    while len(smallest.preemptions) <= _PREEMPTIONS_TO_MOVE and any(
-        map(fails, _with_fewer_faults(smallest.plan))
-    ):
-        pass
-    if len(smallest.plan.schedule) < size:
-        shrink_schedule(smallest.plan, fails, runs=_SHRINK_RUNS)
-    while any(map(fails, _with_simpler_triggers(smallest.plan))):
-        pass
-    if not smallest.uses_files:
-        fails(replace(smallest.plan, file_system="common"))  # shortens the plan's text
-    else:
-        while any(map(fails, _with_weaker_assumption(smallest.plan))):
-            pass
-    if smallest.plan.pct:
-        fails(replace(smallest.plan, pct=False))
-    return smallest
+    def try_variants(self, variants_of: Callable[[TestPlan], Iterator[TestPlan]]) -> bool:
+        """Adopt the first variant of the smallest plan that still fails. Return whether there is one."""
+        for plan in variants_of(self.smallest.plan):
+            is_adopted = self.try_plan(plan)
+            if is_adopted:
+                return True
+        return False
+
+    def apply(self, variants_of: Callable[[TestPlan], Iterator[TestPlan]]) -> None:
+        """Keep adopting variants of the smallest plan, until none of its variants fails."""
+        has_shrunk = True
+        while has_shrunk:
+            has_shrunk = self.try_variants(variants_of)
+
+    def make_preemptions_explicit(self) -> None:
+        """Move the preemptions that the seed chose into the schedule, where they shrink like other faults."""
+        failure = self.smallest
+        if not failure.plan.preempt:
+            return
+        without_preemptions = replace(failure.plan, preempt=Preempt.NEVER)
+        if not failure.preemptions:  # none has fired, so the run would be the same
+            self.smallest = replace(failure, plan=without_preemptions)
+            return
+        fails_without_preemptions = self.try_plan(without_preemptions)
+        if not fails_without_preemptions:
+            schedule = in_order({*failure.plan.schedule, *failure.preemptions})
+            self.try_plan(replace(without_preemptions, schedule=schedule))
+
+    def remove_faults(self) -> None:
+        """Remove and weaken faults by delta debugging. Then try to remove more with other seeds."""
+        extra_runs = _SHRINK_RUNS_PER_PREEMPTION * min(len(self.smallest.preemptions), _SHRINK_RUNS)
+        shrink_schedule(self.smallest.plan, self.try_plan, runs=_SHRINK_RUNS + extra_runs)
+
+        size_before = len(self.smallest.plan.schedule)
+        while len(self.smallest.preemptions) <= _PREEMPTIONS_TO_MOVE:
+            has_shrunk = self.try_variants(_with_fewer_faults)
+            if not has_shrunk:
+                break
+        if len(self.smallest.plan.schedule) < size_before:  # the remaining faults may now shrink further
+            shrink_schedule(self.smallest.plan, self.try_plan, runs=_SHRINK_RUNS)
+
+
+def _with_fault_replaced(plan: TestPlan, old: Fault, new: Fault) -> TestPlan:
+    others = [fault for fault in plan.schedule if fault is not old]
+    return replace(plan, schedule=in_order([*others, new]))
 
 
 def _with_weaker_assumption(plan: TestPlan) -> Iterator[TestPlan]:
     """Yield plans with a kill in place of a power cut, or with a common file system."""
     for fault in plan.schedule:
         if fault.kind == "power-cut":
-            others = [other for other in plan.schedule if other is not fault]
-            yield replace(plan, schedule=in_order([*others, replace(fault, kind="kill")]))
+            yield _with_fault_replaced(plan, fault, replace(fault, kind="kill"))
     if plan.file_system == "posix":
-        for seed in (plan.seed, *range(10 * _OTHER_SEEDS)):  # the seed decides what a power cut loses
+        for seed in (plan.seed, *range(_COMMON_FILE_SYSTEM_SEEDS)):  # the seed decides what a power cut loses
             yield replace(plan, seed=seed, file_system="common")
 
 
 def _with_simpler_triggers(plan: TestPlan) -> Iterator[TestPlan]:
     """Yield plans in which one triggered fault starts earlier, or affects only the triggering host."""
     for fault in plan.schedule:
-        if fault.event:
-            others = [other for other in plan.schedule if other is not fault]
-            simpler = [
-                replace(fault, lag=0),
-                replace(fault, at=0),
-                replace(fault, count=-(-fault.count // 2)),
-            ]
-            if fault.kind == "power-cut-all":
-                simpler.append(replace(fault, kind="power-cut", targets=(fault.host,)))
-            yield from (replace(plan, schedule=in_order([*others, one])) for one in simpler if one != fault)
+        if not fault.event:  # it has no trigger
+            continue
+        variants = [
+            replace(fault, lag=0),
+            replace(fault, at=0),
+            replace(fault, count=ceil(fault.count / 2)),
+        ]
+        if fault.kind == "power-cut-all":
+            variants.append(replace(fault, kind="power-cut", targets=(fault.host,)))
+        for variant in variants:
+            if variant != fault:
+                yield _with_fault_replaced(plan, fault, variant)
 
 
 def _with_fewer_faults(plan: TestPlan) -> Iterator[TestPlan]:
-    """Yield plans that lack one fault, and have another seed or a trigger that has moved a little.
+    """Yield plans that lack one fault, and have another seed or triggers that have moved a little.
 
     A fault changes the task order and the number of messages, so it may be needed for that reason alone.
+    Even attempts compensate with another seed, and odd attempts also move the triggers.
     """
     size = len(plan.schedule)
-    for attempt in range(_OTHER_SEEDS * size):  # a long schedule deserves more effort
+    for attempt in range(_ATTEMPTS_PER_FAULT * size):
         rng = stream(attempt, "shrink")
-        for rest in combinations(plan.schedule, size - 1):
-            if attempt % 2 and rest:
-                moved = (
-                    replace(fault, count=max(1, fault.count + rng.randint(-3, 3))) if fault.event else fault
-                    for fault in rest
-                )
-                yield replace(plan, seed=rng.choice((plan.seed, attempt)), schedule=in_order(moved))
+        for remaining in combinations(plan.schedule, size - 1):
+            if not remaining:  # there is no trigger to move, so every attempt takes a new seed
+                yield replace(plan, seed=attempt, schedule=())
+            elif attempt % 2 == 0:
+                yield replace(plan, seed=attempt // 2, schedule=remaining)
             else:
-                yield replace(plan, seed=attempt // 2 if rest else attempt, schedule=rest)
+                seed = rng.choice((plan.seed, attempt))
+                moved = [_with_moved_trigger(rng, fault) for fault in remaining]
+                yield replace(plan, seed=seed, schedule=in_order(moved))
+
+
+def _with_moved_trigger(rng: random.Random, fault: Fault) -> Fault:
+    """Return the fault with its trigger a few operations earlier or later, if it has a trigger."""
+    if not fault.event:
+        return fault
+    shift = rng.randint(-_TRIGGER_SHIFT_MAX, _TRIGGER_SHIFT_MAX)
+    return replace(fault, count=max(1, fault.count + shift))

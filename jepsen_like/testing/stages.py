@@ -17,9 +17,16 @@ from .runs import SimulationResult
 __all__ = ["POWER_CUTS", "Stage", "describe_assumption", "stages_for"]
 
 #: The kinds of fault in which a host loses its unsynced writes.
-POWER_CUTS: Final = frozenset({
-    "power-cut", "power-cut-all", "crash-at-disk", "crash-in-sync", "torn-write", "crash-at-network",
-})  # fmt: skip
+POWER_CUTS: Final = frozenset(
+    {
+        "power-cut",
+        "power-cut-all",
+        "crash-at-disk",
+        "crash-in-sync",
+        "torn-write",
+        "crash-at-network",
+    }
+)
 
 
 class Stage(NamedTuple):
@@ -45,18 +52,22 @@ def stages_for(baseline: SimulationResult, kinds: Sequence[str], last: FileSyste
         last: The weakest file system that the search may assume.
     """
     kinds = tuple(kinds)
-    if not baseline.uses_files or not POWER_CUTS & {*kinds, *baseline.fired}:
-        stages = [Stage("faults", kinds, last, 9, "kill")]
-    else:
+    # The test itself may cut the power, even if the search may not.
+    has_power_cuts = not POWER_CUTS.isdisjoint({*kinds, *baseline.fired})
+    stages = []
+    if baseline.uses_files and has_power_cuts:
         without_power_cuts = tuple(name for name in kinds if name not in POWER_CUTS)
-        stages = [Stage("kills", without_power_cuts, "common", 4, "kill")] if without_power_cuts else []
-        stages.append(Stage("power cuts", kinds, "common", 3, "power-cut"))
+        if without_power_cuts:
+            stages.append(Stage("kills", without_power_cuts, "common", weight=4, crash="kill"))
+        stages.append(Stage("power cuts", kinds, "common", weight=3, crash="power-cut"))
         if last == "posix":
-            stages.append(Stage("POSIX", kinds, "posix", 2, "power-cut"))
+            stages.append(Stage("POSIX", kinds, "posix", weight=2, crash="power-cut"))
+    else:
+        stages.append(Stage("faults", kinds, last, weight=9, crash="kill"))
     if kinds and baseline.has_threads:
-        # A run of an application takes seconds, so its crash points must not wait for twenty such runs.
+        # Look for races first. A run with commands takes seconds, so its crash points must not wait for long.
         weight = 0.5 if baseline.has_commands else 2
-        stages.insert(0, Stage("no faults", (), stages[0].file_system, weight))
+        stages.insert(0, Stage("no faults", kinds=(), file_system=stages[0].file_system, weight=weight))
     return stages
 
 
@@ -64,7 +75,7 @@ def describe_assumption(result: SimulationResult) -> list[str]:
     """Return lines that say what a shrunk failure assumes about the disk. Without a crash, there are none."""
     if not result.uses_files:
         return []
-    if not POWER_CUTS & result.fired:
+    if POWER_CUTS.isdisjoint(result.fired):
         has_crash = any(event.kind == "crash" for event in result.timeline)
         return ["It needs no power cut, so it can happen on every file system."] if has_crash else []
     if result.plan.file_system == "common":

@@ -21,15 +21,22 @@ class Summary:
     """Counts the runs of one test. ``str(summary)`` is one line for people."""
 
     def __init__(self) -> None:
+        #: The runs that Hypothesis has not discarded.
         self.runs = 0
+        #: The kinds of fault and preemption that have taken effect in any run.
         self._fired: set[str] = set()
+        #: The resources that runs have used although they are not simulated.
         self._trusted: set[str] = set()
+        #: The file systems that runs with power cuts have assumed.
         self._file_systems: set[str] = set()
+        #: For each kind of crash, the points at which it could be tried, and those at which it has happened.
         self._seen: dict[str, set[Hashable]] = {}
         self._tried: dict[str, set[Hashable]] = {}
-        self._points: set[CrashPoint] = set()  # those of the run without faults
-        self._late: set[SourceLine] = set()  # the lines that write or send after ``wait_until_healed``
-        self._crashed: set[CrashPoint] = set()  # those of them at which any kind of crash has happened
+        #: The crash points of the run without faults, and those at which any kind of crash has happened.
+        self._points: set[CrashPoint] = set()
+        self._crashed: set[CrashPoint] = set()
+        #: The source lines that write or send after ``wait_until_healed``.
+        self._late: set[SourceLine] = set()
 
     def add_run(self, result: SimulationResult) -> None:
         """Count a run, unless ``hypothesis.assume`` has discarded it."""
@@ -63,15 +70,17 @@ class Summary:
         self._crashed.add(point)
 
     def __str__(self) -> str:
-        parts = [f"{self.runs:,} run{'s' * (self.runs != 1)}"]
+        parts = ["1 run" if self.runs == 1 else f"{self.runs:,} runs"]
         points = f"{len(self._crashed):,} of {len(self._points):,} crash points"
-        if lines := _lines_of(self._points):
-            crashed = f"{len(_lines_of(self._crashed)):,} of {len(lines):,}"
+        source_lines = _lines_of(self._points)
+        if source_lines:
+            crashed = f"{len(_lines_of(self._crashed)):,} of {len(source_lines):,}"
             parts.append(f"crashed at {crashed} lines of your code that write or send ({points})")
         elif self._points:
             parts.append(f"crashed at {points}")
-        if late := self._late - lines:
-            parts.append(f"lines that run only after wait_until_healed: {len(late):,}")
+        only_late_lines = self._late - source_lines
+        if only_late_lines:
+            parts.append(f"lines that run only after wait_until_healed: {len(only_late_lines):,}")
         if len(self._fired) > _FAULT_NAMES_MAX:
             parts.append(f"{len(self._fired)} kinds of fault fired")
         else:
@@ -83,21 +92,24 @@ class Summary:
         return "; ".join(parts)
 
     def details(self) -> list[str]:
-        """Return lines with what ``str(summary)`` only counts."""
+        """Return the lines for verbose output, which list the crash points, source lines and faults."""
         lines = []
-        points = [
-            f"{crash} {len(self._tried.get(crash, ())):,} of {len(seen):,}"
-            for crash, seen in self._seen.items()
-            if seen
-        ]
-        if points:
-            lines.append(f"crash points tried: {', '.join(points)}")
-        if missed := (_lines_of(self._points) | self._late) - _lines_of(self._crashed):
-            lines.append(f"lines without a crash: {', '.join(map(str, sorted(missed)))}")
+        counts = []
+        for crash, seen in self._seen.items():
+            if seen:
+                tried = self._tried.get(crash, ())
+                counts.append(f"{crash} {len(tried):,} of {len(seen):,}")
+        if counts:
+            lines.append(f"crash points tried: {', '.join(counts)}")
+        source_lines = _lines_of(self._points) | self._late
+        missed_lines = source_lines - _lines_of(self._crashed)
+        if missed_lines:
+            lines.append(f"lines without a crash: {', '.join(map(str, sorted(missed_lines)))}")
         if len(self._fired) > _FAULT_NAMES_MAX:
             lines.append(f"faults that fired: {', '.join(sorted(self._fired))}")
         return lines
 
 
 def _lines_of(points: Iterable[CrashPoint]) -> set[SourceLine]:
+    """Return the lines of the user's own code that lead to these crash points."""
     return {point.io.line for point in points if point.io.line is not None}
