@@ -20,6 +20,7 @@ __all__ = ["StateLeaked", "find_leak"]
 _TIMEOUT_SECONDS: Final = 120.0
 #: If Python has drawn this process's hash seed, the failure may need another one, so several are tried.
 _HASH_SEEDS: Final = ("1", "2", "3", "4")
+_TESTS_FAILED: Final = 1  # pytest.ExitCode.TESTS_FAILED
 _ADVICE: Final = (
     "All runs share the state of modules, such as globals, caches, pools and class attributes. Create that"
     " state inside the test or its programs, or reset it at the start of the test."
@@ -47,17 +48,19 @@ def find_leak(
     error = only_leaf(failure.error)
     if isinstance(error, Escape):  # it names its own cause
         return None
-    passes_anew = None
+    passes_in_isolation = None  # unknown
     if pytest_command is not None:
-        with tempfile.TemporaryDirectory() as directory:  # pytest would clear the directories of this session
-            own_files = [f"--basetemp={directory}/tmp", "-o", f"cache_dir={directory}/cache"]
-            replay = f"--tercet-replay={failure.plan}"
-            passes_anew = _passes_in_new_interpreter([*pytest_command, *own_files, replay])
-    if passes_anew:
+        passes_in_isolation = _replay_in_new_interpreter(pytest_command, failure.plan)
+
+    evidence = None
+    if passes_in_isolation:
         evidence = "the same plan passes in a new interpreter"
-    elif passes_anew is None and has_passed and not failure.plan.schedule and play(TestPlan()).error:
-        evidence = "the first run passed, but fails when it is repeated"
-    else:
+    elif passes_in_isolation is None and has_passed and not failure.plan.schedule:
+        # No new interpreter is available. A failure without faults may also show in a repeated first run.
+        repeated = play(TestPlan())
+        if repeated.error:
+            evidence = "the first run passed, but fails when it is repeated"
+    if evidence is None:
         return None
     return StateLeaked(
         f"state leaked from an earlier run: {evidence}.\n{_ADVICE}\n"
@@ -66,10 +69,21 @@ def find_leak(
     )
 
 
-def _passes_in_new_interpreter(command: Sequence[str]) -> bool | None:
-    """Return None if pytest cannot run the test."""
+def _replay_in_new_interpreter(pytest_command: Sequence[str], plan: TestPlan) -> bool | None:
+    """Return whether the test passes with this plan in a new interpreter, or None if pytest cannot run it."""
+    with tempfile.TemporaryDirectory() as directory:  # pytest would clear the directories of this session
+        private_directories = [f"--basetemp={directory}/tmp", "-o", f"cache_dir={directory}/cache"]
+        return _passes_with_each_hash_seed([*pytest_command, *private_directories, f"--tercet-replay={plan}"])
+
+
+def _passes_with_each_hash_seed(command: Sequence[str]) -> bool | None:
+    """Return whether a pytest command passes with this process's hash seed, or None if it cannot run.
+
+    If Python has drawn that seed at random, the command must pass with several fixed ones instead.
+    """
     own_seed = os.environ.get("PYTHONHASHSEED", "")
-    for seed in [own_seed] if own_seed.isdigit() else _HASH_SEEDS:
+    seeds = (own_seed,) if own_seed.isdigit() else _HASH_SEEDS
+    for seed in seeds:
         try:
             done = subprocess.run(
                 command,
@@ -81,7 +95,7 @@ def _passes_in_new_interpreter(command: Sequence[str]) -> bool | None:
             )
         except (OSError, subprocess.TimeoutExpired):
             return None
-        if done.returncode == 1:  # pytest.ExitCode.TESTS_FAILED
+        if done.returncode == _TESTS_FAILED:
             return False
         if done.returncode != 0:
             return None

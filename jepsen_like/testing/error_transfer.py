@@ -9,26 +9,33 @@ and the columns, all of which pytest shows.
 from __future__ import annotations
 
 import ast
+import builtins
 import inspect
 import sys
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from functools import cache
 from itertools import islice
-from types import FrameType, MemberDescriptorType, TracebackType
-from typing import Any, Final, NamedTuple
+from types import CodeType, FrameType, MemberDescriptorType, TracebackType
+from typing import Any, Final, NamedTuple, cast
 
 from tercet.sim.testbed.own_code import is_own
 
 __all__ = [
-    "ClassDescription", "ErrorDescription", "describe_class", "describe_error", "exception_classes",
-    "rebuild_class", "rebuild_error",
-]  # fmt: skip
+    "ClassDescription",
+    "ErrorDescription",
+    "describe_class",
+    "describe_error",
+    "exception_classes",
+    "rebuild_class",
+    "rebuild_error",
+]
 
 _SCALARS: Final = (type(None), bool, int, float, str, bytes)
 _CONTAINERS: Final = (tuple, list, set, frozenset)
 _DEPTH_MAX: Final = 4  # of nested containers
 _REPR_CHARS_MAX: Final = 2000  # of a variable
+_INSTRUCTION_BYTES: Final = 2  # the size of a bytecode instruction
 _MESSAGE: Final = "_tercet_message"  # the attribute in which a substitute keeps the original's ``str``
 
 
@@ -41,14 +48,22 @@ class ClassDescription(NamedTuple):
     bases: tuple[ClassDescription, ...]
 
 
+class _Span(NamedTuple):
+    """The extent of the expression that a frame was evaluating. It starts in the frame's current line."""
+
+    column: int
+    last_line: int
+    last_column: int
+
+
 class _Frame(NamedTuple):
     """An entry of a traceback."""
 
     file: str
     function: str
-    first_line: int
+    first_line: int  # of the function
     line: int
-    end: tuple[int, int, int] | None  # the expression's first column, last line and last column
+    span: _Span | None  # None if it is unknown
     module_globals: dict[str, Any]
     arguments: dict[str, Any]
     variables: dict[str, Any]  # the other local variables
@@ -71,8 +86,8 @@ class _Error(NamedTuple):
 ErrorDescription = list[_Error]
 
 
-class _Shown:
-    """Prints like an object that stays in the other process."""
+class _Placeholder:
+    """Stands in for an object that is not transferred. It has the same ``repr`` and ``str``."""
 
     def __init__(self, representation: str, text: str) -> None:
         self._representation = representation
@@ -117,19 +132,20 @@ def describe_error(error: BaseException, shared: Collection[type], *, shows_loca
     positions = {id(error): 0}
 
     def position_of(other: BaseException) -> int:
+        """Return the position of an exception in the description. Add it to ``errors`` if it is new."""
         if id(other) not in positions:
             positions[id(other)] = len(errors)
             errors.append(other)
         return positions[id(other)]
 
     description = []
-    for current in errors:  # the list grows meanwhile
+    for current in errors:  # ``position_of`` appends to the list during the loop
         members = current.exceptions if isinstance(current, BaseExceptionGroup) else ()
         described = _Error(
             kind=describe_class(type(current), shared),
-            message=_safely(str, current),
-            args=tuple(map(_plain, current.args)),
-            attributes={name: _plain(value) for name, value in _attributes(current)},
+            message=_safe_text(str, current),
+            args=tuple(map(_transferable, current.args)),
+            attributes={name: _transferable(value) for name, value in _attributes(current)},
             frames=list(_describe_frames(current.__traceback__, shows_locals)),
             cause=None if current.__cause__ is None else position_of(current.__cause__),
             context=None if current.__context__ is None else position_of(current.__context__),
@@ -144,78 +160,106 @@ def _attributes(error: BaseException) -> Iterator[tuple[str, object]]:
     yield from vars(error).items()
     for kind in type(error).__mro__:
         for name, member in vars(kind).items():
-            # ``obj`` is the subject of an AttributeError. An OSError would print a file name of None.
-            if isinstance(member, MemberDescriptorType) and name not in ("obj", "exceptions"):
-                value = getattr(error, name, None)
-                if value is not None or kind.__module__ != "builtins":
-                    yield name, value
+            is_slot = isinstance(member, MemberDescriptorType)
+            # Skip the object that an AttributeError is about, and the members of a group.
+            if not is_slot or name in ("obj", "exceptions"):
+                continue
+            value = getattr(error, name, None)
+            # An unset built-in slot reads as None. If it were set to that, an OSError would print "None".
+            if value is None and kind.__module__ == "builtins":
+                continue
+            yield name, value
 
 
-def _plain(value: Any, depth: int = 0) -> Any:
-    """Return a copy that consists of built-in types and ``_Shown``."""
+def _transferable(value: Any, depth: int = 0) -> Any:
+    """Return a picklable copy of a value, in which each object that is not built in is a ``_Placeholder``."""
     kind = type(value)
     if kind in _SCALARS:
         return value
     if kind in _CONTAINERS and depth < _DEPTH_MAX:
-        return kind(_plain(item, depth + 1) for item in value)
+        return kind(_transferable(item, depth + 1) for item in value)
     if kind is dict and depth < _DEPTH_MAX:
-        return {_plain(key, depth + 1): _plain(item, depth + 1) for key, item in value.items()}
-    return _Shown(_safely(repr, value), _safely(str, value))
+        return {_transferable(key, depth + 1): _transferable(item, depth + 1) for key, item in value.items()}
+    return _Placeholder(_safe_text(repr, value), _safe_text(str, value))
 
 
-def _safely(show: Callable[[object], str], value: object) -> str:
+def _safe_text(show: Callable[[object], str], value: object) -> str:
+    """Return ``show(value)``, where ``show`` is ``str`` or ``repr``. If that raises, return a description."""
     try:
-        return str.__str__(show(value))  # the result may be of a subclass
+        return str.__str__(show(value))  # converts a subclass of ``str``, which may not be picklable
     except BaseException as error:  # the objects of a dead process raise ``ProcessDied``
         return f"<{type(value).__name__} object, whose {show.__name__}() raised {type(error).__name__}>"
 
 
-def _variable(value: object) -> _Shown:
-    text = _safely(repr, value)
+def _describe_variable(value: object) -> _Placeholder:
+    """Return a placeholder with the value's ``repr``, of which a long one loses its middle."""
+    text = _safe_text(repr, value)
     if len(text) > _REPR_CHARS_MAX:
-        text = f"{text[: _REPR_CHARS_MAX // 2]}...{text[-_REPR_CHARS_MAX // 2 :]}"
-    return _Shown(text, text)
+        half = _REPR_CHARS_MAX // 2
+        text = f"{text[:half]}...{text[-half:]}"
+    return _Placeholder(text, text)
 
 
 def _describe_frames(trace: TracebackType | None, shows_locals: bool) -> Iterator[_Frame]:
+    """Yield a description of each entry of a traceback, from the outermost to the innermost."""
     while trace is not None:
         frame = trace.tb_frame
         code = frame.f_code
-        module_globals = {name: _plain(frame.f_globals.get(name)) for name in ("__name__", "__file__")}
-        is_hidden = frame.f_locals.get("__tracebackhide__", frame.f_globals.get("__tracebackhide__"))
-        module_globals["__tracebackhide__"] = is_hidden is True
+        module_globals = _globals_for_pytest(frame)
         arguments: dict[str, Any] = {}
         variables: dict[str, Any] = {}
-        # pytest shows no other values by default, and a library's ``repr`` may be slow or make a query.
-        if is_own(frame) or trace.tb_next is None:
-            starred = code.co_flags & (inspect.CO_VARARGS | inspect.CO_VARKEYWORDS)
-            count = code.co_argcount + starred.bit_count()
+        # By default, pytest shows only these frames' values. A library's ``repr`` may be slow or run a query.
+        is_innermost = trace.tb_next is None
+        if is_own(frame) or is_innermost:
+            argument_names = _argument_names(code)
             for name, value in list(frame.f_locals.items()):
-                if name in code.co_varnames[:count]:
-                    arguments[name] = _variable(value)
+                if name in argument_names:
+                    arguments[name] = _describe_variable(value)
                 elif shows_locals and name.isidentifier() and not name.startswith("__"):
-                    variables[name] = _variable(value)
-        line = trace.tb_lineno or code.co_firstlineno
-        end = _end_of_expression(trace)
+                    variables[name] = _describe_variable(value)
         yield _Frame(
-            code.co_filename,
-            code.co_name,
-            code.co_firstlineno,
-            line,
-            end,
-            module_globals,
-            arguments,
-            variables,
+            file=code.co_filename,
+            function=code.co_name,
+            first_line=code.co_firstlineno,
+            line=trace.tb_lineno or code.co_firstlineno,
+            span=_expression_span(trace),
+            module_globals=module_globals,
+            arguments=arguments,
+            variables=variables,
         )
         trace = trace.tb_next
 
 
-def _end_of_expression(trace: TracebackType) -> tuple[int, int, int] | None:
-    positions = islice(trace.tb_frame.f_code.co_positions(), max(trace.tb_lasti, 0) // 2, None)
-    line, last_line, column, last_column = next(positions, (None, None, None, None))
+def _globals_for_pytest(frame: FrameType) -> dict[str, Any]:
+    """Return the global variables of a frame that pytest reads when it prints a traceback."""
+    module_globals = {name: _transferable(frame.f_globals.get(name)) for name in ("__name__", "__file__")}
+    is_module_hidden = frame.f_globals.get("__tracebackhide__")
+    is_hidden = frame.f_locals.get("__tracebackhide__", is_module_hidden)
+    module_globals["__tracebackhide__"] = is_hidden is True
+    return module_globals
+
+
+def _argument_names(code: CodeType) -> tuple[str, ...]:
+    """Return the names of the variables that pytest shows as a function's arguments."""
+    count = code.co_argcount
+    if code.co_flags & inspect.CO_VARARGS:
+        count += 1
+    if code.co_flags & inspect.CO_VARKEYWORDS:
+        count += 1
+    return code.co_varnames[:count]
+
+
+def _expression_span(trace: TracebackType) -> _Span | None:
+    """Return the extent of the expression that raised in a traceback entry, or None if it is unknown."""
+    instruction_index = max(trace.tb_lasti, 0) // _INSTRUCTION_BYTES
+    positions = trace.tb_frame.f_code.co_positions()  # one for each instruction
+    position = next(islice(positions, instruction_index, None), None)
+    if position is None:
+        return None
+    line, last_line, column, last_column = position
     if line != trace.tb_lineno or last_line is None or column is None or last_column is None:
         return None
-    return column, last_line, last_column
+    return _Span(column, last_line, last_column)
 
 
 # -- in the receiving process ---------------------------------------------------------------------
@@ -228,7 +272,8 @@ def rebuild_error(description: ErrorDescription) -> BaseException:
     def copy_of(position: int) -> BaseException:
         if position not in copies:
             described = description[position]
-            copies[position] = _instantiate(described, [copy_of(member) for member in described.members])
+            members = [copy_of(member) for member in described.members]
+            copies[position] = _instantiate(described, members)
         return copies[position]
 
     for position, described in enumerate(description):
@@ -242,99 +287,147 @@ def rebuild_error(description: ErrorDescription) -> BaseException:
 
 @cache  # so that the errors of two runs have the same type
 def rebuild_class(described: ClassDescription) -> Any:
-    """Return this process's class, or a substitute."""
+    """Return the described exception class if this process has it, and otherwise a substitute for it."""
     if described.is_shared:
-        # Not by attribute, because a class need not be in the module that it names, as pytest's ``Failed``.
-        matches = [
-            kind
-            for kind in exception_classes()
-            if (kind.__module__, kind.__qualname__) == (described.module, described.name)
-            and not hasattr(kind, _MESSAGE)
-        ]
-        exported = getattr(sys.modules.get(described.module), "__dict__", {}).get(described.name)
-        if exported in matches:
-            return exported
-        if len(matches) == 1:
-            return matches[0]
+        existing = _find_class(described)
+        if existing is not None:
+            return existing
     with suppress(Exception):  # a base may forbid subclasses
-        return _substitute(described, tuple(map(rebuild_class, described.bases)))
+        bases = tuple(rebuild_class(base) for base in described.bases)
+        return _substitute(described, bases)
     return _substitute(described, (_builtin_base(described),))
+
+
+def _find_class(described: ClassDescription) -> Any:
+    """Return this process's exception class with the described name. None if it is missing or ambiguous."""
+    # Search all classes, because one need not be in the module that it names. pytest's ``Failed`` is not.
+    matches = []
+    for kind in exception_classes():
+        has_same_name = kind.__module__ == described.module and kind.__qualname__ == described.name
+        if has_same_name and not _is_substitute(kind):
+            matches.append(kind)
+    module = sys.modules.get(described.module)
+    exported = getattr(module, "__dict__", {}).get(described.name)
+    if exported in matches:
+        return exported
+    if len(matches) == 1:
+        return matches[0]
+    return None
+
+
+def _is_substitute(kind: type) -> bool:
+    return hasattr(kind, _MESSAGE)
 
 
 @cache
 def _substitute(described: ClassDescription, bases: tuple[Any, ...]) -> Any:
+    """Create an exception class with the described name, whose instances print a stored message."""
+
     def message(error: BaseException) -> str:
         return getattr(error, _MESSAGE) or BaseException.__str__(error)
 
-    namespace = {"__module__": described.module, "__qualname__": described.name, "__str__": message}
-    return type(described.name.rpartition(".")[2], bases, namespace | {_MESSAGE: ""})
+    namespace = {
+        "__module__": described.module,
+        "__qualname__": described.name,
+        "__str__": message,
+        _MESSAGE: "",
+    }
+    _, _, unqualified_name = described.name.rpartition(".")
+    return type(unqualified_name, bases, namespace)
 
 
 def _builtin_base(described: ClassDescription) -> Any:
-    while not described.is_shared or described.name not in vars(sys.modules["builtins"]):
+    """Return the nearest built-in class among the described class and its first bases."""
+    while not described.is_shared or described.name not in vars(builtins):
         described = described.bases[0]
-    return vars(sys.modules["builtins"])[described.name]
+    return vars(builtins)[described.name]
 
 
 def _instantiate(described: _Error, members: list[BaseException]) -> BaseException:
+    """Create an exception that prints the original's message, in a class as close to the original's as works.
+
+    Args:
+        members: The copies of the members, if the exception is a group.
+    """
     kind = rebuild_class(described.kind)
-    with suppress(Exception):  # a class may keep its state in C, as pydantic's does
-        error = _fill(kind, described, members)
+    # First choice: the class itself. This fails if it keeps its state in C, as pydantic's does.
+    with suppress(Exception):
+        error = _create_error(kind, described, members)
         if str(error) == described.message:
             return error
+    # Second choice: a subclass that prints the stored message.
     with suppress(Exception):
-        return _fill(_substitute(described.kind, (kind,)), described, members)
+        subclass = _substitute(described.kind, (kind,))
+        return _create_error(subclass, described, members)
+    # Last resort: a class that has only the name and a built-in base in common with the original.
     base: Any = BaseExceptionGroup if members else _builtin_base(described.kind)
-    return _fill(_substitute(described.kind, (base,)), described, members)
+    return _create_error(_substitute(described.kind, (base,)), described, members)
 
 
-def _fill(kind: Any, described: _Error, members: list[BaseException]) -> BaseException:
-    """Create an exception without calling ``__init__``, whose arguments are unknown."""
-    arguments = (str(described.attributes["message"]), members) if members else ()
-    create: Any = BaseExceptionGroup.__new__ if members else kind.__new__
-    error: BaseException = create(kind, *arguments)
+def _create_error(kind: Any, described: _Error, members: list[BaseException]) -> BaseException:
+    """Create an exception with the described attributes. Skip ``__init__``, whose arguments are unknown."""
+    if members:
+        message = str(described.attributes["message"])
+        error = cast(BaseException, BaseExceptionGroup.__new__(kind, message, members))
+    else:
+        error = cast(BaseException, kind.__new__(kind))
     error.args = described.args
     for name, value in described.attributes.items():
-        with suppress(AttributeError, TypeError):  # it is read-only
+        with suppress(AttributeError, TypeError):  # the attribute is read-only
             object.__setattr__(error, name, value)
-    if hasattr(kind, _MESSAGE):
+    if _is_substitute(kind):
         vars(error)[_MESSAGE] = described.message
     return error
 
 
 def _rebuild_traceback(frames: list[_Frame]) -> TracebackType | None:
+    """Return a traceback with these entries, the outermost first. None if there are none."""
     trace = None
     for described in reversed(frames):
         frame = _rebuild_frame(described)
         # Without an instruction, a traceback marks no columns.
-        instruction = -1 if described.end is None else frame.f_lasti
+        instruction = -1 if described.span is None else frame.f_lasti
         trace = TracebackType(trace, frame, instruction, described.line)
     return trace
 
 
 def _rebuild_frame(described: _Frame) -> FrameType:
-    """Return the frame of a generator with the original's name, variables and position in the source."""
-    column, last_line, last_column = described.end or (0, described.line, 0)
-    module = ast.parse("def function(): yield")
-    function: Any = module.body[0]
-    function.args.args = [ast.arg(name) for name in described.arguments]
-    function.args.kwonlyargs = [ast.arg(name) for name in described.variables]
-    function.args.kw_defaults = [None] * len(described.variables)
-    node: Any
-    for node in ast.walk(function):
-        node.lineno = described.line
-        node.col_offset = column
-        node.end_lineno = last_line
-        node.end_col_offset = last_column
-    function.lineno = min(described.first_line, described.line)
-    function.col_offset = 0
+    """Return a frame with the original's function name, variables and position in the source.
+
+    Python cannot construct a frame. So this compiles a stub generator, runs it to its ``yield``, and takes
+    its frame.
+    """
     namespace = dict(described.module_globals)
-    exec(compile(module, described.file, "exec"), namespace)
+    exec(compile(_stub_module(described), described.file, "exec"), namespace)
     stub = namespace.pop("function")
     stub.__code__ = stub.__code__.replace(co_name=described.function, co_qualname=described.function)
     generator = stub(**described.arguments, **described.variables)
     next(generator)
     frame: FrameType = generator.gi_frame
-    # Closing the generator would clear the variables of its frame.
+    # Keep the generator alive, because closing it would clear the variables of its frame.
     namespace["__generator__"] = generator
     return frame
+
+
+def _stub_module(described: _Frame) -> ast.Module:
+    """Return the syntax tree of a generator ``function`` that yields at the frame's position in the source.
+
+    Its parameters are the frame's variables. Those that were not arguments are keyword-only, so that pytest
+    does not show them as arguments.
+    """
+    module = ast.parse("def function(): yield")
+    function: Any = module.body[0]
+    function.args.args = [ast.arg(name) for name in described.arguments]
+    function.args.kwonlyargs = [ast.arg(name) for name in described.variables]
+    function.args.kw_defaults = [None] * len(described.variables)
+
+    span = described.span or _Span(column=0, last_line=described.line, last_column=0)
+    node: Any
+    for node in ast.walk(function):
+        node.lineno = described.line
+        node.col_offset = span.column
+        node.end_lineno = span.last_line
+        node.end_col_offset = span.last_column
+    function.lineno = min(described.first_line, described.line)
+    function.col_offset = 0
+    return module

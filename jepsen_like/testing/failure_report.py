@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import linecache
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from os.path import basename
 from textwrap import wrap
 
@@ -13,6 +13,7 @@ from tercet.sim.timeline import (
     PreemptionEvent,
     ProgramCallEvent,
     RequestEvent,
+    SourceLine,
     TimelineEvent,
     format_timeline,
     relevant_events,
@@ -46,30 +47,37 @@ def format_failure(result: SimulationResult, commands: list[str], found: Simulat
 
     Args:
         commands: The commands that reproduce the run.
-        found: The first run of the same plan. If ``result`` differs from it, the test is nondeterministic.
+        found: An earlier run of the same plan. If ``result`` differs, the test is nondeterministic.
     """
     faults = [event for event in result.timeline if isinstance(event, FaultEvent)]
-    lines = ["", f"Fails {count_faults(result.timeline)}{':' if faults else '.'}"]
+    punctuation = ":" if faults else "."
+    lines = ["", f"Fails {count_faults(result.timeline)}{punctuation}"]
     lines += _format_faults(faults)
     lines += describe_assumption(result)
     events = result.timeline_with_calls or result.timeline
     lines += _format_waits(events)
     lines += format_test_timeline(events)
-    if source := format_source(events):
-        lines += ["Your code around these lines:", *(f"  {line}" for line in source)]
+    source = format_source(events)
+    if source:
+        lines.append("Your code around these lines:")
+        lines += [f"  {line}" for line in source]
     if not result.repeats(found):
         lines += [
             "The test is nondeterministic: the same plan produced a different run.",
             "Check for state shared between runs, set iteration order, or use of id().",
         ]
-    return "\n".join([*lines, "To reproduce:", *(f"  {command}" for command in commands)])
+    lines.append("To reproduce:")
+    lines += [f"  {command}" for command in commands]
+    return "\n".join(lines)
 
 
 def _format_faults(faults: Sequence[FaultEvent]) -> list[str]:
     """Return a line for each fault, in order. If there are too many, leave out preemptions first."""
-    ranked = sorted(range(len(faults)), key=lambda position: isinstance(faults[position], PreemptionEvent))
-    shown = [faults[position] for position in sorted(ranked[:_TIMELINE_LINES_MAX])]
-    lines = [f"  {_span(fault)}  {fault.description}" for fault in shown]
+    # The sort is stable, so it only moves the preemptions to the end.
+    by_priority = sorted(range(len(faults)), key=lambda index: isinstance(faults[index], PreemptionEvent))
+    shown_indexes = sorted(by_priority[:_TIMELINE_LINES_MAX])
+    shown = [faults[index] for index in shown_indexes]
+    lines = [f"  {_format_time_span(fault)}  {fault.description}" for fault in shown]
     if len(shown) < len(faults):
         lines.append(f"  and {len(faults) - len(shown):,} more")
     return lines
@@ -77,28 +85,33 @@ def _format_faults(faults: Sequence[FaultEvent]) -> list[str]:
 
 def format_failure_list(failures: Sequence[DistinctFailure], command: Callable[[TestPlan], str]) -> str:
     """Return the note that lists the failures of a long search. ``command`` returns the replay of a plan."""
-    lines = [
-        "",
-        f"The search went on, and found {len(failures)} distinct failure{'s' * (len(failures) > 1)}:",
-    ]
+    noun = "failure" if len(failures) == 1 else "failures"
+    lines = ["", f"The search went on, and found {len(failures)} distinct {noun}:"]
     for number, failure in enumerate(failures, 1):
         result = failure.result
         assert result.error is not None
         error = only_leaf(result.error)
-        message = str(error).partition("\n")[0]
-        headline = shorten(f"{type(error).__name__}: {message}".removesuffix(": "))
-        line = raising_line(error)
-        place = "" if line is None else f"in {line}, "
+        lines.append(f"  {number}. {_headline(error)}")
+
+        source_line = raising_line(error)
+        location = "" if source_line is None else f"in {source_line}, "
+        runs = "1 run" if failure.runs == 1 else f"{failure.runs:,} runs"
         faults = [event for event in result.timeline if isinstance(event, FaultEvent)]
-        lines.append(f"  {number}. {headline}")
-        lines.append(f"     {place}in {failure.runs:,} run{'s' * (failure.runs > 1)}, {count_faults(faults)}")
+        lines.append(f"     {location}in {runs}, {count_faults(faults)}")
         lines += [f"       {fault.description}" for fault in faults[:_FAULTS_IN_LIST]]
         lines.append(f"     {command(result.plan)}")
     return "\n".join(lines)
 
 
+def _headline(error: BaseException) -> str:
+    """Return an error's type and the first line of its message, shortened to fit in a line."""
+    first_line, _, _ = str(error).partition("\n")
+    headline = f"{type(error).__name__}: {first_line}"
+    return shorten(headline.removesuffix(": "))
+
+
 def pending_waits(events: Sequence[TimelineEvent]) -> list[RequestEvent]:
-    """Return the first few requests that still waited for a known reason, one for each reason."""
+    """Return up to 3 requests that were still blocked when the test ended, each with different advice."""
     by_advice: dict[str, RequestEvent] = {}
     for event in events:
         if isinstance(event, RequestEvent) and event.advice:
@@ -107,6 +120,7 @@ def pending_waits(events: Sequence[TimelineEvent]) -> list[RequestEvent]:
 
 
 def _format_waits(events: Sequence[TimelineEvent]) -> list[str]:
+    """Return the report's section on requests that were still blocked, or no lines if there were none."""
     lines = []
     for event in pending_waits(events):
         location = f"  [{event.location}]" if event.location else ""
@@ -117,35 +131,57 @@ def _format_waits(events: Sequence[TimelineEvent]) -> list[str]:
 
 def format_source(events: Sequence[TimelineEvent]) -> list[str]:
     """Quote the user's lines at which the report's timeline shows a preemption or a call, file by file."""
-    shown = [events[position] for position in sorted(relevant_events(events, _TIMELINE_LINES_MAX))]
-    preempted = [event.line for event in shown if isinstance(event, PreemptionEvent)]
-    calling = [event.line for event in reversed(shown) if isinstance(event, ProgramCallEvent)]
-    cited: dict[tuple[str, int], None] = {}  # the most important first
-    for context, source_lines in ((_CONTEXT_LINES, preempted), (0, calling), (_CONTEXT_LINES, calling)):
-        for line in filter(None, source_lines):
-            for number in range(line.number - context, line.number + context + 1):
-                cited[line.file, number] = None
     lines = []
     previous_file = ""
-    for file, number in sorted(list(cited)[:_SOURCE_LINES_MAX]):
-        if text := linecache.getline(file, number).rstrip():
-            if file != previous_file:
-                lines.append(basename(file))
-                previous_file = file
-            lines.append(f"{number:5}  {text}")
+    for file, number in sorted(_lines_to_quote(events)):
+        text = linecache.getline(file, number).rstrip()
+        if not text:
+            continue
+        if file != previous_file:
+            lines.append(basename(file))
+            previous_file = file
+        lines.append(f"{number:5}  {text}")
     return lines
+
+
+def _lines_to_quote(events: Sequence[TimelineEvent]) -> list[tuple[str, int]]:
+    """Return the file and number of up to 60 source lines to quote, the most important first."""
+    shown = [events[index] for index in sorted(relevant_events(events, _TIMELINE_LINES_MAX))]
+    preemptions = [event.line for event in shown if isinstance(event, PreemptionEvent)]
+    latest_calls = [event.line for event in reversed(shown) if isinstance(event, ProgramCallEvent)]
+    candidates = [
+        *_with_context(preemptions, _CONTEXT_LINES),
+        *_with_context(latest_calls, 0),
+        *_with_context(latest_calls, _CONTEXT_LINES),
+    ]
+    without_duplicates = list(dict.fromkeys(candidates))
+    return without_duplicates[:_SOURCE_LINES_MAX]
+
+
+def _with_context(lines: Sequence[SourceLine | None], context: int) -> Iterator[tuple[str, int]]:
+    """Yield the file and number of each known line, and of ``context`` lines before and after it."""
+    for line in lines:
+        if line is not None:
+            for number in range(line.number - context, line.number + context + 1):
+                yield line.file, number
 
 
 def count_faults(timeline: Sequence[TimelineEvent]) -> str:
     """Return text such as "with 2 injected faults". It counts those that fired, including the test's own."""
-    count = sum(event.kind == "fault" for event in timeline)
-    return f"with {count} injected fault{'s' * (count > 1)}" if count else "without any injected fault"
+    faults = [event for event in timeline if event.kind == "fault"]
+    if not faults:
+        return "without any injected fault"
+    if len(faults) == 1:
+        return "with 1 injected fault"
+    return f"with {len(faults)} injected faults"
 
 
-def _span(fault: FaultEvent) -> str:
+def _format_time_span(fault: FaultEvent) -> str:
     if fault.end is None:
         return f"from {fault.at:.3f} s"
-    return f"at {fault.at:.3f} s" if fault.end == fault.at else f"{fault.at:.3f} to {fault.end:.3f} s"
+    if fault.end == fault.at:
+        return f"at {fault.at:.3f} s"
+    return f"{fault.at:.3f} to {fault.end:.3f} s"
 
 
 def format_test_timeline(timeline: Sequence[TimelineEvent]) -> list[str]:

@@ -42,8 +42,9 @@ class Fixtures:
         return values
 
     def _renew(self) -> None:
+        """Tear the fixtures down in reverse order, empty ``tmp_path``, and let pytest set them up again."""
         item = self._item
-        resolved = item._request._fixture_defs
+        resolved = item._request._fixture_defs  # pytest skips the setup of a fixture that is listed here
         has_fixtures = bool(self._active)
         while self._active:
             definition, request = self._active.pop()
@@ -51,15 +52,18 @@ class Fixtures:
             item.funcargs.pop(definition.argname, None)
             definition.finish(request)
         if has_fixtures:
+            # A fixture such as ``monkeypatch`` may have restored one of the simulator's patches.
             patches.remove_leftovers()
         if self._tmp_path is not None:
-            _empty(self._tmp_path.cached_result[0])
-        item._request._fillfixtures()
+            directory = self._tmp_path.cached_result[0]  # the fixture's value
+            _empty(directory)
+        item._request._fillfixtures()  # the plugin calls ``add`` for each new fixture
         if "caplog" in resolved:  # its handler belongs to the item, not to the fixture
             item._request.getfixturevalue("caplog").clear()
 
 
 def _empty(directory: Path) -> None:
+    """Delete everything in a directory, without following symbolic links."""
     for path in list(directory.iterdir()):
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)

@@ -51,7 +51,7 @@ class ForkServerFailed(BaseException):
 
 
 class Response(NamedTuple):
-    """What a child has left."""
+    """The result of one request: the response of the forked child, its exit code and its output."""
 
     value: bytes  # the pickled response, or b"" if the child has died
     exit_code: int  # negative for a signal
@@ -129,6 +129,7 @@ class ForkServer:
         self._resources.close()
 
     def _start(self) -> Connection:
+        """Start the server process and return the connection to it. ``close`` undoes every step."""
         require_unix("a simulated test with commands, servers or a set-up")
         resources = self._resources
         self._log = resources.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
@@ -160,6 +161,7 @@ class ForkServer:
         return connection
 
     def _failure(self) -> ForkServerFailed:
+        """Return the error for a server that has exited unexpectedly, with the end of its output."""
         output = _tail(self._log, _LOG_BYTES_MAX)
         return ForkServerFailed(
             "the second pytest process, which makes the runs of this test, has exited. It must be able to"
@@ -168,6 +170,7 @@ class ForkServer:
 
 
 def _stop(process: subprocess.Popen[bytes], connection: Connection) -> None:
+    """Close the connection, which makes the server exit. Kill it if it does not exit in time."""
     connection.close()
     try:
         process.wait(_EXIT_SECONDS)
@@ -177,8 +180,10 @@ def _stop(process: subprocess.Popen[bytes], connection: Connection) -> None:
 
 
 def _tail(file: IO[bytes], size: int) -> str:
+    """Return the last ``size`` bytes of a file as text, without moving the offset that its writer shares."""
     length = os.fstat(file.fileno()).st_size
-    return os.pread(file.fileno(), size, max(length - size, 0)).decode(errors="replace")
+    start = max(length - size, 0)
+    return os.pread(file.fileno(), size, start).decode(errors="replace")
 
 
 # -- in the server --------------------------------------------------------------------------------
@@ -194,26 +199,31 @@ def serve(connection: Connection, handle: Handler, inherit: Callable[[Any], None
         inherit: Called in the server with the second value of ``handle``. Later children see its changes.
     """
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    if sys.platform == "linux":  # the processes that a run leaves behind become children of the server
-        ctypes.CDLL(None).prctl(*map(ctypes.c_long, (_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)))
+    _adopt_orphans()
     _freeze_objects()
-    counted = _cpu_seconds_with_children()
+    cpu_reported = _cpu_seconds_with_children()
     with suppress(EOFError, ConnectionError):
         while True:
             request = connection.recv_bytes()
-            with ExitStack() as stack:
-                files = _Files(*(stack.enter_context(tempfile.TemporaryFile()) for _ in _Files._fields))
+            with _temporary_files() as files:
                 exit_code = _run_child(connection, handle, request, files)
                 value = _contents(files.response) if exit_code == 0 else b""
                 inherited = _contents(files.inherited) if value else b""
                 stdout = _tail(files.stdout, _OUTPUT_BYTES_MAX)
                 stderr = _tail(files.stderr, _OUTPUT_BYTES_MAX)
-            used = _cpu_seconds_with_children() - counted
-            counted += used
-            connection.send(Response(value, exit_code, stdout, stderr, used))
+            cpu_used = _cpu_seconds_with_children() - cpu_reported
+            cpu_reported += cpu_used
+            connection.send(Response(value, exit_code, stdout, stderr, cpu_used))
             if inherited:
                 inherit(pickle.loads(inherited))
                 _freeze_objects()
+
+
+def _adopt_orphans() -> None:
+    """On Linux, make the processes that a run leaves behind children of the server, which can kill them."""
+    if sys.platform == "linux":
+        arguments = [ctypes.c_long(value) for value in (_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)]
+        ctypes.CDLL(None).prctl(*arguments)
 
 
 class _Files(NamedTuple):
@@ -223,6 +233,17 @@ class _Files(NamedTuple):
     inherited: IO[bytes]
     stdout: IO[bytes]
     stderr: IO[bytes]
+
+
+@contextmanager
+def _temporary_files() -> Iterator[_Files]:
+    with (
+        tempfile.TemporaryFile() as response,
+        tempfile.TemporaryFile() as inherited,
+        tempfile.TemporaryFile() as stdout,
+        tempfile.TemporaryFile() as stderr,
+    ):
+        yield _Files(response, inherited, stdout, stderr)
 
 
 def _contents(file: IO[bytes]) -> bytes:
@@ -242,7 +263,7 @@ def _cpu_seconds_with_children() -> float:
 
 
 def _run_child(connection: Connection, handle: Handler, request: bytes, files: _Files) -> int:
-    """Return the child's exit code, after all of its processes have ended.
+    """Fork a child that handles the request. Return its exit code, after all of its processes have ended.
 
     Raises:
         EOFError: The connection has closed meanwhile.
@@ -250,6 +271,7 @@ def _run_child(connection: Connection, handle: Handler, request: bytes, files: _
     sys.stdout.flush()
     sys.stderr.flush()
     older_children = _children()  # those of fixtures
+    # Only the child keeps the write end open, so the read end becomes ready when the child exits.
     with _pipe() as (exit_signal, held_by_child):
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", DeprecationWarning)  # a fixture has started a thread
@@ -268,31 +290,42 @@ def _run_child(connection: Connection, handle: Handler, request: bytes, files: _
 
 @contextmanager
 def _pipe() -> Iterator[tuple[IO[bytes], IO[bytes]]]:
+    """Yield the read end and the write end of a new pipe, and close both afterward."""
     read_end, write_end = os.pipe()
     with open(read_end, "rb") as reader, open(write_end, "wb") as writer:
         yield reader, writer
 
 
 def _wait_for_child(pid: int, connection: Connection, exit_signal: IO[bytes]) -> int:
+    """Wait until the child exits, and return its exit code.
+
+    Args:
+        exit_signal: The read end of a pipe whose write end the child holds.
+
+    Raises:
+        EOFError: The user's process has closed the connection.
+    """
     poller = select.poll()
     poller.register(connection, select.POLLIN)
     poller.register(exit_signal, select.POLLIN)
     while True:
         ready = dict(poller.poll(_POLL_SECONDS * 1000))
-        if connection.fileno() in ready:  # no request arrives before the response
+        if connection.fileno() in ready:  # no request arrives before the response, so it has closed
             raise EOFError
-        # A process that the child has forked may keep the pipe open.
-        exited, status = os.waitpid(pid, 0 if ready else os.WNOHANG)
-        if exited:
+        # Check after a timeout too, because a process that the child has forked may keep the pipe open.
+        is_exiting = exit_signal.fileno() in ready
+        exited_pid, status = os.waitpid(pid, 0 if is_exiting else os.WNOHANG)
+        if exited_pid:
             return os.waitstatus_to_exitcode(status)
 
 
 def _children() -> set[int]:
     """Return the children of the main thread, which adopts orphans. Only Linux lists them."""
     try:
-        return set(map(int, Path(f"/proc/self/task/{os.getpid()}/children").read_bytes().split()))
+        listing = Path(f"/proc/self/task/{os.getpid()}/children").read_bytes()
     except OSError:
         return set()
+    return {int(pid) for pid in listing.split()}
 
 
 def _kill_descendants(pid: int, older_children: set[int]) -> None:
@@ -301,6 +334,7 @@ def _kill_descendants(pid: int, older_children: set[int]) -> None:
         os.killpg(pid, signal.SIGKILL)
     with suppress(ChildProcessError):
         os.waitpid(pid, 0)
+    # The server adopts the children of each process that it kills, so repeat until none is left.
     while orphans := _children() - older_children:
         for orphan in orphans:
             os.kill(orphan, signal.SIGKILL)
@@ -308,6 +342,7 @@ def _kill_descendants(pid: int, older_children: set[int]) -> None:
 
 
 def _child_main(handle: Handler, request: bytes, files: _Files) -> NoReturn:
+    """In the forked child, handle the request, write the results and all output to ``files``, and exit."""
     exit_code = 1
     try:
         os.setpgid(0, 0)

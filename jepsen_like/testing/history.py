@@ -56,7 +56,10 @@ _SUSPECTS_MAX = 15
 _STATES_PER_INSTANCE = 3
 #: The items of a model's containers that take about as much memory as one cached state of a search.
 _ITEMS_PER_STATE = 100
+#: The states of a model for which the function that copies them is cached.
+_CACHED_COPIERS = 16
 _WORD = re.compile(r"[\w.:/-]+")
+#: The number of arguments of each operation of a register.
 _REGISTER_ARGUMENTS = {"read": 0, "write": 1, "cas": 2}
 
 
@@ -68,22 +71,30 @@ def require_decided(verdict: Verdict) -> None:
 
 @dataclass
 class _Call:
-    host: str
+    """A recorded call. ``str(call)`` is its line in a report."""
+
+    host: str  # "" outside a simulated host
     name: str
     args: tuple[Any, ...]
     kwargs: Mapping[str, Any]
-    invoke: int
-    returned: int | None = None
-    outcome: Outcome = "info"
+    invoke: int  # the position of the invocation among all invocations and returns, from 1
+    returned: int | None = None  # the position of the return; None if the outcome is unknown
+    outcome: Outcome = "info"  # as in Jepsen: "ok", "fail" (no effect) or "info" (unknown)
     result: Any = None
-    event: CallEvent | None = None  # None outside a simulated test
+    event: CallEvent | None = None  # in the timeline; None outside a simulated test
 
     def __str__(self) -> str:
-        span = f"{self.invoke}..{self.returned or ''}"
-        if self.event is not None:
+        if self.event is None:
+            span = f"{self.invoke}..{self.returned or ''}"
+        else:
             end = "" if self.returned is None else f"{self.event.end:.6f}"
             span = f"{self.event.at:11.6f}..{end:<9}"
-        result = {"ok": format_value(self.result), "fail": "rejected", "info": "unknown"}[self.outcome]
+        if self.outcome == "ok":
+            result = format_value(self.result)
+        elif self.outcome == "fail":
+            result = "rejected"
+        else:
+            result = "unknown"
         return f"{span:>8}  {self.host}  {format_call(self.name, self.args, self.kwargs)} -> {result}"
 
 
@@ -99,7 +110,9 @@ class History:
     """
 
     def __init__(self) -> None:
+        #: In the order of invocation.
         self._calls: list[_Call] = []
+        #: Numbers the invocations and returns.
         self._clock = count(1)
 
     def __len__(self) -> int:
@@ -112,37 +125,48 @@ class History:
         that raises ``Rejected`` had no effect. After any other error, a cancellation or a crash, it may take
         effect at any later time, or never.
         """
-        with self._recorded(function, args, kwargs) as returned:
-            return returned(await function(*args, **kwargs))  # type: ignore[no-any-return]
+        with self._recorded(function, args, kwargs) as record_result:
+            result = await function(*args, **kwargs)
+            record_result(result)
+            return result
 
     def record_blocking(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Like ``record``, for a synchronous function that a thread of a simulated host calls."""
-        with self._recorded(function, args, kwargs) as returned:
-            return returned(function(*args, **kwargs))  # type: ignore[no-any-return]
+        with self._recorded(function, args, kwargs) as record_result:
+            result = function(*args, **kwargs)
+            record_result(result)
+            return result
 
     @contextmanager
     def _recorded(
         self, function: Callable[..., object], args: tuple[Any, ...], kwargs: Mapping[str, Any]
-    ) -> Iterator[Callable[[Any], Any]]:
-        """Record the call that the body makes. Yield a function that records its result and returns it."""
-        name, shown = getattr(function, "__name__", repr(function)), args
-        if args and isinstance(args[0], Method):
-            name, shown = args[0].name, shown[1:]
+    ) -> Iterator[Callable[[Any], None]]:
+        """Record the call that the body makes. The body passes its result to the yielded function."""
+        name = getattr(function, "__name__", repr(function))
+        recorded_args = args
+        if args and isinstance(args[0], Method):  # record ``db.call(Counter.add, 1)`` as ``add(1)``
+            name = args[0].name
+            recorded_args = args[1:]
         process = CURRENT_PROCESS.get(None)
         host = "" if process is None else process.host.name
-        call = _Call(host, name, deepcopy(shown), deepcopy(kwargs), next(self._clock))
+        call = _Call(host, name, deepcopy(recorded_args), deepcopy(kwargs), invoke=next(self._clock))
         self._calls.append(call)
 
-        def returned(result: Any) -> Any:
-            call.outcome, call.returned, call.result = "ok", next(self._clock), deepcopy(result)
-            finish(f"-> {format_value(result)}")
-            return result
+        with report_call(function, args, kwargs) as (event, finish_event):
+            call.event = event
 
-        with report_call(function, args, kwargs) as (call.event, finish):
+            def record_result(result: Any) -> None:
+                returned = next(self._clock)
+                call.result = deepcopy(result)  # if this raises, the outcome stays unknown
+                call.returned = returned
+                call.outcome = "ok"
+                finish_event(f"-> {format_value(result)}")
+
             try:
-                yield returned
+                yield record_result
             except Rejected:
-                call.outcome, call.returned = "fail", next(self._clock)
+                call.outcome = "fail"
+                call.returned = next(self._clock)
                 raise
 
     @staticmethod
@@ -186,24 +210,27 @@ class History:
             self._check_class(model)
 
     def _check_builtin(self, model: str) -> None:
+        """Check the history against the built-in model of this name. See ``check``."""
         if model not in MODELS:
             raise ValueError(unknown_name_message("model", model, MODELS))
         unhashable: list[object] = []
         operations = [_builtin_operation(model, call, unhashable) for call in self._calls]
         verdict = check_linearizable(operations, MODELS[model])
         if verdict.verdict == "invalid":
-            raise _violation(model, self._calls_of(verdict.core), [])
+            raise _violation(model, self._calls_of(verdict.core), notes=[])
         require_decided(verdict)
 
     def _check_class(self, factory: Callable[[], object]) -> None:
+        """Check the history against a model that is a Python class. See ``check``."""
         budget = Budget(Limits())
         model = _ClassModel(factory, budget)
         operations = [model.operation(call) for call in self._calls]
         for operation in operations:
             model.validate(operation)
         operations = [operation for operation in operations if operation.outcome != "fail"]
-        finding = search_greedily(operations, model, budget, _readers(self._calls_of(operations)))
-        if finding.blocked is None:
+        hints = _probable_readers(self._calls_of(operations))
+        finding = search_greedily(operations, model, budget, hints)
+        if finding.blocked is None:  # some order explains every call
             return
         (blocked,) = self._calls_of([finding.blocked])
         if finding.verdict == "unknown":
@@ -218,6 +245,7 @@ class History:
                 "record calls whose results do not depend on this"
             )
         assert blocked.returned is not None
+        # A call that began after the unexplained one returned cannot be part of the contradiction.
         suspects = [operation for operation in operations if operation.invoke < blocked.returned]
         notes = []
         if len(suspects) > _SUSPECTS_MAX:
@@ -231,12 +259,13 @@ class History:
         raise _violation(model.name, self._calls_of(suspects), notes)
 
     def _calls_of(self, operations: Iterable[Operation]) -> list[_Call]:
+        """Return the recorded calls from which these operations were made, in the order of invocation."""
         invokes = {operation.invoke for operation in operations}
         return [call for call in self._calls if call.invoke in invokes]
 
 
 def _violation(model: str, suspects: list[_Call], notes: list[str]) -> PropertyViolation:
-    """Mark the calls in the timeline, and return the error that lists them."""
+    """Highlight the calls that conflict in the timeline, and return an error that lists them."""
     events = [call.event for call in suspects if call.event is not None]
     for event in events:
         event.is_suspect = True
@@ -250,49 +279,105 @@ def _violation(model: str, suspects: list[_Call], notes: list[str]) -> PropertyV
     return PropertyViolation("linearizability", "\n".join(lines))
 
 
-def _readers(calls: list[_Call]) -> dict[int, int]:
-    """Map each call with an unknown outcome to the first one that returned an argument that only it has.
+def _probable_readers(calls: list[_Call]) -> dict[int, int]:
+    """Guess which calls with unknown outcomes took effect, as a hint for the search.
 
-    The calls are given as indexes. Values are compared by the words of their reprs, so they may be nested.
+    If only one call has some value among its arguments, and another call returns that value, the second has
+    probably read what the first wrote. Values may be nested, so the words of their reprs are compared.
+
+    Returns:
+        For the index of each such writer with an unknown outcome, the index of the first reader to return.
     """
     if all(call.outcome == "ok" for call in calls):
         return {}
-    writers: dict[str, list[int]] = {}
-    for index, call in enumerate(calls):
-        for word in set(_WORD.findall(repr((call.args, call.kwargs)))):
-            writers.setdefault(word, []).append(index)
+    writer_of_word = _unique_argument_words(calls)
     readers: dict[int, int] = {}
-    for index, call in sorted(enumerate(calls), key=lambda item: item[1].returned or 0):
-        if call.returned is None:
+    in_order_of_return = sorted(range(len(calls)), key=lambda index: calls[index].returned or 0)
+    for reader_index in in_order_of_return:
+        reader = calls[reader_index]
+        if reader.returned is None:
             continue
-        for word in _WORD.findall(repr(call.result)):
-            candidates = writers.get(word, [])
-            if len(candidates) != 1:
+        for word in _WORD.findall(repr(reader.result)):
+            writer_index = writer_of_word.get(word)
+            if writer_index is None:
                 continue
-            writer = calls[candidates[0]]
-            if writer.outcome == "info" and writer.invoke < call.returned:
-                readers.setdefault(candidates[0], index)
+            writer = calls[writer_index]
+            if writer.outcome == "info" and writer.invoke < reader.returned:
+                readers.setdefault(writer_index, reader_index)
     return readers
 
 
+def _unique_argument_words(calls: list[_Call]) -> dict[str, int]:
+    """Map each word that occurs in the arguments of exactly one call to the index of that call."""
+    indexes_by_word: dict[str, list[int]] = {}
+    for index, call in enumerate(calls):
+        arguments = repr((call.args, call.kwargs))
+        for word in set(_WORD.findall(arguments)):
+            indexes_by_word.setdefault(word, []).append(index)
+    return {word: indexes[0] for word, indexes in indexes_by_word.items() if len(indexes) == 1}
+
+
 def _builtin_operation(model: str, call: _Call, unhashable: list[object]) -> Operation:
-    f, args, key = call.name, call.args, ""
-    result = call.result if f in ("read", "get", "cas", "add") else None
-    if call.kwargs or (not args if model == "kv" else len(args) != _REGISTER_ARGUMENTS.get(f, len(args))):
-        raise ValueError(f"the {model} model does not support {format_call(f, args, call.kwargs)}")
+    """Convert a call to an operation of a built-in model. See ``_register_value`` for ``unhashable``.
+
+    Raises:
+        ValueError: The model does not support the call's arguments.
+    """
+    if not _has_valid_arguments(model, call):
+        raise ValueError(
+            f"the {model} model does not support {format_call(call.name, call.args, call.kwargs)}"
+        )
+    name = call.name
+    result = call.result if name in ("read", "get", "cas", "add") else None
     if model == "kv":
-        key, args = repr(args[0]), args[1:]
-        if f == "delete":
-            f, args = "put", ("",)
+        key = repr(call.args[0])
+        values = call.args[1:]
+        if name == "delete":  # the model reads a missing key as ""
+            name = "put"
+            values = ("",)
     else:
-        args = tuple(_register_value(one, unhashable) for one in args)
-        result = _register_value(result, unhashable) if f == "read" else result
-    value = args if len(args) > 1 else next(iter(args), None)
-    return Operation(0, f, call.invoke, call.returned, call.outcome, key, value, result)
+        key = ""
+        values = tuple(_register_value(argument, unhashable) for argument in call.args)
+        if name == "read":
+            result = _register_value(result, unhashable)
+
+    value: Any
+    if not values:
+        value = None
+    elif len(values) == 1:
+        value = values[0]
+    else:
+        value = values  # such as the expected and the new value of "cas"
+    return Operation(
+        process=0,
+        f=name,
+        invoke=call.invoke,
+        returned=call.returned,
+        outcome=call.outcome,
+        key=key,
+        value=value,
+        result=result,
+    )
+
+
+def _has_valid_arguments(model: str, call: _Call) -> bool:
+    """Return whether a call has only positional arguments, and as many as the built-in model needs."""
+    if call.kwargs:
+        return False
+    if model == "kv":
+        return len(call.args) >= 1  # the key
+    if call.name in _REGISTER_ARGUMENTS:
+        return len(call.args) == _REGISTER_ARGUMENTS[call.name]
+    return True  # the model itself validates other operations
 
 
 def _register_value(value: Any, unhashable: list[object]) -> State:
-    """Return a value as a register's state. ``unhashable`` collects lists and the like, to number them."""
+    """Return a value as the state of a register, which must be hashable.
+
+    Args:
+        unhashable: The distinct unhashable values of the history so far. This function adds to it, and
+            represents such a value by its index.
+    """
     try:
         hash(value)
     except TypeError:
@@ -305,18 +390,22 @@ def _register_value(value: Any, unhashable: list[object]) -> State:
 class _Hashed:
     """Makes a value hashable. Equal values with different reprs count as distinct, which only costs time."""
 
-    def __init__(self, value: Any, identity: object) -> None:
-        self.value, self._identity, self._hash = value, identity, hash(repr(identity))
+    def __init__(self, value: object) -> None:
+        self._value = value
+        self._hash = hash(repr(value))
 
     def __hash__(self) -> int:
         return self._hash
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Hashed) and self._identity == other._identity
+        return isinstance(other, _Hashed) and self._value == other._value
 
 
 class _Instance:
-    """An instance of a model that no call changes. Instances with the same key behave alike."""
+    """A hashable wrapper for an instance of a model, which must not change afterward.
+
+    Two wrappers are equal if their instances have equal keys, and so behave alike.
+    """
 
     __slots__ = ("_hash", "key", "value")
 
@@ -333,37 +422,56 @@ class _Instance:
 
 
 class _ClassModel:
-    """A ``Model`` whose states are sets of instances of a class: those that its choices leave possible.
+    """Adapts a user's class to the checker's ``Model`` protocol.
 
-    An operation's value is an index into ``_calls``.
+    A method may allow several results with ``History.choose``. So a state is a frozenset of ``_Instance``:
+    all states that the object can be in after the calls so far. An operation's value indexes ``_calls``.
     """
 
     operations: tuple[str, ...] = ()
 
     def __init__(self, factory: Callable[[], object], budget: Budget) -> None:
         self.name = getattr(factory, "__name__", repr(factory))
-        self.error = ""  # the last exception that a method raised
-        self.limitation = ""  # why the model may be unable to explain a correct history
+        #: The last exception that a method raised, as text, or "".
+        self.error = ""
+        #: Why the model may be unable to explain a correct history, or "".
+        self.limitation = ""
+        #: The instance before any call. Calls run only on copies.
         self._initial = factory()
-        self._repeated: set[int] = set()  # calls that were run twice, to detect randomness
+        #: The calls that ``operation`` has converted.
         self._calls: list[_Call] = []
+        #: For each distinct call, the index of the first one that equals it.
         self._indexes: dict[_Hashed, int] = {}
-        self._copy_arguments: list[Callable[[], Any]] = []  # by call; returns its args and kwargs
-        self._budget = budget  # is charged for the memory of large instances
-        self._instances: dict[_Instance, _Instance] = {}  # the one object that represents all equal ones
-        self._copier = lru_cache(maxsize=16)(lambda state: copier(state.value))
-        # The key of a copy can differ from that of the original, because a set may change its order.
-        self._key_of_copy = lru_cache(maxsize=16)(lambda state: _key_of(self._copier(state)()))
+        #: For each call, a function that returns a new copy of its args and kwargs.
+        self._copy_arguments: list[Callable[[], Any]] = []
+        #: The indexes of the calls that ``_detect_randomness`` has examined.
+        self._checked_for_randomness: set[int] = set()
+        #: Is charged for the memory of each new instance.
+        self._budget = budget
+        #: Interns the instances, so that equal ones share their memory.
+        self._instances: dict[_Instance, _Instance] = {}
+        #: Given an ``_Instance``, returns a function that makes copies of its object.
+        self._copier = lru_cache(maxsize=_CACHED_COPIERS)(lambda state: copier(state.value))
+        #: Given an ``_Instance``, returns the key of a copy, which differs if copying reorders a set.
+        self._key_of_copy = lru_cache(maxsize=_CACHED_COPIERS)(lambda state: _key_of(self._copier(state)()))
 
     def operation(self, call: _Call) -> Operation:
         """Convert a call. Equal calls share an index, so the search treats them as interchangeable."""
-        same = _Hashed(call, (call.name, call.args, call.kwargs, call.result))
-        index = self._indexes.setdefault(same, len(self._calls))
+        key = _Hashed((call.name, call.args, call.kwargs, call.result))
+        index = self._indexes.setdefault(key, len(self._calls))
         self._calls.append(call)
         self._copy_arguments.append(copier([list(call.args), dict(call.kwargs)]))
-        return Operation(0, call.name, call.invoke, call.returned, call.outcome, value=index)
+        return Operation(
+            process=0,
+            f=call.name,
+            invoke=call.invoke,
+            returned=call.returned,
+            outcome=call.outcome,
+            value=index,
+        )
 
     def validate(self, operation: Operation) -> None:
+        """Raise ``ValueError`` unless the class has a synchronous method for the operation."""
         if not callable(getattr(self._initial, operation.f, None)):
             raise ValueError(f"the model {self.name} has no method {operation.f!r}")
         if inspect.iscoroutinefunction(getattr(self._initial, operation.f)):
@@ -373,69 +481,91 @@ class _ClassModel:
         return frozenset([_Instance(self._initial)])
 
     def step(self, state: State, operation: Operation) -> State | Impossible:
+        """Return the instances that the operation can lead to, or IMPOSSIBLE if there are none."""
         assert isinstance(state, frozenset)
         possible: set[State] = set()
-        outcomes = (after for before in state for after in explore(partial(self._after, before, operation)))
-        for number, after in enumerate(outcomes):
-            if number and isinstance(self._initial, StateMachine):  # the search never reconsiders a query
-                raise ValueError(
-                    f"{self.name} is a StateMachine, but only a plain class may use History.choose"
-                )
-            if number == _CHOICES_MAX:
-                raise RuntimeError(
-                    f"the history could not be checked: {self.name}.{operation.f} has more than "
-                    f"{_CHOICES_MAX:,} possible outcomes; use fewer options"
-                )
-            if after is not IMPOSSIBLE:
-                possible.add(after)
-        return frozenset(possible) or IMPOSSIBLE
+        outcome_count = 0
+        for before in state:
+            # ``explore`` runs the call once for each combination of its choices.
+            for after in explore(partial(self._apply, before, operation)):
+                outcome_count += 1
+                # The search never reconsiders a query of a state machine, so that must not choose.
+                if outcome_count > 1 and isinstance(self._initial, StateMachine):
+                    raise ValueError(
+                        f"{self.name} is a StateMachine, but only a plain class may use History.choose"
+                    )
+                if outcome_count > _CHOICES_MAX:
+                    raise RuntimeError(
+                        f"the history could not be checked: {self.name}.{operation.f} has more than "
+                        f"{_CHOICES_MAX:,} possible outcomes; use fewer options"
+                    )
+                if after is not IMPOSSIBLE:
+                    possible.add(after)
+        return frozenset(possible) if possible else IMPOSSIBLE
 
     def _detect_randomness(self, state: _Instance, index: int) -> None:
-        """Set ``limitation`` if the call chooses in a way that the search cannot enumerate."""
-        call = self._calls[index]
-        copy = self._copier(state)
+        """Set ``limitation`` if a call is nondeterministic other than through ``History.choose``.
 
-        def on_call(_frame: object, event: str, function: object) -> None:
-            # Repeating a call does not reveal ``set.pop``, and reveals a random choice only by chance.
-            if event == "c_call":
-                owner, name = getattr(function, "__self__", None), getattr(function, "__name__", "")
-                is_pop = isinstance(owner, set) and name == "pop" and len(owner) > 1
-                if is_pop or (isinstance(owner, random.Random) and name in ("random", "getrandbits")):
-                    self.limitation = f"{call.name} is not deterministic"
+        This runs the call several times on copies of ``state``, and compares the outcomes. That does not
+        reveal ``set.pop``, and reveals a random choice only by chance. So a profiler watches the first run.
+        """
+        limitation = f"{self._calls[index].name} is not deterministic"
+        make_copy = self._copier(state)
 
-        def run() -> object:
-            instance = copy()
-            return self._run(instance, index), isinstance(instance, StateMachine) and vars(instance)
+        def watch_builtin_calls(_frame: object, event: str, function: object) -> None:
+            if event == "c_call" and _is_nondeterministic(function):
+                self.limitation = limitation
+
+        def run_on_copy() -> object:
+            instance = make_copy()
+            result = self._run(instance, index)
+            attributes = vars(instance) if isinstance(instance, StateMachine) else None
+            return result, attributes
 
         with ExitStack() as stack:
-            if sys.getprofile() is None:
+            if sys.getprofile() is None:  # do not displace the user's profiler
                 stack.callback(sys.setprofile, None)
-                sys.setprofile(on_call)
-            first = next(explore(run))
-        if any(next(explore(run)) != first for _ in range(_REPEATS)):
-            self.limitation = f"{call.name} is not deterministic"
+                sys.setprofile(watch_builtin_calls)
+            first_outcome = next(explore(run_on_copy))  # takes the first option of each ``History.choose``
+        for _ in range(_REPEATS):
+            outcome = next(explore(run_on_copy))
+            if outcome != first_outcome:
+                self.limitation = limitation
+                return
 
-    def _after(self, state: _Instance, operation: Operation) -> State | Impossible:
-        assert isinstance(operation.value, int)
-        call = self._calls[operation.value]
-        instance = self._copier(state)()
-        if operation.value not in self._repeated:
+    def _apply(self, state: _Instance, operation: Operation) -> State | Impossible:
+        """Run an operation on a copy of an instance.
+
+        Returns:
+            The instance after the call, or IMPOSSIBLE if the call does not produce the recorded result.
+        """
+        index = operation.value
+        assert isinstance(index, int)
+        call = self._calls[index]
+        make_copy = self._copier(state)
+        instance = make_copy()
+        if index not in self._checked_for_randomness:
             with suppress(Exception):  # the run below reports it
-                self._detect_randomness(state, operation.value)
-                self._repeated.add(operation.value)
+                self._detect_randomness(state, index)
+                self._checked_for_randomness.add(index)
+
         try:
-            result = self._run(instance, operation.value)
+            result = self._run(instance, index)
         except Exception as error:  # as in a cluster, a failed command changes nothing
             self.error = f"{error!r} in {call.name}"
             return state if operation.outcome == "info" else IMPOSSIBLE
         if operation.outcome == "ok" and result != call.result:
             # The results of a state machine travel as JSON, which turns an undeclared tuple into a list.
-            if not isinstance(instance, StateMachine) or _as_json(result) != _as_json(call.result):
+            is_equal_as_json = isinstance(instance, StateMachine) and _as_json(result) == _as_json(
+                call.result
+            )
+            if not is_equal_as_json:
                 return IMPOSSIBLE
+
         if self.observes(operation):
             return state
         after = _Instance(instance)
-        if after == state or after.key == self._key_of_copy(state):
+        if after == state or after.key == self._key_of_copy(state):  # the call has changed nothing
             return state
         if after not in self._instances:
             self._instances[after] = after
@@ -443,32 +573,49 @@ class _ClassModel:
         return self._instances[after]
 
     def _run(self, instance: object, index: int) -> object:
+        """Make the recorded call with this index on an instance, and return its result."""
         args, kwargs = self._copy_arguments[index]()
         try:
-            return getattr(instance, self._calls[index].name)(*args, **kwargs)
+            method = getattr(instance, self._calls[index].name)
+            return method(*args, **kwargs)
         finally:
             if isinstance(instance, StateMachine) and instance._standalone().uses_time:
                 self.limitation = "it uses the replicated time or timers, which a history does not record"
 
     def observes(self, operation: Operation) -> bool:
+        """Return whether the operation is known to be read-only, which only a state machine's query is."""
         method = getattr(type(self._initial), operation.f, None)
         return isinstance(method, Method) and method.is_query
 
     def unseen(self, operation: Operation, others: list[Operation]) -> bool:
+        """Return False, because any method of an arbitrary class may observe the effect of any other."""
         return False
 
 
+def _is_nondeterministic(builtin: object) -> bool:
+    """Return whether a built-in method pops an arbitrary item from a set, or draws a random number."""
+    owner = getattr(builtin, "__self__", None)
+    name = getattr(builtin, "__name__", "")
+    if isinstance(owner, set):
+        return name == "pop" and len(owner) > 1
+    return isinstance(owner, random.Random) and name in ("random", "getrandbits")
+
+
 def _key_of(instance: object) -> Hashable:
+    """Return a key that is equal for instances of a model that behave alike."""
     if isinstance(instance, StateMachine):
         attributes = vars(instance)
-        return _Hashed(None, (attributes, repr(attributes), instance.last_event()))  # repr: dict order
+        # The repr distinguishes dicts that are equal but have their keys in different orders.
+        return _Hashed((attributes, repr(attributes), instance.last_event()))
     return fingerprint(instance)
 
 
 def _count_items(instance: object) -> int:
+    """Return the number of items in the containers among an instance's attributes, to estimate its memory."""
     attributes = getattr(instance, "__dict__", {}).values()
-    return sum(len(part) for part in attributes if isinstance(part, list | dict | set | deque))
+    return sum(len(value) for value in attributes if isinstance(value, list | dict | set | deque))
 
 
 def _as_json(value: object) -> object:
+    """Return a value as it would be after encoding it as JSON and decoding it."""
     return msgspec.json.decode(msgspec.json.encode(value))

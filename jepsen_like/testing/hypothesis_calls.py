@@ -24,33 +24,40 @@ __all__ = ["Calls", "draw_integer", "is_rejection", "leave_example", "observe_ca
 
 @dataclass
 class Calls:
-    """What one run did with Hypothesis. ``notes`` include draws. Only a final run keeps them."""
+    """The calls that one run made to Hypothesis."""
 
-    notes: list[str] = field(default_factory=list)
-    has_drawn: bool = False
+    notes: list[str] = field(default_factory=list)  # from ``note`` and ``data.draw``; only in a final run
+    has_drawn: bool = False  # the run has called ``data.draw``
 
 
 @contextmanager
 def observe_calls() -> Iterator[Calls]:
-    """Give one run its own notes and targets. The example gets its runs' highest score for each label."""
+    """Collect what the body, which is one run of a test, does with Hypothesis.
+
+    The run starts without scores, because Hypothesis rejects a second ``target`` call for the same label.
+    Afterward, the example has the highest score of any of its runs for each label.
+    """
     calls = Calls()
     with ExitStack() as stack:
-        if not currently_in_test_context():
-            stack.enter_context(
-                BuildContext(ConjectureData.for_choices([]), is_final=True, wrapped_test=observe_calls)
-            )
+        if not currently_in_test_context():  # ``note`` and ``assume`` need an example, so make an empty one
+            no_data = ConjectureData.for_choices([])
+            stack.enter_context(BuildContext(no_data, is_final=True, wrapped_test=observe_calls))
         context = _current_build_context.value
         assert context is not None
         if context.is_final:
             stack.enter_context(with_reporter(lambda text: calls.notes.append(str(text))))
-        data, scores = context.data, context.data.target_observations
-        choices, earlier = len(data.choices), dict(scores)
+        data = context.data
+        choices_before = len(data.choices)
+        scores = data.target_observations
+        earlier_scores = dict(scores)
         scores.clear()
         try:
             yield calls
         finally:
-            calls.has_drawn = len(data.choices) > choices
-            scores.update({label: max(score, scores.get(label, score)) for label, score in earlier.items()})
+            calls.has_drawn = len(data.choices) > choices_before
+            for label, earlier_score in earlier_scores.items():
+                new_score = scores.get(label, earlier_score)
+                scores[label] = max(earlier_score, new_score)
 
 
 def leave_example() -> None:
@@ -78,7 +85,8 @@ def is_rejection(error: BaseException) -> bool:
     if isinstance(error, StopTest):
         raise error
     if isinstance(error, BaseExceptionGroup):
-        rejections = list(map(is_rejection, error.exceptions))
+        # Visit every member, because a later one may be a ``StopTest``.
+        rejections = [is_rejection(member) for member in error.exceptions]
         return all(rejections)
     return isinstance(error, UnsatisfiedAssumption | NothingToCheck)
 

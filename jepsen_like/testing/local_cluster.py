@@ -49,13 +49,20 @@ class LocalCluster:
         if not 1 <= members <= 9:
             raise ValueError(f"members must be between 1 and 9, got {members}")
         self.members = tuple(f"n{number + 1}" for number in range(members))
-        self._flags, self._program = tuple(flags), tuple(program)
+        self._flags = tuple(flags)
+        self._program = tuple(program)
+        #: Stops the members and the Trio thread, and deletes the data.
         self._stack = ExitStack()
+        #: The members' processes. ``__enter__`` sets this and ``_loop``.
         self._processes: ProcessCluster
+        #: Runs the relays and all asynchronous calls.
         self._loop: TrioThread
+        #: Relays the traffic between the members, so that ``cut`` can block it.
         self._network = ProxyNetwork(RunClock())
+        #: The faults since the last ``heal``, in the order of injection.
         self._faults: list[FaultHandle] = []
-        self._killed: dict[str, None] = {}
+        #: The members that ``crash`` has killed and that have not restarted.
+        self._killed: set[str] = set()
 
     def __enter__(self) -> LocalCluster:
         with ExitStack() as stack:
@@ -111,18 +118,17 @@ class LocalCluster:
         Returns:
             A handle that heals the partition.
         """
-        near, far = (
-            [self._check_member(member)],
-            [self._check_member(name) for name in others or self.members],
-        )
-        links = self._network.links(near, far) + self._network.links(far, near)
+        one_side = [self._check_member(member)]
+        other_side = [self._check_member(name) for name in others or self.members]
+        links = self._network.links(one_side, other_side) + self._network.links(other_side, one_side)
+        for link in links:
+            link.cut += 1  # a count, because partitions may overlap
 
-        def cut(times: int) -> None:
+        def heal() -> None:
             for link in links:
-                link.cut += times
+                link.cut -= 1
 
-        cut(1)
-        return self._add_fault(lambda: cut(-1))
+        return self._add_fault(heal)
 
     def pause(self, member: str) -> FaultHandle:
         """Suspend a member's process with SIGSTOP. Healing the returned handle resumes it."""
@@ -131,7 +137,7 @@ class LocalCluster:
 
     def crash(self, member: str) -> FaultHandle:
         """Kill a member with SIGKILL. Healing the returned handle restarts it and waits until it serves."""
-        self._killed[self._check_member(member)] = None
+        self._killed.add(self._check_member(member))
         self._processes.kill(member)
         self._loop.call(self._processes.wait_exited, member)
         return self._add_fault(lambda: self._restart(member))
@@ -164,38 +170,51 @@ class LocalCluster:
         return self._loop.call(self._try_clear)
 
     async def _try_clear(self) -> bool:
+        """Like ``_clear``, but return False if a request fails, as it does when authentication is on."""
         try:
             return await self._clear()
         except TercetError:
             return False
 
     async def _clear(self) -> bool:
+        """Delete all keys and revoke all leases. Return whether the number of members is unchanged."""
         async with self._processes.client() as client:
             await client.delete(_ALL_KEYS, range_end=_ALL_KEYS)
-            leases = rpc.LeaseLeasesRequest(), rpc.LeaseLeasesResponse.FromString
-            for lease in (await client.call("/etcdserverpb.Lease/LeaseLeases", *leases)).leases:
-                revoke = rpc.LeaseRevokeRequest(ID=lease.ID), rpc.LeaseRevokeResponse.FromString
-                await client.call("/etcdserverpb.Lease/LeaseRevoke", *revoke)
+            response = await client.call(
+                "/etcdserverpb.Lease/LeaseLeases",
+                rpc.LeaseLeasesRequest(),
+                rpc.LeaseLeasesResponse.FromString,
+            )
+            for lease in response.leases:
+                await client.call(
+                    "/etcdserverpb.Lease/LeaseRevoke",
+                    rpc.LeaseRevokeRequest(ID=lease.ID),
+                    rpc.LeaseRevokeResponse.FromString,
+                )
             members = await client.members()
         return len(members) == len(self.members)
 
     # Internals.
 
     def _check_member(self, member: str) -> str:
+        """Return ``member``, or raise ``ValueError`` if no member has that name."""
         if member not in self.members:
             raise ValueError(unknown_name_message("member", member, self.members))
         return member
 
     def _add_fault(self, heal: Callable[[], object]) -> FaultHandle:
-        self._faults.append(FaultHandle(heal))
-        return self._faults[-1]
+        """Register an injected fault, which the function ``heal`` ends, and return its handle."""
+        handle = FaultHandle(heal)
+        self._faults.append(handle)
+        return handle
 
     def _restart(self, member: str) -> None:
         self._processes.start(member, self.members)
-        del self._killed[member]
+        self._killed.remove(member)
         self._wait_for([member])
 
     def _wait_for(self, members: Sequence[str]) -> None:
+        """Wait until these members serve requests. Raise ``ClusterFailed`` if one has exited."""
         for name in members:
             if name not in self._processes.running():
                 raise ClusterFailed(f"{name} exited unexpectedly:\n{self._processes.tail(name)}")
@@ -206,6 +225,7 @@ class SpareCluster:
     """Reuses one cluster across tests, because starting a cluster takes 1 to 2 s."""
 
     def __init__(self) -> None:
+        #: A running, empty cluster for the next test. None while a test has it, or if there is none.
         self._spare: LocalCluster | None = None
 
     @contextmanager
@@ -218,7 +238,8 @@ class SpareCluster:
             for member in cluster.members:
                 # pytest shows this if the test fails
                 print(f"end of the log of {member}:\n{cluster.log(member)}\n")
-            if cluster.finish():
+            is_reusable = cluster.finish()
+            if is_reusable:
                 self._spare = cluster
         finally:
             if self._spare is None:

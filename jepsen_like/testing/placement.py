@@ -275,7 +275,7 @@ class FaultPlacer:
         self._has_members = members > 0
         #: The possible targets of faults.
         self._hosts = baseline.hosts
-        #: The hosts that run several programs at once.
+        #: The hosts that run several programs concurrently.
         self._shared_hosts = baseline.shared_hosts
         #: The operations at which faults can start, by role and then by host.
         self._operations = _index_operations(baseline)

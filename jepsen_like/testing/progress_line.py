@@ -51,13 +51,14 @@ class ProgressLine:
         if self._terminal is None:
             return
         now = self._clock()
-        if now >= self._next_refresh:
-            self._next_refresh = now + _REFRESH_SECONDS
-            seconds = now - self._begun
-            runs = f"{self._runs:,} run{'s' * (self._runs != 1)}"
-            text = f" [{self.phase}: {runs} in {seconds:.0f} s, {self._runs / seconds:.1f} runs/s]"
-            os.write(self._terminal, _AT_CURSOR.format(text).encode())
-            self._is_shown = True
+        if now < self._next_refresh:
+            return
+        self._next_refresh = now + _REFRESH_SECONDS
+        seconds = now - self._begun
+        runs = "1 run" if self._runs == 1 else f"{self._runs:,} runs"
+        text = f" [{self.phase}: {runs} in {seconds:.0f} s, {self._runs / seconds:.1f} runs/s]"
+        os.write(self._terminal, _AT_CURSOR.format(text).encode())
+        self._is_shown = True
 
     def close(self) -> None:
         """Erase the line."""

@@ -80,18 +80,29 @@ class _Request(NamedTuple):
     unsafe_sites: set[str]  # see ``Preemptor``
 
 
+class _Warning(NamedTuple):
+    """A warning that a forked run has issued."""
+
+    message: str
+    category: ClassDescription
+    file: str
+    line: int
+
+
 class _Outcome(NamedTuple):
     """The response to a ``_Request``."""
 
-    result: SimulationResult | None  # without its error. None: the run has raised the error
+    result: (
+        SimulationResult | None
+    )  # without its error. None if the run raised ``error`` instead of returning
     error: ErrorDescription | None
     trace: bytes
     log: str
-    warnings: list[tuple[str, ClassDescription, str, int]]  # the message, category, file and line
+    warnings: list[_Warning]
 
 
 class _Inherited(NamedTuple):
-    """What a child leaves to the fork server, and so to all later children."""
+    """The state that a child passes to the fork server, from which all later children inherit it."""
 
     saved_world: SavedWorld | None  # the result of the set-up
     warm_up: WarmUp
@@ -125,13 +136,14 @@ class Runner:
         self._arguments = arguments
         self._generated = generated
         self._session = session
+        #: Shows the phase and the number of runs on the terminal.
         self.progress = ProgressLine(None) if session is None else session.progress
         if session is not None and (set_up is not None or setup.servers):
             session.fork_server.is_needed = True
         #: The result of the set-up, in the process that makes or forks the runs.
         self._saved_world: SavedWorld | None = None
         #: The warnings of forked runs that this process has repeated. pytest would keep each repetition.
-        self._warned: set[object] = set()
+        self._warned: set[_Warning] = set()
         #: In the fork server, the exception classes from before the first run.
         self._shared_classes: set[type[BaseException]] = set()
         #: In the fork server, what the commands of earlier runs have imported.
@@ -153,17 +165,24 @@ class Runner:
         return result
 
     def set_up(self) -> SimulationResult | None:
-        """Run the set-up, unless the fork server has its result. Return its run if that fails."""
+        """Run the test's set-up function, unless there is none or the fork server already has its result.
+
+        Returns:
+            The run of the set-up if it has failed, and otherwise None.
+        """
         server = self.fork_server
         if self._set_up is None or (server is not None and server.is_set_up):
             return None
-        if generated := set(self._generated) & set(inspect.signature(self._set_up).parameters):
+        parameters = inspect.signature(self._set_up).parameters
+        generated = [name for name in self._generated if name in parameters]
+        if generated:
             raise TypeError(f"the set-up runs only once, so it cannot receive {min(generated)} from @given")
         self.progress.phase = "set-up"
         result = self._play(_SET_UP_PLAN, None, records_calls=False)
         if result.is_rejected:
             raise ValueError("assume() has discarded the set-up, which runs only once")
         if result.error is not None:
+            # Repeat the run to record its calls for the report.
             repeated = self._play(_SET_UP_PLAN, None, records_calls=True)
             return result if repeated.error is None else repeated
         if server is not None:
@@ -173,15 +192,16 @@ class Runner:
     def _play(
         self, plan: TestPlan, trace: Callable[[bytes], None] | None, records_calls: bool
     ) -> SimulationResult:
+        """Make a run in this process, or in the fork server once the test has turned out to need it."""
         if self.fork_server is None:
             try:
                 return avoiding_hangs(plan, lambda: self._play_here(plan, trace, records_calls))
             except _StartsCommand:
-                pass
+                pass  # start the run again in the fork server
         return avoiding_hangs(plan, lambda: self._play_forked(plan, trace, records_calls))
 
     def show_output(self, result: SimulationResult) -> None:
-        """Pass what a forked run has printed and logged to pytest, unless that has happened."""
+        """Pass the output and log of a forked run to pytest, unless every run's output is shown anyway."""
         if self._session is not None and not self._session.shows_all_output:
             self._print(result.output)
 
@@ -195,19 +215,24 @@ class Runner:
     def _play_here(
         self, plan: TestPlan, trace: Callable[[bytes], None] | None, records_calls: bool
     ) -> SimulationResult:
+        """Make a run in the user's process, with new fixtures.
+
+        Raises:
+            _StartsCommand: The test has tried to start a command, so it needs the fork server.
+        """
         session = self._session
         fixtures = {} if session is None else session.fixtures.for_next_run()
-        own = {name: fixtures.get(name, value) for name, value in self._arguments.items()}
+        arguments = {name: fixtures.get(name, value) for name, value in self._arguments.items()}
         for name in self._generated:  # one example runs in several worlds, and each may consume its input
-            own[name] = _copy_containers(self._arguments[name])
+            arguments[name] = _copy_containers(self._arguments[name])
 
         def on_command() -> None:
             if session is not None:
                 session.fork_server.is_needed = True
                 raise _StartsCommand
 
-        result = self._run(own, plan, trace, records_calls, on_command)
-        if self.fork_server is not None:  # the test or a program may have caught the exception
+        result = self._run(arguments, plan, trace, records_calls, on_command)
+        if self.fork_server is not None:  # ``on_command`` has raised, but the test or a program caught it
             raise _StartsCommand
         return result
 
@@ -226,7 +251,7 @@ class Runner:
             function = self._set_up
             parameters = inspect.signature(function).parameters
             arguments = {name: value for name, value in arguments.items() if name in parameters}
-        worlds: list[SimulatedWorld] = []
+        worlds: list[SimulatedWorld] = []  # receives the world that ``run_once`` creates
 
         def prepare(world: SimulatedWorld) -> None:
             worlds.append(world)
@@ -249,9 +274,14 @@ class Runner:
     def _play_forked(
         self, plan: TestPlan, trace: Callable[[bytes], None] | None, records_calls: bool
     ) -> SimulationResult:
+        """Let a child of the fork server make a run, and reproduce its output, warnings and error here."""
         assert self._session is not None
         request = _Request(
-            plan, trace is not None, records_calls, self._pickle_generated(), Preemptor.unsafe_sites
+            plan=plan,
+            has_trace=trace is not None,
+            records_calls=records_calls,
+            generated=self._pickle_generated(),
+            unsafe_sites=Preemptor.unsafe_sites,
         )
         try:
             response = self._session.fork_server.request(request, self.progress.refresh)
@@ -265,11 +295,7 @@ class Runner:
         output = Output(response.stdout, response.stderr, outcome.log)
         if self._session.shows_all_output or outcome.result is None:
             self._print(output)
-        for warning in outcome.warnings:
-            if warning not in self._warned:
-                self._warned.add(warning)
-                message, category, file, line = warning
-                warnings.warn_explicit(message, rebuild_class(category), file, line)
+        self._repeat_warnings(outcome.warnings)
         if trace is not None and outcome.trace:
             trace(outcome.trace)
         error = None if outcome.error is None else rebuild_error(outcome.error)
@@ -278,7 +304,16 @@ class Runner:
             raise error
         return replace(outcome.result, error=error, output=output)
 
+    def _repeat_warnings(self, issued: list[_Warning]) -> None:
+        """Issue the warnings of a forked run in this process, each only once for the whole test."""
+        for warning in issued:
+            if warning not in self._warned:
+                self._warned.add(warning)
+                category = rebuild_class(warning.category)
+                warnings.warn_explicit(warning.message, category, warning.file, warning.line)
+
     def _pickle_generated(self) -> bytes:
+        """Pickle the arguments from ``@given`` for the fork server, or raise ``TypeError``."""
         values = {name: self._arguments[name] for name in self._generated}
         reason = "a test with commands, servers or a set-up runs in another process"
         if any(isinstance(value, DataObject) for value in values.values()):
@@ -298,55 +333,56 @@ class Runner:
         serve(connection, self._run_in_child, self._inherit)
 
     def _run_in_child(self, request: _Request) -> tuple[_Outcome, _Inherited]:
-        """Return the response, and the value for ``_inherit``."""
+        """Make a run in a forked child. Return the response, and the state that the server inherits."""
         assert self._session is not None
         Kernel.is_disposable = True
         leave_example()
         Preemptor.unsafe_sites.update(request.unsafe_sites)
         arguments = self._arguments | pickle.loads(request.generated)
         log = _capture_log()
-        chunks: list[bytes] = []
-        trace = chunks.append if request.has_trace else None
+        trace_chunks: list[bytes] = []
+        trace = trace_chunks.append if request.has_trace else None
         result = None
         with warnings.catch_warnings(record=True) as caught:
             try:
                 result = self._run(arguments, request.plan, trace, request.records_calls)
                 error = result.error
-                result = replace(result, error=None)
+                result = replace(result, error=None)  # pickle cannot transfer the error
             except BaseException as raised:
                 error = raised
-        shared = self._shared_classes
+        described_error = None
+        if error is not None:
+            described_error = describe_error(
+                error, self._shared_classes, shows_locals=self._session.shows_locals
+            )
         outcome = _Outcome(
-            result,
-            None if error is None else describe_error(error, shared, shows_locals=self._session.shows_locals),
-            b"".join(chunks),
-            log.getvalue(),
-            [
-                (
-                    str(warning.message),
-                    describe_class(warning.category, shared),
-                    warning.filename,
-                    warning.lineno,
-                )
-                for warning in caught
-            ],
+            result=result,
+            error=described_error,
+            trace=b"".join(trace_chunks),
+            log=log.getvalue(),
+            warnings=[self._describe_warning(warning) for warning in caught],
         )
         saved_world = self._saved_world if request.plan == _SET_UP_PLAN else None
         return outcome, _Inherited(saved_world, self._import_cache.added)
 
+    def _describe_warning(self, warning: warnings.WarningMessage) -> _Warning:
+        category = describe_class(warning.category, self._shared_classes)
+        return _Warning(str(warning.message), category, warning.filename, warning.lineno)
+
     def _inherit(self, inherited: _Inherited) -> None:
-        """Receive what a child has left, in the server and before the next fork."""
+        """In the server, adopt a child's saved world and imports, so that later children start with them."""
         if inherited.saved_world is not None:
             self._saved_world = inherited.saved_world
         self._import_cache.preload(inherited.warm_up)
-        if inherited.warm_up.shared_modules:
+        if inherited.warm_up.shared_modules:  # the simulator has not searched these new modules yet
             patches.prepare()
 
 
 def _capture_log() -> io.StringIO:
-    """Return a stream that receives the log records in the format of pytest's report."""
+    """Redirect the log handler of pytest's report to a new stream, and return that stream."""
     stream = io.StringIO()
-    for handler in reversed(logging.root.handlers):  # that of ``caplog`` is added first
+    # pytest installs two handlers of this class. The first is for ``caplog``, and the last for the report.
+    for handler in reversed(logging.root.handlers):
         if type(handler).__name__ == "LogCaptureHandler" and isinstance(handler, logging.StreamHandler):
             handler.setStream(stream)
             break
@@ -354,6 +390,7 @@ def _capture_log() -> io.StringIO:
 
 
 def _death_of_child(response: Response, plan: TestPlan) -> ForkServerFailed:
+    """Return the error for a forked child that has exited without a response."""
     if response.exit_code < 0:
         how = f"was ended by signal {-response.exit_code} ({signal.strsignal(-response.exit_code)})"
     else:
@@ -370,4 +407,6 @@ def _copy_containers(value: Any) -> Any:
         return {key: _copy_containers(item) for key, item in value.items()}
     if kind in (list, tuple):
         return kind(map(_copy_containers, value))
-    return value.copy() if kind in (set, bytearray) else value
+    if kind in (set, bytearray):
+        return value.copy()
+    return value

@@ -24,9 +24,17 @@ from .plan import TestPlan
 __tracebackhide__ = True  # pytest shows only the test's frames
 
 __all__ = [
-    "NotAwaited", "Output", "Setup", "SimulatedTest", "SimulationResult", "TimedOut", "avoiding_hangs",
-    "raise_if_timeout", "run_once", "run_test",
-]  # fmt: skip
+    "NotAwaited",
+    "Output",
+    "Setup",
+    "SimulatedTest",
+    "SimulationResult",
+    "TimedOut",
+    "avoiding_hangs",
+    "raise_if_timeout",
+    "run_once",
+    "run_test",
+]
 
 SimulatedTest: TypeAlias = Callable[[SimulatedWorld], Awaitable[object]]
 
@@ -85,11 +93,11 @@ class SimulationResult(msgspec.Struct, frozen=True, kw_only=True):
         """Return whether this run did the same as ``other``."""
         if (self.digest, self.seconds) != (other.digest, other.seconds):
             return False
-        return _without_authors(self.timeline) == _without_authors(other.timeline)
+        return _without_note_threads(self.timeline) == _without_note_threads(other.timeline)
 
 
-def _without_authors(events: list[TimelineEvent]) -> list[TimelineEvent]:
-    """Remove the threads from notes, which have them only in a run that records calls."""
+def _without_note_threads(events: list[TimelineEvent]) -> list[TimelineEvent]:
+    """Return the events with the thread removed from each note. Only a run that records calls sets it."""
     return [replace(event, thread="") if isinstance(event, NoteEvent) else event for event in events]
 
 
@@ -110,15 +118,14 @@ def raise_if_timeout(error: BaseException, plan: TestPlan) -> None:
 
 def _find_unawaited(caught: list[warnings.WarningMessage]) -> NotAwaited | None:
     """Return an error for the first coroutine that was never awaited. Re-emit all other warnings."""
-    found = None
+    first_error = None
     for warning in caught:
         text = str(warning.message)
-        if re.match(_NEVER_AWAITED, text):
-            location = f"{warning.filename}:{warning.lineno}"
-            found = found or NotAwaited(f"{text}: add `await` at {location}")
-        else:
+        if not re.match(_NEVER_AWAITED, text):
             warnings.warn_explicit(warning.message, warning.category, warning.filename, warning.lineno)
-    return found
+        elif first_error is None:
+            first_error = NotAwaited(f"{text}: add `await` at {warning.filename}:{warning.lineno}")
+    return first_error
 
 
 def run_test(
@@ -143,7 +150,8 @@ def avoiding_hangs(plan: TestPlan, run: Callable[[], SimulationResult]) -> Simul
         try:
             return run()
         except ProgramHung as hung:
-            if not plan.preempt or hung.preempted_at <= Preemptor.unsafe_sites:
+            new_sites = hung.preempted_at - Preemptor.unsafe_sites
+            if not plan.preempt or not new_sites:  # no preemption explains the hang
                 hung.add_note(f"To reproduce: --tercet-replay '{plan}'")
                 raise
             # A preempted thread may hold a lock in C code, or be the one for which a busy loop waits.
@@ -158,7 +166,11 @@ def run_once(
     records_calls: bool,
     prepare: Callable[[SimulatedWorld], None] = lambda world: None,
 ) -> SimulationResult:
-    """Make one attempt of ``run_test``. ``prepare`` receives the world before it runs."""
+    """Run the test once in a new world, like ``run_test`` but without repeating a run that hangs.
+
+    Args:
+        prepare: Called with the world before the test starts.
+    """
     world = SimulatedWorld(
         plan.seed,
         members=setup.members,
@@ -182,17 +194,16 @@ def run_once(
         warnings.filterwarnings("ignore", message=_OLD_DATE)
         try:
             world.run(test)
-        except (
-            KeyboardInterrupt,
-            SystemExit,
-            ProgramHung,
-        ):  # shrinking a hang would be too slow
-            raise
+        except (KeyboardInterrupt, SystemExit, ProgramHung):
+            raise  # a hang ends the search, because shrinking it would be too slow
         except BaseException as raised:  # pytest.fail raises a BaseException
             raise_if_timeout(raised, plan)
             error = raised
     is_rejected = error is not None and is_rejection(error)
-    error = None if is_rejected else error or _find_unawaited(caught)
+    if is_rejected:
+        error = None
+    elif not error:
+        error = _find_unawaited(caught)
     active_seconds, activity = world._activity()
     return SimulationResult(
         plan=plan,

@@ -68,12 +68,13 @@ class ClusterConfig:
             ValueError: A fault is malformed, or names a host other than n1 to n9, c1 to c9 and "leader".
         """
         schedule = tuple(_wrap_targets(faults, self.members, len(workload) + 1))
-        ends = [fault.at + fault.duration for fault in schedule]
-        ends += [step.at for steps in workload for step in steps]
+        end_times_ms = [fault.at + fault.duration for fault in schedule]
+        for steps in workload:
+            end_times_ms += [step.at for step in steps]
         plan = Plan(
             seed=self.seed,
             nodes=self.members,
-            seconds=(max(ends, default=0) + _TAIL_MS) / 1000,
+            seconds=(max(end_times_ms, default=0) + _TAIL_MS) / 1000,
             script=Script(tuple(map(tuple, workload)), self.lease_reads),
             schedule=schedule,
             knobs=generate_knobs(self.seed) if self.small_limits else dict(_BASE_KNOBS),
@@ -84,14 +85,19 @@ class ClusterConfig:
 
 
 def _wrap_targets(faults: Iterable[Fault], members: int, clients: int) -> Iterator[Fault]:
-    """Map the targets into a smaller run. Omit the fault of a link whose ends become one host."""
-    wrapped = dict(zip(member_names(_HOSTS_MAX), cycle(member_names(members))))
-    wrapped |= dict(zip(client_names(_HOSTS_MAX), cycle(client_names(clients))))
+    """Yield the faults with their targets mapped onto the hosts that exist: n4 is n1 among 3 members.
+
+    Omit a fault on a link if both of its ends map to the same host.
+    """
+    existing_host = dict(zip(member_names(_HOSTS_MAX), cycle(member_names(members))))
+    existing_host |= dict(zip(client_names(_HOSTS_MAX), cycle(client_names(clients))))
     for fault in faults:
-        targets = tuple(dict.fromkeys(wrapped.get(name, name) for name in fault.targets))
-        has_collapsed = len(targets) < len(fault.targets)
-        if not (has_collapsed and fault.kind in KINDS and KINDS[fault.kind].targets == "pair"):
-            yield replace(fault, targets=targets)
+        mapped_targets = [existing_host.get(name, name) for name in fault.targets]
+        distinct_targets = tuple(dict.fromkeys(mapped_targets))
+        is_on_link = fault.kind in KINDS and KINDS[fault.kind].targets == "pair"
+        if is_on_link and len(distinct_targets) < len(mapped_targets):
+            continue
+        yield replace(fault, targets=distinct_targets)
 
 
 class Run:
@@ -107,8 +113,12 @@ class Run:
         self.operations: tuple[Operation, ...] = record.history.operations
         self.faults: Schedule = record.result.schedule
         self.digest: str = outcome.digest
-        self._outcome, self._result = outcome, record.result
+        #: Has the violations that the campaign's checks have found.
+        self._outcome = outcome
+        #: The simulator's record of the run.
+        self._result = record.result
         timeline = timeline_of(outcome, record.history, record.verdict)
+        #: The events and the history's verdict, with times relative to the start of the workload.
         self._timeline = replace(timeline, origin=record.result.began)
 
     def check(self, *, internals: bool = True) -> None:
@@ -122,21 +132,29 @@ class Run:
             PropertyViolation: A check failed. The message names the property and shows the timeline.
             RuntimeError: The checker reached its limits without a verdict.
         """
-        verdict, found = self._timeline.verdict, self._outcome.violations
-        if not internals:
-            found = found[:1] if verdict.verdict == "invalid" else []
-        if not found:
-            return require_decided(verdict)
-        _, guarantee = explain_verdict("invalid", found)
-        details = [guarantee, *map(str, found), self._describe(replace(self._timeline, found=found))]
-        raise PropertyViolation(found[0].property, "\n".join(details))
+        verdict = self._timeline.verdict
+        if internals:
+            violations = self._outcome.violations
+        elif verdict.verdict == "invalid":
+            violations = self._outcome.violations[:1]  # the history's violation comes first
+        else:
+            violations = []
+        if not violations:
+            require_decided(verdict)
+            return
+        _, guarantee = explain_verdict("invalid", violations)
+        timeline = replace(self._timeline, found=violations)
+        details = [guarantee, *map(str, violations), self._describe(timeline)]
+        raise PropertyViolation(violations[0].property, "\n".join(details))
 
     def __str__(self) -> str:
         return self._describe(self._timeline)
 
     def _describe(self, timeline: FailureTimeline) -> str:
-        return "\n".join([
+        """Return the size of the run, its faults and this timeline as text."""
+        lines = [
             f"Members: {self._result.nodes}. Faults: {len(self.faults)}. Operations: {len(self.operations)}.",
             *describe_schedule(self.faults),
             *timeline.lines(self._result),
-        ])  # fmt: skip
+        ]
+        return "\n".join(lines)

@@ -10,13 +10,13 @@ import inspect
 import os
 import re
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
-from functools import partial, wraps
+from functools import wraps
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from types import SimpleNamespace, TracebackType
-from typing import Any
+from typing import Any, NamedTuple
 
 import hypothesis
 import trio
@@ -44,10 +44,12 @@ __tracebackhide__ = True  # pytest shows only the test's frames
 __all__ = ["DecoratedTest", "register_with_hypothesis", "simulate"]
 
 _SEEDS_PER_EXAMPLE = range(2)
-_BASELINE_TRIES = 20
+#: If ``assume`` discards the run without faults, seeds up to this one are tried instead.
+_BASELINE_SEED_MAX = 20
 #: A real server may wake its clients in another order, so a plan is tried this often to repeat a failure.
 _SERVER_TRIES = 3
 _FILE_NAME_MAX = 200
+#: Faults cause these errors, so the frames of the library that raised one would not help the user.
 _EXPECTED_ERRORS = (TercetError, trio.TooSlowError, trio.BrokenResourceError, trio.ClosedResourceError)
 _INTERNAL_MODULES = ("tercet.", "trio.", "outcome.", "contextlib")
 
@@ -156,13 +158,24 @@ def simulate(
 
 
 def _require_valid_set_up(set_up: AsyncTest, test: AsyncTest) -> None:
+    """Raise ``TypeError`` unless the set-up is async, takes ``world``, and needs only the test's fixtures."""
     if not inspect.iscoroutinefunction(set_up) or "world" not in inspect.signature(set_up).parameters:
         raise TypeError(f"setup must be an async function with a parameter named world, got {set_up!r}")
+    test_parameters = inspect.signature(test).parameters
     for name, parameter in inspect.signature(set_up).parameters.items():
-        if name not in inspect.signature(test).parameters and parameter.default is parameter.empty:
+        is_required = parameter.default is parameter.empty
+        if is_required and name not in test_parameters:
             raise TypeError(
                 f"the set-up needs the fixture {name}; add it to the parameters of {test.__name__}"
             )
+
+
+class _Reproduction(NamedTuple):
+    """The run of a failing plan that the report shows."""
+
+    result: SimulationResult
+    trace: list[bytes]  # the members' trace in chunks; empty if there is none
+    tries: int = 1  # how often the plan was repeated to get it
 
 
 class DecoratedTest:
@@ -178,17 +191,22 @@ class DecoratedTest:
         set_up: AsyncTest | None,
     ) -> None:
         self.set_up = set_up  # runs once, before the search
-        self.name = name
-        self.setup = setup
-        self.kinds = kinds
+        self.name = name  # under pytest, the test's ID without its shard
+        self.setup = setup  # the configuration of each run's world
+        self.kinds = kinds  # the kinds of fault to inject
         self.file_system = file_system
-        self.seeds = range(seeds) if isinstance(seeds, int) else None if seeds is None else tuple(seeds)
-        self.shard = Shard()
+        self.seeds: Sequence[int] | None = None  # if set, run these instead of searching with Hypothesis
+        if isinstance(seeds, int):
+            self.seeds = range(seeds)
+        elif seeds is not None:
+            self.seeds = tuple(seeds)
+        self.shard = Shard()  # the part of the search that this process makes
         self.seconds: float | None = None  # if set, the wall time of the search
         self.repetition = 0  # of a test with ``@given``, which is repeated until that time has passed
         self.summary: Summary | None = None  # if None, each search prints its own
         self.replay: str | None = None  # if set, run only this plan
         self.folder: Path | None = None  # where to write the page and the trace of a failure
+        # Returns the HTML page of a failure, given the test's name, the run, its error and the commands.
         self.render_page: Callable[[str, SimulationResult, BaseException, list[str]], str] | None = None
         self.hypothesis_seed: object = None  # from ``@hypothesis.seed``
         self.forced_seed: object = None  # from ``--hypothesis-seed``
@@ -205,41 +223,49 @@ class DecoratedTest:
             if session is None and self.setup.servers:
                 directory = Path(stack.enter_context(TemporaryDirectory(prefix="tercet-")))
             runner = Runner(test, self.set_up, self.setup, arguments, self.generated, session, directory)
-            if session is not None and session.connection is not None:
+            if session is not None and session.connection is not None:  # this process is the fork server
                 runner.serve(session.connection)
                 raise KeyboardInterrupt  # ends the session, whereas Hypothesis would catch ``pytest.exit``
-            if (failed := runner.set_up()) is not None:
-                runner.show_output(failed)
-                raise _set_up_error(failed)
+            failed_set_up = runner.set_up()
+            if failed_set_up is not None:
+                runner.show_output(failed_set_up)
+                raise _set_up_error(failed_set_up)
             self._search(runner, settings)
 
     def _search(self, runner: Runner, settings: hypothesis.settings) -> None:
+        """Search for a failure. Return if there is none, and otherwise raise its error with the report."""
         runner.progress.phase = "searching"
-        play = runner.play
         summary = self.summary or Summary()
         failures = DistinctFailures()
         try:
-            found = self._find(runner, settings, summary, failures)
+            failure = self._find_failure(runner, settings, summary, failures)
         except BaseException as interruption:  # such as Ctrl-C, or a program that hangs
             self._list_failures(failures, interruption)
             raise
-        if found is None:
-            if self.summary is None and not hypothesis.currently_in_test_context():
+        is_example = hypothesis.currently_in_test_context()  # ``@given`` has called the test
+        if failure is None:
+            if self.summary is None and not is_example:
                 print(f"{self.name} passed: {summary}", file=sys.stderr)
             return
-        trace: list[bytes] = []
-        is_one_of_many = hypothesis.currently_in_test_context() and (self.replay is None or found.has_drawn)
+
         runner.progress.phase = "reporting"
-        shown = found if is_one_of_many else _repeat(play, found, trace)
-        tries = 1
-        while self.setup.servers and tries < _SERVER_TRIES and not (shown.error and shown.repeats(found)):
-            tries += 1
-            trace.clear()
-            shown = _repeat(play, found, trace)
-        if shown.error is None and self.setup.servers:  # its timeline would not show the failure
-            shown = found
-            trace.clear()
-        error = shown.error or found.error
+        error = self._error_with_report(runner, failure)
+        self._list_failures(failures, error)
+        error = error.with_traceback(_trim_traceback(error))
+        # A new interpreter would generate another example. A replay or a forked run has no earlier run.
+        if self.replay is None and not is_example and runner.fork_server is None:
+            has_passed = summary.runs > 0
+            leak = find_leak(failure, has_passed, runner.play, self.pytest_command)
+            if leak is not None:
+                raise leak from error
+        raise error
+
+    def _error_with_report(self, runner: Runner, failure: SimulationResult) -> BaseException:
+        """Reproduce a failure and show its output. Return its error, with the report in its notes."""
+        shown, trace, tries = self._reproduce(runner, failure)
+        # A nondeterministic test may have passed when it was repeated.
+        failed_run = shown if shown.error else failure
+        error = failed_run.error
         assert error is not None
         if self.replay is not None:
             try:
@@ -248,17 +274,32 @@ class DecoratedTest:
                 error.add_note(f"Also, {mistake}")
         if tries > 1:
             error.add_note(f"A real server does not always repeat a run: the report took {tries} tries.")
-        runner.show_output(shown if shown.error else found)
+        runner.show_output(failed_run)
         for note in shown.notes:
             error.add_note(note)
-        error.add_note(format_failure(shown, self._commands(shown, error, trace), found))
-        self._list_failures(failures, error)
-        error = error.with_traceback(_trim_traceback(error))
-        # A new interpreter would generate other data. A forked run has no earlier run.
-        if self.replay is None and not hypothesis.currently_in_test_context() and runner.fork_server is None:
-            if leak := find_leak(found, summary.runs > 0, play, self.pytest_command):
-                raise leak from error
-        raise error
+        commands = self._save_artifacts(shown, error, trace)
+        error.add_note(format_failure(shown, commands, failure))
+        return error
+
+    def _reproduce(self, runner: Runner, failure: SimulationResult) -> _Reproduction:
+        """Run a failing plan again, to record the calls and the trace for its report."""
+        trace: list[bytes] = []
+        # Under ``@given``, many examples fail while Hypothesis shrinks, and a repeat would draw other data.
+        is_one_of_many = hypothesis.currently_in_test_context() and (self.replay is None or failure.has_drawn)
+        result = failure if is_one_of_many else _repeat(runner.play, failure, trace)
+        if not self.setup.servers:
+            return _Reproduction(result, trace)
+
+        tries = 1
+        while tries < _SERVER_TRIES:
+            if result.error and result.repeats(failure):
+                break
+            tries += 1
+            trace.clear()
+            result = _repeat(runner.play, failure, trace)
+        if result.error is None:  # its timeline would not show the failure
+            return _Reproduction(failure, trace=[], tries=tries)
+        return _Reproduction(result, trace, tries)
 
     def _list_failures(self, failures: DistinctFailures, error: BaseException) -> None:
         """Add the failures of a long search to the error that ends the test."""
@@ -267,24 +308,33 @@ class DecoratedTest:
             error.add_note(note)
 
     def _test_id(self) -> str:
-        return self.name if self.summary else os.environ.get("PYTEST_CURRENT_TEST", "TEST").rpartition(" ")[0]
+        """Return the ID by which pytest selects this test."""
+        if self.summary is not None:  # the plugin has configured the test, including its name
+            return self.name
+        current_test = os.environ.get("PYTEST_CURRENT_TEST", "TEST")  # such as "test_a.py::test_b (call)"
+        test_id, _, _phase = current_test.rpartition(" ")
+        return test_id
 
     def _replay_command(self, plan: TestPlan) -> str:
+        """Return the shell command that runs this test with only this plan, and the same hash seed."""
         if self.session is not None and self.session.fork_server.is_needed:
             hash_seeds = str(self.session.fork_server.hash_seed)
         else:
             hash_seeds = _hash_seeds()
         return f"pytest '{self._test_id()}' --tercet-replay '{plan}' --tercet-hash-seed {hash_seeds}"
 
-    def _commands(self, result: SimulationResult, error: BaseException, trace: list[bytes]) -> list[str]:
+    def _save_artifacts(
+        self, result: SimulationResult, error: BaseException, trace: list[bytes]
+    ) -> list[str]:
         """Save the page and the trace of a failure, and return the commands that replay and open it."""
         commands = [self._replay_command(result.plan)]
         if self.folder is None:
             return commands
-        name = self._test_id().rpartition("::")[2]
+        _, _, name = self._test_id().rpartition("::")
         if self.shard.total > 1:  # several shards can fail at the same time
             name += f" shard {self.shard.number}"
-        path = self.folder / re.sub(r"[^a-zA-Z0-9]+", "-", name).strip("-")[:_FILE_NAME_MAX]
+        file_name = re.sub(r"[^a-zA-Z0-9]+", "-", name).strip("-")
+        path = self.folder / file_name[:_FILE_NAME_MAX]
         if trace:
             path.with_suffix(".trace").write_bytes(b"".join(trace))
             commands.append(f"tercet trace play {os.path.relpath(path)}.trace")
@@ -294,61 +344,87 @@ class DecoratedTest:
             commands.append(f"python -m webbrowser {path.resolve().as_uri()}.html")
         return commands
 
-    def _find(
+    def _find_failure(
         self,
         runner: Runner,
         settings: hypothesis.settings,
         summary: Summary,
         failures: DistinctFailures,
     ) -> SimulationResult | None:
-        play = runner.play
-        is_example = hypothesis.currently_in_test_context()
+        """Make the replay or the search that the options select. Return a failing run, or None.
+
+        Args:
+            summary: Receives the runs.
+            failures: Receives all failures if the search has a time limit, and so goes on after the first.
+        """
         if self.replay is not None:
-            plan = read_plan(self.replay)
-            faults = (fault for fault in plan.schedule if not isinstance(fault, Preemption))
-            require_valid_schedule(faults, seconds=self.setup.limit)
-            for tries in range(1, (_SERVER_TRIES if self.setup.servers else 1) + 1):
-                result = play(plan)
-                if result.error is not None:
-                    if tries > 1:
-                        print(
-                            f"The replay failed only in try {tries}: a real server varies.", file=sys.stderr
-                        )
-                    return result
-                _require_faults_can_fire(result)
-                summary.add_run(result)
-            return None
-        baseline = play(TestPlan())
-        # A discarded run may have stopped early, and would not show the test's duration.
-        while baseline.is_rejected and not is_example and baseline.plan.seed < _BASELINE_TRIES:
-            baseline = play(TestPlan(baseline.plan.seed + 1))
+            return self._replay_plan(runner, read_plan(self.replay), summary)
+        is_example = hypothesis.currently_in_test_context()  # ``@given`` has called the test
+        baseline = _run_baseline(runner, may_retry=not is_example)
         if baseline.error is not None:
             return baseline
         summary.add_run(baseline)
-        # Hypothesis already gives each shard of a test with ``@given`` other examples.
-        shard = Shard() if is_example else self.shard
-        collected = failures if self.seconds is not None and not is_example else None
-        on_shrink = partial(setattr, runner.progress, "phase", "shrinking")
+
+        def on_shrink() -> None:
+            runner.progress.phase = "shrinking"
+
+        collects_failures = self.seconds is not None and not is_example
         search = Search(
-            play,
-            baseline,
-            self.kinds,
-            self.setup.members,
-            self.file_system,
-            shard,
-            summary,
-            collected,
-            on_shrink,
+            run=runner.play,
+            baseline=baseline,
+            kinds=self.kinds,
+            members=self.setup.members,
+            file_system=self.file_system,
+            # Hypothesis already gives each shard of a test with ``@given`` other examples.
+            shard=Shard() if is_example else self.shard,
+            summary=summary,
+            failures=failures if collects_failures else None,
+            on_shrink=on_shrink,
         )
         if is_example:
-            own = _SEEDS_PER_EXAMPLE if self.seeds is None else self.seeds
-            # With a fixed seed for Hypothesis, repetitions and shards would otherwise make the same runs.
-            offset = (self.repetition * self.shard.total + self.shard.number - 1) * len(own)
-            return search.with_seeds([seed + offset for seed in own], tries_crash_points=False)
+            return search.with_seeds(self._seeds_for_example(), tries_crash_points=False)
         if self.seeds is not None and self.seconds is None:
             return search.with_seeds(self.seeds, tries_crash_points=True)
         seed = self.forced_seed if self.hypothesis_seed is None else self.hypothesis_seed
         return search.with_hypothesis(settings, self.name, seed, self.seconds)
+
+    def _replay_plan(self, runner: Runner, plan: TestPlan, summary: Summary) -> SimulationResult | None:
+        """Run one plan, or with real servers a few times. Return the run that fails, or None.
+
+        Raises:
+            ValueError: A fault of the plan is invalid, or cannot fire in this test.
+        """
+        faults = [fault for fault in plan.schedule if not isinstance(fault, Preemption)]
+        require_valid_schedule(faults, seconds=self.setup.limit)
+        tries_max = _SERVER_TRIES if self.setup.servers else 1
+        for tries in range(1, tries_max + 1):
+            result = runner.play(plan)
+            if result.error is not None:
+                if tries > 1:
+                    print(f"The replay failed only in try {tries}: a real server varies.", file=sys.stderr)
+                return result
+            _require_faults_can_fire(result)
+            summary.add_run(result)
+        return None
+
+    def _seeds_for_example(self) -> list[int]:
+        """Return the seeds of the worlds in which one example of ``@given`` runs.
+
+        Each repetition of each shard gets its own block of seeds. Otherwise they would all make the same runs
+        if Hypothesis has a fixed seed.
+        """
+        seeds = _SEEDS_PER_EXAMPLE if self.seeds is None else self.seeds
+        block = self.repetition * self.shard.total + (self.shard.number - 1)
+        return [seed + block * len(seeds) for seed in seeds]
+
+
+def _run_baseline(runner: Runner, *, may_retry: bool) -> SimulationResult:
+    """Run the test without faults. With ``may_retry``, try other seeds while ``assume`` discards it."""
+    baseline = runner.play(TestPlan())
+    # A discarded run may have stopped early, and would not show the test's duration.
+    while may_retry and baseline.is_rejected and baseline.plan.seed < _BASELINE_SEED_MAX:
+        baseline = runner.play(TestPlan(baseline.plan.seed + 1))
+    return baseline
 
 
 def _set_up_error(result: SimulationResult) -> BaseException:
@@ -361,15 +437,16 @@ def _set_up_error(result: SimulationResult) -> BaseException:
 
 
 def _repeat(
-    play: Callable[..., SimulationResult], found: SimulationResult, trace: list[bytes]
+    play: Callable[..., SimulationResult], failure: SimulationResult, trace: list[bytes]
 ) -> SimulationResult:
-    """Run a failing plan again for its report, and fill in ``trace``."""
-    result = play(found.plan, trace.append, records_calls=True)
-    if result.repeats(found) or Preempt.CODE not in found.plan.preempt:
+    """Run a failing plan again and record its calls, unless that changes the run. Fill in ``trace``."""
+    result = play(failure.plan, trace.append, records_calls=True)
+    if result.repeats(failure) or Preempt.CODE not in failure.plan.preempt:
         return result
-    # The seed preempts code only for a number of function calls, and those of the recording count too.
+    # Preemption inside Python code stops after a fixed number of function calls. The recording has added
+    # calls, and so has changed the run. Repeat it without recording.
     trace.clear()
-    return play(found.plan, trace.append)
+    return play(failure.plan, trace.append)
 
 
 def _hash_seeds() -> str:
@@ -388,7 +465,11 @@ def _require_faults_can_fire(result: SimulationResult) -> None:
 
 
 def _trim_traceback(error: BaseException) -> TracebackType | None:
-    """Return the traceback from the test's first frame on. For expected errors, end it at its last frame."""
+    """Return an error's traceback without Tercet's and Trio's frames before the user's first one.
+
+    For an error that faults are expected to cause, such as a timeout, also cut off the frames after the
+    user's last one, and hide the cancellation from which it arose.
+    """
     frames = []
     trace = error.__traceback__
     while trace is not None:
@@ -399,31 +480,36 @@ def _trim_traceback(error: BaseException) -> TracebackType | None:
         return error.__traceback__
     if isinstance(error, _EXPECTED_ERRORS):
         user_frames[-1].tb_next = None
-        error.__suppress_context__ |= isinstance(error.__context__, trio.Cancelled)
+        if isinstance(error.__context__, trio.Cancelled):
+            error.__suppress_context__ = True
     return user_frames[0]
 
 
 def _is_internal_frame(trace: TracebackType) -> bool:
-    return str(trace.tb_frame.f_globals.get("__name__")).startswith(_INTERNAL_MODULES)
+    module = str(trace.tb_frame.f_globals.get("__name__"))
+    return module.startswith(_INTERNAL_MODULES)
 
 
 def _wrapped(test: AsyncTest, simulation: DecoratedTest) -> Callable[..., None]:
+    """Return the synchronous function that pytest calls. It has the test's parameters except ``world``."""
+    signature = inspect.signature(test)
+    if "world" not in signature.parameters:
+        raise TypeError(f"{test.__qualname__} must have a parameter named world")
+    parameters = [parameter for name, parameter in signature.parameters.items() if name != "world"]
+    parameter_names = [parameter.name for parameter in parameters]
+
     @wraps(test)
     def run(*args: Any, **fixtures: Any) -> None:
         __tracebackhide__ = True
         settings = getattr(run, "_hypothesis_internal_use_settings", None) or hypothesis.settings()
         simulation.hypothesis_seed = getattr(run, "_hypothesis_internal_use_seed", None)
-        given = dict(zip((one.name for one in others), args, strict=False)) | fixtures
-        simulation.run(test, given, settings)
+        positional = dict(zip(parameter_names, args, strict=False))
+        simulation.run(test, positional | fixtures, settings)
 
     # pytest shows the outermost function's source, so point that at the test.
     location = {"co_filename": test.__code__.co_filename, "co_firstlineno": test.__code__.co_firstlineno}
     run.__code__ = run.__code__.replace(**location)  # type: ignore[attr-defined]
-    signature = inspect.signature(test)
-    if "world" not in signature.parameters:
-        raise TypeError(f"{test.__qualname__} must have a parameter named world")
-    others = [parameter for name, parameter in signature.parameters.items() if name != "world"]
-    run.__signature__ = signature.replace(parameters=others, return_annotation=None)  # type: ignore[attr-defined]
+    run.__signature__ = signature.replace(parameters=parameters, return_annotation=None)  # type: ignore[attr-defined]
     run.tercet_simulation = simulation  # type: ignore[attr-defined]
     return run
 
@@ -442,5 +528,6 @@ def register_with_hypothesis(test: Any) -> None:
     if is_hypothesis_test(test):
         simulation.generated = tuple(getattr(test.hypothesis, "_given_kwargs", ()))
     else:
+        # Hypothesis's pytest plugin accepts ``@settings`` and ``@seed`` only on a test with these attributes.
         test.is_hypothesis_test = True
         test.hypothesis = SimpleNamespace(inner_test=test)

@@ -45,6 +45,7 @@ T = TypeVar("T")
 _KEYS: Final = ("k/0", "k/1")
 _REQUEST_SECONDS: Final = 0.1  # a slower request continues in the background
 _RECOVERY_SECONDS: Final = 30.0
+_LIMIT_SECONDS: Final = 86_400  # of virtual time
 
 _keys = st.sampled_from(_KEYS)
 _members = st.runner().flatmap(lambda machine: st.sampled_from(member_names(machine.members)))
@@ -82,19 +83,31 @@ class ClusterMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        for name, _ in inspect.getmembers(type(self), _is_async_rule):
+        async_rules = inspect.getmembers(type(self), _is_async_rule)
+        if async_rules:
+            name, _ = async_rules[0]
             raise TypeError(
                 f"{name} is async, so Hypothesis would never run its body: make it a plain method that calls "
                 "self.run(async_function)"
             )
-        self.world = SimulatedWorld(self.seed, members=self.members, machines=self.machines, limit=86_400)
+        self.world = SimulatedWorld(
+            self.seed, members=self.members, machines=self.machines, limit=_LIMIT_SECONDS
+        )
+        #: The calls of the built-in rules, which ``teardown`` checks.
         self._history = History()
+        #: Supplies a unique value for each write.
         self._values = count(1)
+        #: The functions for the simulation's thread to run. None stops it.
         self._requests: SimpleQueue[Callable[[], Awaitable[object]] | None] = SimpleQueue()
+        #: The outcome of each function, and at last that of the simulation itself.
         self._responses: SimpleQueue[outcome.Outcome[Any]] = SimpleQueue()
+        #: Runs the simulation. The first call of ``run`` starts it.
         self._thread = threading.Thread(target=self._simulate, name="simulation", daemon=True)
+        #: The simulation has returned or failed.
         self._ended = False
+        #: A context manager that makes Hypothesis's current example available in that thread.
         self._example = context_for_thread()
+        #: Runs the requests that outlast their rules. ``_serve`` sets it.
         self._nursery: trio.Nursery
 
     def run(self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
@@ -109,23 +122,26 @@ class ClusterMachine(RuleBasedStateMachine):
         """
         if self._ended:
             raise RuntimeError("the simulation has ended")
-        if self._thread.ident is None:
+        if self._thread.ident is None:  # it has not started yet
             self._thread.start()
         self._requests.put(partial(function, *args))
         result: T = self._responses.get().unwrap()
         return result
 
     def _simulate(self) -> None:
+        """In the simulation's thread, run the world to its end, and send its outcome as the last response."""
         with self._example():
             result = outcome.capture(self.world.run, self._serve)
         self._ended = True
         self._responses.put(result)
 
     def _next_request(self) -> Any:
+        """Block until a rule calls ``run``, and return its function. Return None when it is time to stop."""
         with harness():  # blocks the event loop on purpose, so the watchdog must not count it
             return self._requests.get()
 
     async def _serve(self, _: SimulatedWorld) -> None:
+        """As the world's main task, run each function from ``run`` and send back its result or error."""
         async with trio.open_nursery() as self._nursery:
             while request := self._next_request():
                 result: outcome.Outcome[object]
@@ -158,6 +174,7 @@ class ClusterMachine(RuleBasedStateMachine):
         self.run(trio.sleep, milliseconds / 1000)
 
     async def _start_request(self, member: str, method: str, *args: str) -> None:
+        """Start a recorded call of a client method through a member, and wait briefly for it to finish."""
         done = trio.Event()
 
         async def request() -> None:
@@ -172,9 +189,10 @@ class ClusterMachine(RuleBasedStateMachine):
 
     async def _inject(self, fault: Fault) -> None:
         self.world.play((fault,))
-        await trio.sleep(0.001)
+        await trio.sleep(0.001)  # lets the fault start before the next rule
 
     async def _read_everywhere(self) -> None:
+        """Wait for all faults to end, and then record a read of every key from every member."""
         await self.world.wait_until_healed()
         for member in self.world.members:
             async with connect(Cluster.client_url(member), timeout=_RECOVERY_SECONDS) as db:
@@ -183,7 +201,8 @@ class ClusterMachine(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         """Run the final checks and stop the simulation. An override must call this last."""
-        failure = sys.exception()  # Hypothesis calls this in a ``finally`` block
+        # Hypothesis calls this in a ``finally`` block, so this is the error of a rule that has failed.
+        failure = sys.exception()
         try:
             try:
                 if failure is None:
@@ -194,13 +213,14 @@ class ClusterMachine(RuleBasedStateMachine):
                 self._history.check("kv")
                 target_coverage(self.world.coverage)
         except Exception as error:
-            failure = error
+            failure = error  # it gets the timeline, like the error of a rule
             raise
         finally:
             if failure is not None:
                 failure.add_note("\n".join(format_test_timeline(self.world.timeline)))
 
     def _stop(self) -> None:
+        """Stop the simulation if it has started, and raise its error if it has failed."""
         if self._thread.ident is not None:
             self._requests.put(None)
             self._thread.join()

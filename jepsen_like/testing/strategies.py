@@ -26,7 +26,8 @@ __all__ = ["clusters", "fault_schedules", "faults", "workloads"]
 
 _OPERATIONS: Final = ("get", "put", "cas", "delete", "list", "swap", "stale-get", "range", "txn")
 _SLOT_MS: Final = 100  # steps start at multiples of this, so that clients often run concurrently
-_BURST_MAX: Final = 3
+_BURST_MAX: Final = 3  # the steps of one client that are due at the same time
+_BURSTS_MAX: Final = 6  # for each client
 
 
 def clusters(members: Sequence[int] = (1, 3, 5)) -> st.SearchStrategy[ClusterConfig]:
@@ -69,18 +70,21 @@ def faults(
     environment = Environment.SIMULATOR
     if leader:
         environment |= Environment.MEMBERS
-    names = [
-        name for name in parse_kinds(kinds, environment) if len(hosts) > 1 or KINDS[name].targets != "pair"
-    ]
-    menu = weighted_kinds(names)
+    names = list(parse_kinds(kinds, environment))
+    if len(hosts) == 1:
+        names = [name for name in names if KINDS[name].targets != "pair"]
+    if not names:
+        return st.nothing()
+    weighted_names = weighted_kinds(names)
 
     @st.composite
     def fault(draw: st.DrawFn) -> Fault:
         rng = DrawnRandom(lambda low, high: draw(st.integers(low, high)))
-        total = int(seconds * 1000)
-        return generate_fault(rng, rng.choice(menu), tuple(hosts), total, leader=leader, open_ended=True)
+        window_ms = int(seconds * 1000)
+        kind = rng.choice(weighted_names)
+        return generate_fault(rng, kind, tuple(hosts), window_ms, leader=leader, open_ended=True)
 
-    return fault() if menu else st.nothing()
+    return fault()
 
 
 def fault_schedules(
@@ -93,10 +97,11 @@ def fault_schedules(
     max_size: int = 8,
 ) -> st.SearchStrategy[Schedule]:
     """Generate tuples of ``min_size`` to ``max_size`` faults, sorted by start time. See ``faults``."""
-    one = faults(kinds, hosts, seconds, leader=leader)
-    if one.is_empty and not min_size:
+    single_faults = faults(kinds, hosts, seconds, leader=leader)
+    if single_faults.is_empty and min_size == 0:
         return st.just(())
-    return st.lists(one, min_size=min_size, max_size=max_size).map(lambda found: tuple(sorted(found)))
+    fault_lists = st.lists(single_faults, min_size=min_size, max_size=max_size)
+    return fault_lists.map(lambda unsorted: tuple(sorted(unsorted)))
 
 
 def workloads(
@@ -113,17 +118,26 @@ def workloads(
     Raises:
         ValueError: An operation is unknown or an argument is out of range.
     """
-    if unknown := [name for name in operations if name not in GENERATORS]:
-        raise ValueError(unknown_name_message("operation", unknown[0], GENERATORS))
+    for name in operations:
+        if name not in GENERATORS:
+            raise ValueError(unknown_name_message("operation", name, GENERATORS))
     if not operations or clients < 1 or keys < 1 or seconds < 0:
         raise ValueError("expected at least one operation, clients >= 1, keys >= 1 and seconds >= 0")
-    request = st.tuples(st.sampled_from(operations), st.integers(0, keys - 1), st.integers(1, 5))
-    burst = st.builds(
-        lambda slot, requests: [Step(slot * _SLOT_MS, *one) for one in requests],
-        st.integers(0, int(seconds * 1000) // _SLOT_MS),
-        st.lists(request, min_size=1, max_size=_BURST_MAX),
-    )
-    client = st.lists(burst, min_size=1, max_size=6).map(
-        lambda bursts: tuple(sorted(chain(*bursts), key=lambda step: step.at))
-    )
-    return st.lists(client, min_size=1, max_size=clients).map(tuple)
+    key_numbers = st.integers(0, keys - 1)
+    member_numbers = st.integers(1, 5)
+    requests = st.tuples(st.sampled_from(operations), key_numbers, member_numbers)
+    slots = st.integers(0, int(seconds * 1000) // _SLOT_MS)
+    bursts = st.builds(_burst, slots, st.lists(requests, min_size=1, max_size=_BURST_MAX))
+    client_steps = st.lists(bursts, min_size=1, max_size=_BURSTS_MAX).map(_merge_bursts)
+    return st.lists(client_steps, min_size=1, max_size=clients).map(tuple)
+
+
+def _burst(slot: int, requests: list[tuple[str, int, int]]) -> list[Step]:
+    """Return a step for each request, all due at the start of the same time slot."""
+    return [Step(slot * _SLOT_MS, operation, key, member) for operation, key, member in requests]
+
+
+def _merge_bursts(bursts: list[list[Step]]) -> tuple[Step, ...]:
+    """Return the steps of all bursts in the order of time."""
+    steps = chain.from_iterable(bursts)
+    return tuple(sorted(steps, key=lambda step: step.at))

@@ -43,6 +43,9 @@ __all__ = [
 
 _SHARD = "tercet_shard"  # the parameter of a test that selects its shard
 _SUMMARY = "tercet summary"  # the name of the user property, which pytest-xdist and JUnit files carry
+#: The shard in the ID of a test: "[shard1of4]", or "-shard1of4" after other parameters.
+_SHARD_IN_ID = re.compile(r"\[shard\d+of\d+\]$|-shard\d+of\d+(?=\]$)")
+_HASH_SEED_MAX = 2**32 - 1
 #: A descriptor of the terminal that pytest does not capture, if searches show their progress.
 _TERMINAL = pytest.StashKey[int]()
 #: The arguments that turn options off when a test runs in a second pytest process.
@@ -85,55 +88,74 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
 
 
 def positive_seconds(text: str) -> float:
-    if not 0 < float(text) < float("inf"):
+    """Parse an option's value as a finite number > 0. argparse reports the ``ValueError``."""
+    seconds = float(text)
+    if not 0 < seconds < float("inf"):
         raise ValueError(text)
-    return float(text)
+    return seconds
 
 
 def positive_count(text: str) -> int:
-    if int(text) < 1:
+    """Parse an option's value as an integer >= 1. argparse reports the ``ValueError``."""
+    count = int(text)
+    if count < 1:
         raise ValueError(text)
-    return int(text)
+    return count
 
 
 def _hash_seed_range(text: str) -> range:
-    first, _, last = text.partition("-")
-    if not 0 <= int(first) <= int(last or first) < 2**32:
+    """Parse "N" or "N-M" as an inclusive range of values for PYTHONHASHSEED."""
+    first_text, _, last_text = text.partition("-")
+    first = int(first_text)
+    last = int(last_text) if last_text else first
+    if not 0 <= first <= last <= _HASH_SEED_MAX:
         raise ValueError(text)
-    return range(int(first), int(last or first) + 1)
+    return range(first, last + 1)
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_cmdline_main(config: pytest.Config) -> int | None:
     """Apply ``--tercet-hash-seed`` in child processes, because Python fixes the hash seed at startup."""
     seeds = config.getoption("--tercet-hash-seed")
-    if seeds is None or (len(seeds) == 1 and os.environ.get("PYTHONHASHSEED") == str(seeds[0])):
+    if seeds is None:
         return None
+    if len(seeds) == 1 and os.environ.get("PYTHONHASHSEED") == str(seeds[0]):
+        return None  # this process has the seed, so pytest goes on to run the tests here
     for seed in seeds:
         print(f"PYTHONHASHSEED={seed}", flush=True)
         arguments = [*config.invocation_params.args, f"--tercet-hash-seed={seed}"]
         environment = os.environ | {"PYTHONHASHSEED": str(seed)}
-        if status := subprocess.call([sys.executable, "-m", "pytest", *arguments], env=environment):
+        status = subprocess.call([sys.executable, "-m", "pytest", *arguments], env=environment)
+        if status != 0:
             return status
     return 0
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    if address := config.getoption("--tercet-fork-server"):
+    """Prepare this process if it is a fork server, and keep access to the terminal for progress lines."""
+    address = config.getoption("--tercet-fork-server")
+    if address:
         descriptor, _, directory = address.partition(":")
         os.set_inheritable(int(descriptor), False)  # the user's process must notice if the server dies
         config.add_cleanup(partial(shutil.rmtree, directory, ignore_errors=True))
-        config.option.usepdb = config.option.trace = False
+        # The server has no terminal for a debugger.
+        config.option.usepdb = False
+        config.option.trace = False
+    if _can_show_progress(config):
+        terminal = os.dup(1)
+        config.stash[_TERMINAL] = terminal
+        config.add_cleanup(partial(os.close, terminal))
+
+
+def _can_show_progress(config: pytest.Config) -> bool:
     # Without capturing, the output of the runs would overwrite the progress line.
     is_captured = config.getoption("capture", "no") in ("fd", "sys")
-    if (
-        is_captured
-        and os.isatty(1)
-        and os.environ.get("TERM") != "dumb"
-        and not hasattr(config, "workerinput")
-    ):
-        config.stash[_TERMINAL] = os.dup(1)
-        config.add_cleanup(partial(os.close, config.stash[_TERMINAL]))
+    has_terminal = os.isatty(1) and os.environ.get("TERM") != "dumb"
+    return is_captured and has_terminal and not _is_xdist_worker(config)
+
+
+def _is_xdist_worker(config: pytest.Config) -> bool:
+    return hasattr(config, "workerinput")
 
 
 @pytest.hookimpl(optionalhook=True, tryfirst=True)
@@ -154,15 +176,18 @@ def disable_assert_rewriting(manager: pytest.PytestPluginManager) -> None:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
+    """Register each simulated test with Hypothesis, now that all of its decorators have been applied."""
     test = getattr(item, "obj", None)
     if hasattr(test, "tercet_simulation"):
         from tercet.jepsen_like.testing.simulate import register_with_hypothesis
 
-        register_with_hypothesis(getattr(test, "__func__", test))
+        function = getattr(test, "__func__", test)  # a test in a class is a bound method
+        register_with_hypothesis(function)
 
 
 @pytest.hookimpl(trylast=True)  # so that the shard is the last part of the test's ID
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    """Apply ``--tercet-shards``: parametrize each simulated test with the number of its shard."""
     total = metafunc.config.getoption("--tercet-shards")
     is_replay = metafunc.config.getoption("--tercet-replay") is not None
     if total > 1 and not is_replay and hasattr(metafunc.function, "tercet_simulation"):
@@ -171,11 +196,15 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 def _simulation_of(item: pytest.Item) -> Any:
-    return getattr(getattr(item, "obj", None), "tercet_simulation", None)
+    """Return the ``DecoratedTest`` of an item, or None if the item is not a simulated test."""
+    test = getattr(item, "obj", None)
+    return getattr(test, "tercet_simulation", None)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    if (simulation := _simulation_of(item)) is None:
+    """Pass the test's ID, the command-line options and the session's resources to a simulated test."""
+    simulation = _simulation_of(item)
+    if simulation is None:
         return
     from tercet.jepsen_like.testing.search import Shard
     from tercet.jepsen_like.testing.summary import Summary
@@ -183,16 +212,20 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
     patches.prepare()
     option = item.config.getoption
-    simulation.name, simulation.shard = item.nodeid, Shard()  # the name includes the parameters
-    parameters = getattr(getattr(item, "callspec", None), "params", {})
+    callspec = getattr(item, "callspec", None)  # only a parametrized test has one
+    parameters = getattr(callspec, "params", {})
     if _SHARD in parameters:
         simulation.shard = Shard(parameters[_SHARD], option("--tercet-shards"))
         # The replay command has no shards, so it needs the name without them.
-        simulation.name = re.sub(r"\[shard\d+of\d+\]$|-shard\d+of\d+(?=\]$)", "", item.nodeid)
+        simulation.name = _SHARD_IN_ID.sub("", item.nodeid)
+    else:
+        simulation.shard = Shard()
+        simulation.name = item.nodeid
     simulation.replay = option("--tercet-replay")
     simulation.seconds = option("--tercet-seconds") if simulation.replay is None else None
     simulation.forced_seed = option("--hypothesis-seed", None)
-    simulation.summary, simulation.repetition = Summary(), 0
+    simulation.summary = Summary()
+    simulation.repetition = 0
     cache = getattr(item.config, "cache", None)  # None with -p no:cacheprovider
     simulation.folder = None if cache is None else cache.mkdir("tercet")
     simulation.render_page = _render_page
@@ -201,7 +234,13 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 def _session_for(item: pytest.Item, command: list[str]) -> PytestSession:
-    """Call this before the test's fixtures change the environment."""
+    """Return the resources that pytest provides for the runs of a test.
+
+    This copies the environment for the fork server, so call it before the test's fixtures change that.
+
+    Args:
+        command: Runs only this test in a new pytest process.
+    """
     from multiprocessing.connection import Connection
 
     from tercet.jepsen_like.testing.fixtures import Fixtures
@@ -218,7 +257,8 @@ def _session_for(item: pytest.Item, command: list[str]) -> PytestSession:
         shows_locals=option("showlocals", False),
         add_log=partial(item.add_report_section, "call", "log"),
     )
-    if address := option("--tercet-fork-server"):
+    address = option("--tercet-fork-server")
+    if address:  # this process is the fork server
         descriptor, _, directory = address.partition(":")
         return session._replace(connection=Connection(int(descriptor)), directory=Path(directory, "servers"))
     return session
@@ -229,26 +269,31 @@ def _command_for(item: pytest.Item, name: str) -> list[str]:
     config = item.config
     paths = config.getoption("file_or_dir") or ()
     options = [argument for argument in config.invocation_params.args if argument not in paths]
-    command = [sys.executable, "-m", "pytest", *map(str, options), f"{item.path}::{name.partition('::')[2]}"]
-    command += [f"--rootdir={config.rootpath}", "-k", ""]
+    _, _, name_in_file = name.partition("::")
+    command = [sys.executable, "-m", "pytest", *map(str, options), f"{item.path}::{name_in_file}"]
+    command.append(f"--rootdir={config.rootpath}")
+    command += ["-k", ""]  # overrides the user's filter, which may name a shard
     for option, override in _OVERRIDES.items():
         if config.getoption(option, None):
             command.append(override)
-    if hasattr(config, "workerinput"):  # this is a worker of pytest-xdist
+    if _is_xdist_worker(config):
         command.append("-n0")
     return command
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: pytest.FixtureRequest) -> None:
-    # Only the node of a function-scoped fixture is the test.
-    simulation = _simulation_of(request.node) if request.scope == "function" else None
+    """Record the function-scoped fixtures of a simulated test, so that each run can set them up again."""
+    if request.scope != "function":
+        return
+    simulation = _simulation_of(request.node)  # in this scope, the node is the test
     if simulation is not None and simulation.session is not None:
         simulation.session.fixtures.add(fixturedef, request)
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
+    """After the fixtures of a simulated test are torn down, drop its session and any leftover patches."""
     simulation = _simulation_of(item)
     try:
         yield
@@ -262,35 +307,41 @@ def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
 
 @pytest.hookimpl(wrapper=True, trylast=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
-    simulation, begun = _simulation_of(item), time.monotonic()
+    """Run a simulated test, stop its fork server, and attach the summary of its search if it passes."""
+    simulation = _simulation_of(item)
+    started_at = time.monotonic()
     if simulation is None:
         yield
         return
-    # Not in the teardown, for which pytest calls no hook after Ctrl-C.
+    # Close these here, because pytest calls no teardown hook after Ctrl-C.
     with closing(simulation.session.fork_server), closing(simulation.session.progress):
         yield
-        # With ``@given``, Hypothesis decides when the test ends, so the test is repeated.
-        while simulation.generated and simulation.seconds and time.monotonic() - begun < simulation.seconds:
-            simulation.repetition += 1
-            item.runtest()
-    details = simulation.summary.details() if item.config.getoption("verbose") > 0 else []
-    item.user_properties.append((_SUMMARY, "\n  ".join([str(simulation.summary), *details])))
+        # With ``@given``, Hypothesis decides when the test ends. Repeat it to fill ``--tercet-seconds``.
+        if simulation.generated and simulation.seconds:
+            while time.monotonic() - started_at < simulation.seconds:
+                simulation.repetition += 1
+                item.runtest()
+    lines = [str(simulation.summary)]
+    if item.config.getoption("verbose") > 0:
+        lines += simulation.summary.details()
+    item.user_properties.append((_SUMMARY, "\n  ".join(lines)))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    lines = sorted(
-        f"{report.nodeid}: {value}"
-        for report in terminalreporter.stats.get("passed", ())
-        for name, value in report.user_properties
-        if name == _SUMMARY
-    )
+    """Print what the search of each passing simulated test has covered."""
+    lines = []
+    for report in terminalreporter.stats.get("passed", ()):
+        for name, value in report.user_properties:
+            if name == _SUMMARY:
+                lines.append(f"{report.nodeid}: {value}")
     if lines:
         terminalreporter.section("what the simulated tests covered")
-        for line in lines:
+        for line in sorted(lines):
             terminalreporter.line(line)
 
 
 def _render_page(*args: Any) -> str:
+    """Call ``render_test_page``, whose module is imported only when a test fails."""
     from tercet.reports.run.simulated_test import render_test_page
 
     return render_test_page(*args)
