@@ -131,7 +131,7 @@ _OPTIONS = (
         is_flag=True,
         help="Enable PreVote. Without it, the search covers more behaviors and is faster.",
     ),
-    _count("duplicates", "With --once: number of duplicated messages."),
+    _count("duplicates", "Duplicated messages: any with --once, otherwise only forwarded reads."),
     _count("crashes", "Crashes, each followed by a restart."),
     _count("slow-writes", "Writes that overlap with other events."),
     _count("stalls", "State machine stalls."),

@@ -63,6 +63,10 @@ class _Stream(ABC):
     def is_behind(self) -> bool:
         """Whether the stream must deliver more."""
 
+    def describe_lag(self) -> str:
+        """Say what a stream that is behind has not delivered."""
+        return f"{self} has not caught up"
+
     @abstractmethod
     async def _receive(self) -> None:
         """Wait for the next item, and check it."""
@@ -108,7 +112,7 @@ class _Watch(_Stream):
         self._may_start_earlier = since is None
 
     def __str__(self) -> str:
-        return f"the watch of {self.key!r} since {self.since}"
+        return f"the watch of {self.key.decode(errors='backslashreplace')!r} since {self.since}"
 
     def _expected(self) -> list[Event[Any]]:
         return [
@@ -123,6 +127,12 @@ class _Watch(_Stream):
     @property
     def is_behind(self) -> bool:
         return len(self.received) < len(self._expected())
+
+    def describe_lag(self) -> str:
+        if not self.is_behind:  # the last event has arrived in this very step
+            return super().describe_lag()
+        missing = self._expected()[len(self.received)]
+        return f"the event of revision {missing.revision} is still missing from {self}"
 
     async def open(self) -> None:
         """Establish the watch, as ``async with`` does."""
@@ -156,7 +166,7 @@ class _View(_Stream):
         self._last: dict[Any, Any] | None = None  # None: it has yielded nothing
 
     def __str__(self) -> str:
-        return f"the view of {self.key!r}"
+        return f"the view of {self.key.decode(errors='backslashreplace')!r}"
 
     def _expected(self) -> dict[Any, Any]:
         return {
@@ -285,11 +295,11 @@ class Streams:
             await self._catch_up(stream)
 
     async def _catch_up(self, stream: _Stream) -> None:
-        async with in_background(partial(self._report_stall, f"{stream} has not caught up")):
+        async with in_background(partial(self._report_stall, stream.describe_lag)):
             while stream.is_behind and not stream.has_ended:
                 await stream.receive()
 
-    async def _report_stall(self, text: str) -> None:
+    async def _report_stall(self, describe: Callable[[], str]) -> None:
         feature = self._feature
         await feature.context.stop.wait()
         endpoints = feature.context.endpoints
@@ -299,7 +309,8 @@ class Streams:
         await feature.clock.sleep(_HEALED_SECONDS * feature.timeout_scale)
         if feature.context.endpoints != endpoints:
             raise Indeterminate("the members have changed")
-        raise Anomaly(f"{text} {_HEALED_SECONDS:g} s after all faults had healed", violates="progress")
+        text = describe()
+        raise Anomaly(f"{text}, {_HEALED_SECONDS:g} s after all faults had healed", violates="progress")
 
     # -- single watches ---------------------------------------------------------------------------
 
@@ -311,7 +322,9 @@ class Streams:
         self._streams.append(watch)
         await watch.open()
         revision = await self._put(self._keys.key("a"))
-        async with in_background(partial(self._report_stall, f"{watch} has not passed revision {revision}")):
+        async with in_background(
+            partial(self._report_stall, lambda: f"{watch} has not passed revision {revision}")
+        ):
             while watch.stream._watch.next_revision <= revision and not watch.has_ended:
                 with self._feature.clock.timeout(0.6):
                     await watch.receive()
@@ -334,7 +347,9 @@ class Streams:
         watch.has_ended = True
         watches = self._proxy.calls["Watch"]
         try:
-            async with in_background(partial(self._report_stall, f"{watch} has not noticed {evidence}")):
+            async with in_background(
+                partial(self._report_stall, lambda: f"{watch} has not noticed {evidence}")
+            ):
                 outcome = await self._feature.attempt("restored", partial(anext, watch.stream))
         finally:
             self._proxy.replacement = None

@@ -31,7 +31,9 @@ function logFact(member, status) {
   // Without the leader's commit index, the lag is unknown.
   if (!leader || member.id === status.leader) return fact("Log", `entry ${count(member.state.commit ?? 0)}`);
   const behind = (leader.commit ?? 0) - applied;
-  if (behind <= 50) return fact("Log", "up to date", "good");
+  if (behind <= 0) return fact("Log", "up to date", "good");
+  // The members respond at different times, so a small lag is normal under load.
+  if (behind <= 50) return fact("Log", "within 50 entries of the leader", "good");
   return fact("Log", `${count(behind)} entries behind`, behind > 1000 ? "warn" : "good");
 }
 
