@@ -142,7 +142,8 @@ def test_readme_evidence_matches_the_pages_that_it_links_to() -> None:
         f"{common[0] + e2e[0]} end-to-end tests and {robustness[0]} robustness scenarios",
         f"{listed} cannot pass, and {skipped} skip themselves",
         f"three members use {row('docs/performance.md', 'CPU time per request')[1]} times",
-        f"only {row('docs/performance.md', 'put, one client')[1]} times",
+        f"they reach {row('docs/performance.md', 'put, one client')[1]} times",
+        f"succeeds in {row('docs/performance.md', 'Leader killed')[2]} times",
     ]
     readme = " ".join((ROOT / "README.md").read_text().split())
     assert [claim for claim in claims if claim not in readme] == []
