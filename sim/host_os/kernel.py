@@ -7,6 +7,14 @@ orders threads as it orders tasks, pauses and crashes apply to both, and no stat
 lock.
 
 Python cannot kill a thread. Instead, every system call of a dead process raises ``ProcessDied``.
+
+The Trio thread is also where a program's own Trio tasks run. So ``Kernel.thread`` is None exactly when the
+caller of a system call is a Trio task or the simulator, and such a caller cannot block.
+
+Terms: a *program* is a function or a *command* (a command line, which gets its own copy of the modules) that
+a host runs. A thread is *charged* when it is made to sleep for its calls, because computing takes no virtual
+time. It is *hurried* when its preemption is cut short. ``Escape`` is the error for an action that the
+simulation cannot model. ``Process.check`` raises ``ProcessDied`` if the process is dead.
 """
 
 from __future__ import annotations
@@ -130,12 +138,15 @@ class Description:
         This also applies to a description that is left over from an earlier run.
         """
         kernel = Kernel.current
+        # Between runs there are no processes to tell apart. A finalizer runs in whichever process happens to
+        # free the file object, which is not that program's fault.
         if kernel is None or self.is_finalizing:
             return
         caller = CURRENT_PROCESS.get(None) if kernel.thread is None else kernel.thread.process
         if caller is self.process or caller is None:
             return
         if escape_guard.is_guarded_thread() and caller not in self.sharers:
+            # Real threads outside the simulation, and processes that have inherited it, do not get here.
             self.owner.check(caller, _KINDS.get(self.file_type, "a file"))
 
     def move_to(self, process: Process) -> None:
@@ -224,8 +235,10 @@ class ProcessState:
         """Call the handlers of the caught signals, lowest number first. Their exceptions propagate."""
         while self.caught_signals and not self.defers_handlers:
             number = min(self.caught_signals)
+            # ``signal.pause`` waits for this count to change.
             self.handled_signals += 1
             handler = self.caught_signals.pop(number)
+            # Python passes a handler the frame that the signal has interrupted.
             handler(number, sys._getframe(1))
 
 
@@ -331,10 +344,12 @@ class Kernel:
         """
         if not self.state(process).runs_command:
             return False
+        # No fault excuses a failed assertion, or an exception such as that of ``pytest.fail``.
         if isinstance(error, AssertionError) or not isinstance(error, Exception | SystemExit):
             return False
         if self.fired_faults:
             return True
+        # A stall is a preemption of up to many seconds. It acts like a pause, but is not in ``fired_faults``.
         return any(preemption.is_stall for preemption in self.preemptor.fired)
 
     def singleton(self, kind: Callable[[], T]) -> T:
@@ -351,7 +366,11 @@ class Kernel:
         return self._last_descriptor
 
     def install(self, descriptor: int, description: Description) -> None:
-        """Make an unused descriptor number refer to ``description``."""
+        """Make an unused descriptor number refer to ``description``.
+
+        The descriptor belongs to the description's process, or to the caller if several processes share the
+        description.
+        """
         self.descriptors[descriptor] = description
         if description.sharers:  # any of several processes may be duplicating its descriptor
             holder = current_process()
@@ -378,6 +397,7 @@ class Kernel:
         the result is None even though the other process still has it open.
         """
         description = self.descriptors.get(descriptor)
+        # A finalizer may flush the file in any of the processes, so the caller does not matter then.
         if description is not None and description.sharers and not description.is_finalizing:
             caller = CURRENT_PROCESS.get(None) if self.thread is None else self.thread.process
             if caller in description.sharers and caller not in self.holders[descriptor]:
@@ -400,6 +420,7 @@ class Kernel:
         if description is None:
             raise os_error(errno.EBADF)
         description.check_owner()
+        # The descriptors of a dead process can still be in the table, but count as closed.
         if not description.process.alive:
             raise os_error(errno.EBADF)
         return description
@@ -414,10 +435,12 @@ class Kernel:
         if description is None:
             return
         holders = self.holders[descriptor]
+        # Only one process has ever had this description, so there is no choice.
         if not description.sharers:
             process = description.process
         elif process is None:
             process = current_process()
+        # With a shared description, this process may have closed the number already, or never had it.
         if process not in holders:
             return
 
@@ -434,6 +457,7 @@ class Kernel:
             notify(description, process)
         if not description.references:
             description.close()
+            # Wake those who wait on the closed descriptor, so that they do not wait forever.
             description.changed.fire()
         elif description.sharers and process is description.process:
             self._move_to_remaining_holder(description)
@@ -488,11 +512,15 @@ def system_call() -> Process:
     thread = kernel.thread
     if thread is not None:
         thread.charge()
+        # A command is typically a whole application, whose calls all pass through a few lines of its
+        # libraries. So its calls are told apart by the application's own line.
         if thread.is_preemptible:
             kernel.preemptor.at_call(thread, sys._getframe(1), "call", by_own_line=thread.state.runs_command)
+        # As in CPython, only the main thread runs signal handlers.
         if thread.state.caught_signals and thread.thread is thread.main:
             thread.state.run_signal_handlers()
         return thread.process
+    # The caller is a Trio task, which can be neither charged nor preempted here.
     process = current_process()
     process.check()
     return process
@@ -520,6 +548,7 @@ def report_io(event: str, call: str, path: str, faults: tuple[str, ...] | None =
         kernel.trusted.add("the atomicity of a Trio task's file calls between two awaits")
     if faults is None:
         faults = FAULTS_OF_CALL[call]
+    # This callback can start a fault: it may kill the caller, or arm a disk error for this very call.
     kernel.on_file_io(process.host.name, event, call, path, faults)
     process.check()
     kernel.durations.add_call()
@@ -566,6 +595,8 @@ def start_due_faults() -> None:
         start()
     if kernel.thread is None:  # a Trio task cannot wait here; the scheduler stops it at its next ``await``
         return
+    # A paused host's tasks are not scheduled, so the checkpoint lasts until the pause ends. An import is not
+    # interrupted, because only the first run in a real process performs it.
     if process.alive and process.host.paused and not escape_guard.is_importing():
         kernel.thread.give_way(trio.lowlevel.checkpoint)
 
@@ -579,6 +610,7 @@ async def until(ready: Callable[[], object], seconds: float | None, queues: Iter
     """
     process = current_process()
     clock = machine_of(process).clock
+    # The timer and all queues wake the same waiter. A wakeup does not say why, so the loop checks again.
     waiter = Waiter(process)
     deadline = None
     timer = None
@@ -619,16 +651,20 @@ def block(call: str, ready: Callable[[], object], seconds: float | None, *queues
         return False
     thread = current_kernel().thread
     if thread is None:
+        # A Trio task cannot block. If its process is dead, though, it gets ``ProcessDied`` and not
+        # ``Escape``.
         current_process().check()
         escape_guard.refuse(
             call,
             "it would block every task; await instead, use trio.to_thread.run_sync, or give the host a plain"
             " function",
         )
+    # Only the main thread handles signals, and not while C code such as SQLite has made the call.
     if thread.thread is thread.main and not thread.state.defers_handlers:
         is_ready = _block_interruptibly(thread, ready, seconds, queues)
     else:
         is_ready = thread.call(until, ready, seconds, queues)
+    # Another thread may have used ``PyThreadState_SetAsyncExc`` on this one during the wait.
     thread.raise_pending_error()
     return is_ready
 
@@ -645,6 +681,7 @@ def _block_interruptibly(
         was_woken = thread.call(until, state.or_signal(ready), seconds_left, (*queues, state.signalled))
         if not was_woken:
             return False
+        # The wait ends for a signal or for ``ready()``. Without a signal, it was the latter.
         if not state.caught_signals:
             return True
         state.run_signal_handlers()
@@ -714,7 +751,9 @@ class HostThread:
         self.key: tuple[str, int] = kernel.preemptor.add(self)  # its host, and its number there
         kernel.threads[id(thread)] = self
         kernel.state().threads[thread] = None
+        # This makes the process call ``die`` when it ends.
         self.process.waiting[self] = None
+        # The task inherits the context, and thus belongs to the process: a pause of the host stops it.
         self._context.run(kernel.nursery.start_soon, self._drive, on_exit)
         # The thread that starts this one may just have become preemptible, because it is no longer alone.
         if kernel.thread is not None and kernel.thread.is_preemptible:
@@ -734,10 +773,13 @@ class HostThread:
         thread: Any = self.thread
         if thread.ident is not None:
             raise RuntimeError("threads can only be started once")
+        # ``process.threads`` reads this to tell simulated threads from real ones, and to find their process.
         thread._simulated_by = Owner(self.process)
         is_daemon = thread.daemon
         thread._daemonic = True
+        # The real thread starts in ``_main``, where it blocks until its task gives it the first turn.
         thread.run = partial(self._main, thread.run, current_run_loop())
+        # ``harness`` lets the simulator use the real system, which includes starting a real thread.
         with escape_guard.harness():
             _start_real_thread(thread)
         thread._daemonic = is_daemon  # the program still sees its own setting
@@ -751,6 +793,7 @@ class HostThread:
         """
         has_ended = False
         try:
+            # The death of the process ends this block, by an error or by a cancellation of the scope.
             with suppress(ProcessDied), self._scope:
                 await self._wait_while_stalled()
                 while self.process.alive:
@@ -761,17 +804,21 @@ class HostThread:
                     try:
                         self._deliver(outcome.Value(await self._request()))
                     except BaseException as error:
+                        # The thread raises the request's error at its next turn. But if this task itself is
+                        # cancelled, the next line ends the loop instead.
                         self._deliver(outcome.Error(error))
                         await trio.lowlevel.checkpoint_if_cancelled()
                     if self.kernel.preemptor.stalled_until:
                         await self._wait_while_stalled()
         finally:
+            # If the loop was cut short, the real thread is still blocked in a request, and has to end too.
             if not (has_ended or self._returned or self._frozen):
                 self._unwind()
             result = self._result
             self._result = None
             self._unregister()
         self.exited.fire()
+        # The outcome of a killed thread is not the program's doing, so nobody is told about it.
         if result is not None and self.process.alive and not (self._killed or self._frozen):
             on_exit(result)
 
@@ -820,10 +867,13 @@ class HostThread:
         This lets a preempted thread release a lock that the caller needs and cannot wait for.
         """
         assert self._giving_way is not None
+        # The task's wait ends, but the thread must not depend on that task being scheduled. So provide the
+        # result here, and tell the task to discard its own.
         self._giving_way.cancel()
         self._result = outcome.Value(None)
         self._is_ahead = True
         self._is_hurried = True
+        # The thread may belong to another process than the caller, and each command has its own modules.
         self.kernel.switch_to(self.process)
         self._lend_turn()
         self.kernel.switch_to(CURRENT_PROCESS.get(None))
@@ -836,15 +886,18 @@ class HostThread:
     def _lend_turn(self) -> bool:
         """Resume the real thread, and block Trio's thread until it waits or ends. Return whether it ended."""
         kernel = self.kernel
+        # From here on, system calls are made for this thread, and the escape guard applies to it.
         kernel.thread = self
         kernel.turns += 1
         escape_guard.hand_over(self.thread.ident or 0)
         try:
+            # The first line wakes the thread, and the second blocks until it gives the turn back.
             self._resumed.release()
             self._yielded.acquire()
             if self._returned and not self._frozen:
                 _join_real_thread(self.thread)  # finalizers of its thread-local values still need the turn
         except BaseException as error:  # an asynchronous exception, such as the watchdog's
+            # The thread still runs. It must stop before Trio continues, or two threads would have the turn.
             self.freeze()
             kernel.sim.engine.fail(error)
         finally:
@@ -862,6 +915,7 @@ class HostThread:
         This is the last resort for a thread that does not end, because Python cannot kill a thread.
         """
         self._frozen = True
+        # Another thread can be stopped at once. The thread itself must first give the turn back; see below.
         if self.thread.ident != get_ident():
             freeze_thread(self.thread.ident or 0)
         with suppress(RuntimeError):  # the thread has just given up the turn itself
@@ -881,6 +935,7 @@ class HostThread:
         del vars(self.thread)["run"]  # ``_start`` has set this attribute, which refers to ``run``
         join_run_loop(run_loop)
         context = copy_context()  # Python 3.14 can give a thread a context
+        # Add the variables that identify the process and its world.
         for variable, value in self._context.items():
             context.run(variable.set, value)
 
@@ -888,8 +943,10 @@ class HostThread:
         with self.kernel.inherit():
             if self.is_preemptible:
                 self.kernel.preemptor.watch_code(self)
+            # A thread that was killed before its first turn never runs the program's code.
             if not self._killed:
                 result = outcome.capture(context.run, run)
+            # The program's code has ended, and the remaining cleanup must not be preempted.
             self.is_preemptible = False
             self.kernel.preemptor.stop_watching()
         context.run(self._close_tasks)
@@ -912,6 +969,8 @@ class HostThread:
             task._log_destroy_pending = False
             task._log_traceback = False
             for _ in range(_CATCHES_BEFORE_TRACE):  # each await in a ``finally`` block takes one attempt
+                # Each attempt starts a new count, so that ``_raise_died`` does not freeze the thread for the
+                # errors of many tasks together.
                 self._catches = 0
                 with suppress(BaseException):
                     task.get_coro().close()
@@ -925,11 +984,13 @@ class HostThread:
         """
         self._raise_if_dead()
         self._request = partial(function, *args)
+        # Give the turn to the task, and block until it has stored the result.
         self._yielded.release()
         self._resumed.acquire()
         result = self._result
         self._result = None
         self._raise_if_dead()
+        # The thread may have become preemptible during the wait, because another thread has started.
         if self.is_preemptible:
             self.kernel.preemptor.watch_code(self)
         assert result is not None
@@ -937,7 +998,11 @@ class HostThread:
         return value
 
     def give_way(self, function: Callable[..., Awaitable[object]], *args: Any) -> None:
-        """Block this thread while its Trio task awaits ``function(*args)``. ``hurry`` may end that early."""
+        """Block this thread while its Trio task awaits ``function(*args)``. ``hurry`` may end that early.
+
+        Unlike ``call``, this is for a wait that may end early without harm: a preemption, a sleep that
+        ``charge`` imposes, or a wait whose condition the caller checks again.
+        """
         scope = trio.CancelScope()
         self._giving_way = scope
         try:
@@ -969,10 +1034,13 @@ class HostThread:
             self._calls.clear()
         calls = self._calls.get(free_calls, 0) + 1
         self._calls[free_calls] = calls
+        # Only the first run in a real process performs an import, so a sleep there would make runs differ.
         if calls >= free_calls and not escape_guard.is_importing():
             self._calls.clear()
             seconds = polling_charge(engine.now - self._busy_since)
             self.give_way(until, bool, seconds, ())  # a plain sleep, because ``bool()`` is False
+            # This sleep is not a real wait. Keep the next call from taking it for one and resetting
+            # ``_busy_since``.
             self._counted_at = engine.now
             self.raise_pending_error()
 
@@ -998,6 +1066,8 @@ class HostThread:
         if self._catches > _CATCHES_MAX:
             self.freeze()
         if self._catches > _CATCHES_BEFORE_TRACE:
+            # Trace each frame of the program, from the caller out to the start of the thread. The simulator's
+            # own frames must be able to finish their cleanup.
             for frame, _ in walk_stack(sys._getframe(1)):
                 if frame.f_code is HostThread._main.__code__:
                     break
@@ -1010,6 +1080,7 @@ class HostThread:
 
 def freeze_thread(ident: int) -> None:
     """Stop another thread for good, at its next bytecode."""
+    # The other thread blocks forever when it constructs this exception.
     raise_in_thread(ident, _Freeze)
     # Python 3.11 has one flag for all pending exceptions, and a traced thread loops while it is set.
     # Receiving an exception here clears it.

@@ -2,6 +2,12 @@
 
 A replaced function calls its stand-in only in the thread that has the turn. Other threads, and references
 that outlive the run, get the real behavior. ``sim.engine.escape_guard`` rejects the remaining system calls.
+
+Terms: a *stand-in* is the simulated version of a function or class, and the *original* is the real one. A
+*replacement* is what is installed under the original's name; it chooses between the two at each call. A *test
+double* is a mock that the test itself has installed. A *command* is a program that was started with a command
+line, and has its own copy of the modules. The thread with the *turn* is the one simulated thread that may
+run. In the body of ``harness()``, all calls reach the real system.
 """
 
 from __future__ import annotations
@@ -144,6 +150,8 @@ def _is_called_by_a_program() -> bool:
 
     The result is False for the test runner and the import system, which need the real disk.
     """
+    # Walk outward. The standard library and this package only pass calls on, so the first other frame
+    # decides.
     frame: Any = sys._getframe(3)  # above this function, the predicate that calls it, and ``replacement``
     while frame is not None:
         module = str(frame.f_globals.get("__name__"))
@@ -155,6 +163,7 @@ def _is_called_by_a_program() -> bool:
         if not is_standard_library and not module.startswith(__package__):
             return True
         frame = frame.f_back
+    # The stack has only such frames, as in a thread whose target is a function of the standard library.
     return True
 
 
@@ -203,9 +212,11 @@ def _initialize_mime_types(files: Any = None) -> None:
     """
     mimetypes = sys.modules["mimetypes"]
     if files is None or not mimetypes.inited:
+        # Inside ``harness``, this call reaches the original function.
         with harness():
             mimetypes.init()
     if files is not None:
+        # Call the original outside ``harness``, so that it reads the program's files from the simulated disk.
         real_init = mimetypes.init.__wrapped__
         real_init(files)
 
@@ -237,6 +248,8 @@ def _log_unless_dead(logger: logging.Logger, record: logging.LogRecord) -> None:
                 return
             current_kernel().on_log(process.host.name, record)
             state = current_kernel().state()
+            # A handler may print the record. The flag keeps that output from entering the timeline a second
+            # time.
             state.is_logging = True
             stack.callback(setattr, state, "is_logging", False)
         _real_call_handlers(logger, record)
@@ -244,6 +257,7 @@ def _log_unless_dead(logger: logging.Logger, record: logging.LogRecord) -> None:
 
 def _load_module(spec: Any) -> object:
     """Stand in for the function that executes an imported module, and install the module's stand-ins."""
+    # A command imports its own copy of the module, which needs no restoring afterwards.
     if current_commands().is_in_command:
         module = _real_load_module(spec)
         if spec.name in _ADAPTERS:
@@ -251,6 +265,8 @@ def _load_module(spec: Any) -> object:
         else:
             _patch_private_copy(spec.name)
         return module
+    # All processes and later runs share this module, so its objects belong to no process, and its attributes
+    # are restored at the end of the run.
     module = finalizers.load_module(spec)
     _patches().add_package(spec.name)
     return module
@@ -263,6 +279,7 @@ def _patch_private_copy(package: str) -> None:
         with suppress(ImportError, AttributeError):  # this version of the package lacks it
             owner = pkgutil.resolve_name(path)
             if isinstance(stand_in, _Fresh):
+                # This entry is module state, for which each run gets a new value.
                 setattr(owner, attribute, stand_in.create())
             else:
                 setattr(owner, attribute, _replacement_of(getattr(owner, attribute), stand_in))
@@ -583,6 +600,8 @@ def _replacement(original: Any, stand_in: Any, is_method: bool) -> Any:
         # The predicates find the caller by its depth, so ``applies`` must be called from this frame.
         if Kernel.current is None or not is_guarded_thread():
             return original(*args, **options)
+        # Outside the simulation, the original was called above. Without a predicate, all other calls are
+        # simulated.
         if applies is None:
             return stand_in(*args, **options)
 
@@ -592,9 +611,13 @@ def _replacement(original: Any, stand_in: Any, is_method: bool) -> Any:
         if not args:  # the path or descriptor may be a keyword argument
             subjects = tuple(options[name] for name in _SUBJECTS if name in options)
         if not applies(subjects):
+            # The call is real. If it comes from the test runner or the import system, the escape guard must
+            # let it reach the real disk. Other real calls stay guarded.
             with harness() if applies in _MAY_USE_REAL_FILES else nullcontext():
                 return original(*args, **options)
 
+        # Only the run that a failure report shows has a call log. ``end_call`` lets a fault that this call
+        # has triggered kill the caller before it sees the result.
         call_log = Kernel.current.call_log
         if call_log is None:
             return end_call(stand_in(*args, **options))
@@ -653,6 +676,7 @@ class _Patches:
         for names, stand_in in STAND_INS.items():
             for name in names.split():
                 self._unresolved[name] = stand_in
+        # A system call that is neither simulated nor known to be harmless is rejected.
         unlisted_names = " ".join(unlisted_calls(self._unresolved))
         self._unresolved |= _refused(unlisted_names, _REAL_SYSTEM)
 
@@ -665,12 +689,16 @@ class _Patches:
 
         No replacement may be installed at this time.
         """
+        # Each test has its own mocks, so look for them anew among the attributes that are already resolved.
         self._doubles = []
         for package, original in self._genuine:
             current = _current_attribute(original.owner, original.name, original.value)
             if current.value is not original.value and mocking.is_test_double(current.value, package):
                 self._doubles.append(current)
+        # Resolving a name imports its module. A third-party package is left until someone else imports it.
         self._add_rows(lambda package: package in sys.stdlib_module_names or package in sys.modules)
+        # Find copies of the originals, such as those of ``from time import sleep``, and the classes whose
+        # instances need deterministic hashes.
         self._search_result = self._references.search()
         self.module_count = len(sys.modules)
 
@@ -696,10 +724,12 @@ class _Patches:
         try:
             owner = pkgutil.resolve_name(path)
             original = getattr(owner, name)
+        # This platform, or this version of the package, lacks the name.
         except (ImportError, AttributeError):
             return
 
         if isinstance(stand_in, _Fresh):
+            # Module state has no fixed replacement. Each run creates its value from the ``_Fresh``.
             replacement = stand_in
         elif mocking.is_test_double(original, package):
             self._doubles.append(_current_attribute(owner, name, original))
@@ -710,6 +740,7 @@ class _Patches:
             replacement = self._shared_replacement(owner, original, stand_in)
 
         self.rows.append(_Attribute(owner, name, replacement))
+        # ``os.stat`` is also available as ``posix.stat``, so replace it there too.
         if owner is os and getattr(_SYSTEM_MODULE, name, None) is original:
             self.rows.append(_Attribute(_SYSTEM_MODULE, name, replacement))
 
@@ -720,6 +751,7 @@ class _Patches:
             return replacement
         replacement = _replacement_of(original, stand_in)
         if not isinstance(owner, type):  # a method is replaced only in its class
+            # These tables let ``_rebind`` swap copies of the function in other modules, in both directions.
             self._replacements[id(original)] = replacement
             self._originals[id(replacement)] = original
             self._patched_objects[id(original)] = original
@@ -727,7 +759,10 @@ class _Patches:
         return replacement
 
     def remove_leftovers(self) -> None:
-        """Put the original back wherever a replacement is installed. No run may be in progress."""
+        """Put the original back wherever a replacement is installed. No run may be in progress.
+
+        A fixture can save a replacement during a run, and put it back in its teardown after the run.
+        """
         replacement_ids = {id(row.value) for row in self.rows}
         for _, original in self._genuine:
             installed_value = vars(original.owner).get(original.name)
@@ -743,20 +778,24 @@ class _Patches:
         self._saved = saved  # ``add_package`` appends to this list during the run
         for owner, name, value in changes:
             setattr(owner, name, value)
+        # Also redirect copies of the originals, such as those of ``from time import sleep``.
         _rebind(self._search_result.references, self._replacements)
         try:
             yield
         finally:
             for owner, name, value in saved:
+                # The owner had only inherited the attribute.
                 if value is _ABSENT:
                     delattr(owner, name)
                 else:
                     setattr(owner, name, value)
+            # Search again, because a module that the body has imported may have copied a replacement.
             _rebind(self._references.search().references, self._originals)
 
     def _changes_for_run(self) -> list[_Attribute]:
         """Return the attributes to set at the start of a run. A later entry overrides an earlier one."""
         changes: list[_Attribute] = []
+        # These classes would hash by address. Hashing by order of creation makes their sets deterministic.
         for kind in dict.fromkeys([*self._numbered, *self._search_result.classes]):
             changes.append(_Attribute(kind, "__hash__", hashes.numbered_hash))
             changes.append(_Attribute(kind, "__init__", hashes.numbering(vars(kind)["__init__"])))
@@ -765,6 +804,7 @@ class _Patches:
                 changes.append(_Attribute(row.owner, row.name, row.value.create()))
             else:
                 changes.append(row)
+        # The test's own mocks come after the stand-ins, and thus override them.
         changes += self._doubles
         for name in _CAPABILITIES:  # so that ``os.stat in os.supports_fd`` stays true
             functions = getattr(os, name)
@@ -797,6 +837,7 @@ def _rebind(references: list[Reference], substitutes: Mapping[int, Any]) -> None
             setattr(owner, name, substitutes[id(value)])
         elif type(value) is staticmethod and id(value.__func__) in substitutes:
             setattr(owner, name, staticmethod(substitutes[id(value.__func__)]))
+        # The owner is a function with a default argument such as ``sleep=time.sleep``.
         elif name == "__defaults__" and value:
             owner.__defaults__ = tuple(substitutes.get(id(default), default) for default in value)
         elif name == "__kwdefaults__" and value:
@@ -810,6 +851,7 @@ def _without_uvloop() -> Iterator[None]:
     """Make ``import uvloop`` fail in the body. Programs that can use it then fall back to asyncio's loop."""
     modules: dict[str, Any] = sys.modules
     imported = modules.get("uvloop", _ABSENT)
+    # Python raises ``ImportError`` for a module whose entry is None.
     modules["uvloop"] = None
     try:
         yield
@@ -837,17 +879,22 @@ def installed(kernel: Kernel) -> Iterator[None]:
     # A child of the fork server inherits resolved patches. Searching again would copy many memory pages.
     if not Kernel.is_disposable or _patches().module_count != len(sys.modules):
         _patches().resolve()
+    # The run's Trio loop gets a thread of its own, because the barrier (a seccomp filter that keeps C code
+    # from the real system) can never be removed from a thread.
     loop = LoopThread(kernel)
     kernel.sim.engine.launch = loop.run
     kernel.allow_real = loop.barrier.allow
+    # The simulation enters this context before its first program starts. It installs the stand-ins.
     kernel.sim.operating_system = _running(kernel, loop.barrier)
     gc.collect(1)  # so that the young generations hold only the objects of this run
     with ExitStack() as stack:
         stack.callback(_run_cleanups, kernel)
         stack.enter_context(environment.restored_settings())
+        # Subclasses of the file and SQLite classes that were defined before the run must be simulated too.
         restore_subclasses = file_objects.adopt_subclasses()
         stack.callback(restore_subclasses)
         stack.enter_context(sqlite.simulated_subclasses())
+        # The watchdog ends a run in which a thread waits for something real, or computes forever.
         stack.enter_context(watch(kernel, loop))
         stack.enter_context(environment.host_dates())
         yield
@@ -871,9 +918,13 @@ async def _running(kernel: Kernel, barrier: Barrier) -> AsyncIterator[None]:
         if not finalizers.is_silenced(unraisable.exc_value):
             previous_hook(unraisable)
 
+    # The engine calls this periodically. Collecting only the youngest generation keeps the run's objects out
+    # of the oldest one, so that the end of the run needs no full collection.
     kernel.sim.engine.collect = partial(gc.collect, 0)
     older_generation_stats = gc.get_stats()[1:]
+    # The engine knows its exit stacks, and can thus undo these changes even if this thread hangs forever.
     with kernel.sim.engine.exit_stack() as stack:
+        # While the barrier is closed, C code cannot change real files or use real sockets.
         stack.enter_context(barrier.closed())
         stack.callback(setattr, Kernel, "current", None)
         stack.callback(setattr, sys, "unraisablehook", previous_hook)
@@ -882,6 +933,7 @@ async def _running(kernel: Kernel, barrier: Barrier) -> AsyncIterator[None]:
         stack.enter_context(_patches().applied())
         stack.enter_context(thread_locks.simulated_locks(kernel))
         stack.callback(current_commands().close)
+        # This inner stack ends before the collection below, while the stand-ins are still installed.
         with kernel.sim.engine.exit_stack() as tracking:
             tracking.enter_context(_without_uvloop())
             tracking.enter_context(mocking.undone_afterwards())

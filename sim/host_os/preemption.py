@@ -11,6 +11,10 @@ cache that is warm in one process and cold in another does not shift the decisio
 A *stall* is a preemption that lasts up to many seconds, as after SIGSTOP or during swapping. It holds back
 one thread or all threads of one process, while the other processes of the host go on. It counts as a pause.
 
+Terms: a *visit* is one execution of a site. A *schedule* is a list of faults that a run must inject, as in a
+replay; otherwise the seed chooses. A preempted thread either sleeps for some virtual time, or sits out
+*rounds*, in each of which all other runnable threads and tasks run until they wait.
+
 Source: Musuvathi et al., "Finding and reproducing Heisenbugs in concurrent programs", OSDI 2008.
 """
 
@@ -234,10 +238,14 @@ class Preemptor:
         self._scheduled = {
             (fault.targets[0], fault.thread, fault.site, fault.count): fault for fault in scheduled
         }
+        # The seed picks one rate for the whole run, so some runs have many preemptions and others few.
         self._rate = _RATES[int(self._uniform("rate") * len(_RATES))]
         if Preempt.STALLS in mode:  # only a part of the preemptions become stalls
             self._rate = max(_RATES)
 
+        # Sites inside Python code are found with a profile function, which is slow. So the seed gets a
+        # limited number of its events. A scheduled preemption has to be reached, however many events precede
+        # it.
         scheduled_actions = [fault.site.rpartition(":")[2] for fault in self._scheduled.values()]
         if any(action.startswith(_IN_CODE) for action in scheduled_actions):
             self._events_left = float("inf")
@@ -257,6 +265,8 @@ class Preemptor:
         host = thread.process.host.name
         running = self._running.setdefault(host, {})
         running[thread] = None
+        # A thread can race with another thread of its host. A lone thread that is not a main thread works for
+        # a Trio task, and can race with the tasks.
         if len(running) > 1 or thread.main is not thread.thread:
             self.has_threads = True
             has_preemptions = bool(self._mode or self._scheduled)
@@ -294,6 +304,7 @@ class Preemptor:
             origin = ORIGINS[caller.f_globals.get("__name__")]
             if origin == TESTED:
                 break
+            # The test runner or the import system makes this call, which must not affect the run.
             if origin == HARNESS:
                 return
             if library_frame is None:
@@ -320,6 +331,7 @@ class Preemptor:
 
         def on_event(frame: FrameType, event: str, argument: Any) -> None:
             """Visit the site of a profile event, if it has one; see ``sys.setprofile``."""
+            # Profiling is slow, so it ends when the run's budget of events is used up.
             self._events_left -= 1
             if self._events_left < 0:
                 self.stop_watching()
@@ -333,6 +345,7 @@ class Preemptor:
                     self._watch_loops(thread, frame)
                     self._visit(thread, frame, "enter-" + frame.f_code.co_name)
                 elif origin == LIBRARY and caller and ORIGINS[caller.f_globals.get("__name__")] == TESTED:
+                    # Library code has no sites, so the site is the line that calls the library.
                     self._visit(thread, caller, "enter-" + frame.f_code.co_name)
             elif event == "return" and ORIGINS[frame.f_globals.get("__name__")] == SIMULATOR:
                 # The replacement of a built-in function such as ``time.time`` returns.
@@ -353,6 +366,7 @@ class Preemptor:
 
         This is meant for imports, which would use up the run's budget of profile events.
         """
+        # There is nothing to suspend for a Trio task, in a run that watches no code, or in a nested use.
         if thread is None or self._events_left <= 0 or thread in self._ignored:
             yield
             return
@@ -409,6 +423,8 @@ class Preemptor:
         # Reading ``f_code`` for the file name would be slow, because it raises an audit event.
         file = frame.f_globals.get("__file__") or "script"
         key = (file, frame.f_lineno, action)
+        # The user's own code excludes third-party packages. If ``frame`` is in such a package, the site is
+        # the user's line, and the package's line becomes a part of the action.
         if by_own_line:
             own_frame = self.own_frame(frame)
             if own_frame is not None and own_frame is not frame:
@@ -418,6 +434,8 @@ class Preemptor:
         if site is None:
             site = self._add_site(key)
 
+        # The seed counts the visits of all threads together, and has chosen the next one to preempt
+        # (``due``). A schedule identifies a visit by the thread and that thread's own count.
         site.visits += 1
         thread_visits = site.visits_by_thread.get(thread.key, 0) + 1
         site.visits_by_thread[thread.key] = thread_visits
@@ -428,12 +446,14 @@ class Preemptor:
         fault = self._scheduled.get((*thread.key, site.name, thread_visits))
         if is_due:
             site.due = self._next_due(site)
+            # A scheduled preemption takes precedence over the seed's.
             if fault is None and len(self.fired) < _PREEMPTIONS_MAX:
                 fault = self._choose(thread, site, thread_visits, action)
         if fault is None:
             return
         if fault.is_stall and not self._can_stall(thread):
             return
+        # If a switch is not safe here, the preemption is dropped, not postponed.
         if thread.can_be_preempted() and _may_switch(frame, action):
             self._preempt(thread, frame, fault)
 
@@ -442,8 +462,18 @@ class Preemptor:
         return self._may_stall and thread.process.host.service_manager is not None
 
     def _choose(self, thread: Preemptible, site: _Site, thread_visits: int, action: str) -> Preemption:
-        """Let the seed choose the kind and the length of the preemption at the current visit of ``site``."""
+        """Let the seed choose the kind and the length of the preemption at the current visit of ``site``.
+
+        The result is one of four: a long stall, a short delay, the latency of a disk, or a preemption that
+        takes no time and only lets the other threads go first.
+
+        Args:
+            thread_visits: How often this thread has reached the site. A replay finds the visit by this.
+            action: What happens at the site: a call such as "acquire", or an event such as "enter-work".
+        """
         host, thread_number = thread.key
+        # ``_uniform`` hashes its argument with the seed. Each label below thus gives an independent random
+        # number between 0 and 1 for this visit.
         visit = f"{site.name}/{site.visits}"
         fraction = self._uniform(f"length/{visit}")  # the position within the range of lengths
         kind = "preempt"
@@ -451,18 +481,23 @@ class Preemptor:
         microseconds = 0
         is_call = not action.startswith(_IN_CODE)
         if is_call and self._can_stall(thread) and self._chooses_stall(visit):
+            # A stall, which holds back this thread or its whole process with equal probability.
             self._stalls_left -= 1
             kind = STALL_THREAD if self._uniform(f"whole/{visit}") < 0.5 else STALL_PROCESS
             shortest_ms, longest_ms = _STALL_MS
             milliseconds = int(shortest_ms * (longest_ms / shortest_ms) ** fraction)  # log-uniform
             microseconds = 1000 * milliseconds
         elif Preempt.DELAYS in self._mode:
+            # A delay between 5 µs and 5 ms, as if the operating system had run something else.
             microseconds = int(_DELAY_MICROSECONDS * _DELAY_RANGE**-fraction)  # log-uniform
         elif is_call and self._uniform(f"disk/{visit}") < 0.5 and _is_in_file_call():
             # Even a healthy disk takes time. Threads that poll for a lock, as SQLite does, wake up meanwhile.
             microseconds = int(_DELAY_MICROSECONDS * fraction)
         else:
+            # No time passes. The others run first, and then for up to two more rounds.
             rounds = int(fraction * _ROUNDS)
+        # The fields are those of all faults. A preemption is triggered by a visit and not at a time, so
+        # ``at`` is unused, ``duration`` holds the extra rounds, and ``amount`` holds the time.
         return Preemption(
             at=0,
             kind=kind,
@@ -478,12 +513,15 @@ class Preemptor:
         """Return whether the seed turns the preemption at this visit into a stall."""
         if Preempt.STALLS not in self._mode or not self._stalls_left:
             return False
+        # The label does not depend on the visit, so the share is the same throughout a run.
         share = _STALL_SHARES[int(self._uniform("stall share") * len(_STALL_SHARES))]
         return self._uniform(f"stall/{visit}") < share
 
     def _add_site(self, key: _SiteKey) -> _Site:
         """Register a site at its first visit, and choose the first visit at which the seed preempts there."""
         file, line, action = key
+        # The name identifies the site in a schedule, so it has neither a directory nor special characters.
+        # Several keys can therefore have one name, and then share a site.
         name = re.sub(r"[^\w.:-]", "", f"{basename(file)}:{line}:{action}")
         site = self._sites_by_name.get(name)
         if site is None:
@@ -493,6 +531,7 @@ class Preemptor:
                 is_enabled = Preempt.CODE in self._mode
             else:
                 is_enabled = bool(self._mode)
+            # A site at which the seed may not preempt still counts its visits, for the scheduled preemptions.
             if is_enabled and name not in self.unsafe_sites:
                 site.due = self._next_due(site)
         self._sites[key] = site
@@ -522,10 +561,13 @@ class Preemptor:
         delay_ns = fault.amount * _NS_PER_MICROSECOND
         if fault.is_stall:
             end = self._engine.now + delay_ns
+            # ``end_stalls`` reports this time, so that the test can wait until all stalls are over.
             self._stalls_end = max(self._stalls_end, end)
             if fault.kind == STALL_PROCESS:
+                # The process's other threads check this before each of their turns.
                 self.stalled_until[thread.process] = end
         thread.preempted_at = fault.site
+        # ``duration`` is the number of extra rounds, and not a time.
         thread.give_way(self._wait, delay_ns, fault.duration)
         thread.preempted_at = None
 
@@ -572,8 +614,11 @@ def _may_switch(frame: FrameType, action: str) -> bool:
         return False
     if any(caller.f_code.co_name == "__del__" for caller, _ in walk_stack(sys._getframe())):
         return False
+    # A site at a call lies at the start or the end of that call, where the simulator expects a switch.
     if not action.startswith(_IN_CODE):
         return True
+    # Inside Python code, a frame of the simulator or the test runner further out means a callback, unless
+    # that frame only starts the program or wraps a constructor.
     for caller, _ in walk_stack(frame):
         if caller.f_code.co_name == "_main":  # ``HostThread._main`` is at the bottom of every thread's stack
             continue

@@ -2,6 +2,8 @@
 
 Trio's own socket class rejects subclasses of ``socket.socket`` and calls the C methods directly. So
 ``TrioSocket`` does what it does: it retries the calls of a non-blocking ``Socket``.
+
+``current_kernel().thread`` is the calling simulated thread, or None if the caller is a Trio task.
 """
 
 from __future__ import annotations
@@ -43,6 +45,7 @@ async def _wait(file: Any, condition: str) -> None:
     number = number_of(file)
     description = find(file)
     open_descriptors = current_kernel().descriptors
+    # The first wait of a run creates the set.
     waiting = _WAITING.get(set())
     _WAITING.set(waiting)
     if (number, condition) in waiting:
@@ -50,6 +53,7 @@ async def _wait(file: Any, condition: str) -> None:
     ready = getattr(description, condition)
     waiting.add((number, condition))
     try:
+        # ``until`` does not yield if its condition is already true, but Trio's waits are always checkpoints.
         if ready():
             await trio.lowlevel.checkpoint()
         await until(lambda: number not in open_descriptors or ready(), None, [description.changed])
@@ -92,6 +96,7 @@ def _retried(name: str, wait: Callable[[Any], Awaitable[None]]) -> Any:
         else:
             await trio.lowlevel.cancel_shielded_checkpoint()
             return result
+        # The call would block. Another task can get in first after each wakeup, so keep trying.
         while True:
             await wait(self._sock)
             try:
@@ -172,8 +177,10 @@ class TrioSocket(trio.socket.SocketType):
         """Wait for the name lookup, then connect. A cancellation closes the socket."""
         try:
             is_inet = isinstance(address, tuple)  # otherwise it is the path of a Unix socket
+            # The lookup inside ``connect_ex`` cannot block a task, so its time is spent here.
             await trio.sleep(lookup_seconds(address[0]) if is_inet else 0)
             code = self._sock.connect_ex(address)
+            # The socket becomes writable when the attempt has ended, and then has its result.
             if code == errno.EINPROGRESS:
                 await self.wait_writable()
                 code = self._sock.transport().take_error()
@@ -210,6 +217,7 @@ def run(function: Callable[..., Awaitable[T]], *args: Any, **_: object) -> T:
     thread = current_kernel().thread
     if thread is None:
         raise RuntimeError("this is a blocking function; call it from a thread")
+    # The main thread is about to block, so a task has to run its signal handlers meanwhile.
     if thread.thread is thread.main:
         function = partial(signals.run_as_main, function)
     return thread.call(function, *args)
@@ -232,8 +240,11 @@ async def to_thread(
     limiter: trio.CapacityLimiter | None = None,
 ) -> T:
     """Stand in for ``trio.to_thread.run_sync``."""
+    # ``run_in_thread`` would make a thread that is not a daemon the main thread of a program.
     worker = threading.Thread(name=thread_name, daemon=True)
     async with limiter or trio.to_thread.current_default_thread_limiter():
+        # As in Trio, a cancellation waits for the function, unless the caller allows abandoning the thread.
         with trio.CancelScope(shield=not abandon_on_cancel):
             return await run_in_thread(partial(copy_context().run, function, *args), worker)
+    # Nothing cancels the scope above, but the type checker assumes that it could swallow an exception.
     raise AssertionError("unreachable")

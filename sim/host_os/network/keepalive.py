@@ -50,16 +50,19 @@ class Keepalive:
         if self._is_stopped or endpoint.gone:
             return False
         now = self._engine.now
+        # Both data and an acknowledged probe show that the peer is alive, and restart the idle time.
         idle_since = max(self._acknowledged_at, endpoint.last_delivery)
         if endpoint.is_retransmitting:  # the retransmissions have a timeout of their own
             idle_since = now
         due = idle_since + self._settings.idle_seconds * SECOND
+        # The connection has been active since this timer was set, so start over.
         if now < due:
             self._unanswered = 0
             self._engine.at(due, self._on_timer)
             return False
         if self._unanswered >= self._settings.probes:
             return endpoint.fail(errno.ETIMEDOUT)
+        # The probe is not a simulated packet: the result says at once whether the peer would acknowledge it.
         if endpoint.probe_peer():
             self._acknowledged_at = now
             self._unanswered = 0

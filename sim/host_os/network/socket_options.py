@@ -1,4 +1,8 @@
-"""The socket options that a program may set. All others are refused."""
+"""The socket options that a program may set. All others are refused.
+
+A ``transport`` is the kernel's side of a socket. Its ``path`` is None for IPv4, and not None for a Unix
+socket.
+"""
 
 from __future__ import annotations
 
@@ -106,6 +110,7 @@ def _name(call: str, transport: Transport, level: int, option: int) -> str:
         Escape: The option is not simulated.
     """
     if not _has_level(transport, level):
+        # Linux reports ENOPROTOOPT only for ``setsockopt`` on an IP socket.
         is_unsupported = transport.path is not None or call == "getsockopt"
         raise os_error(errno.EOPNOTSUPP if is_unsupported else errno.ENOPROTOOPT)
     if (level, option) not in _NAMES:
@@ -140,11 +145,13 @@ def set_option(transport: Transport, level: int, option: int, value: Any) -> Non
         raise os_error(errno.EINVAL)
     transport.options[level, option] = value
     if name == "SO_KEEPALIVE" or name in _KEEPALIVE_MAX:
+        # The probes depend on several options together, so compute their settings anew after each change.
         transport.set_keepalive(_keepalive_settings(transport))
 
 
 def _keepalive_settings(transport: Transport) -> KeepaliveSettings | None:
     """Return the settings that a socket's options give, or None if it sends no probes."""
+    # Start with the defaults, and override them with the options that the program has set.
     values: dict[str, Any] = dict(_NAMED_DEFAULTS[socket.IPPROTO_TCP])
     for key, value in transport.options.items():
         name = _NAMES[key]
@@ -158,6 +165,7 @@ def _keepalive_settings(transport: Transport) -> KeepaliveSettings | None:
 
 def get_option(transport: Transport, level: int, option: int) -> int | bytes:
     """Perform ``getsockopt``."""
+    # These read-only options report the socket's state. All others return what was set, or their default.
     if level == socket.SOL_SOCKET:
         if option == socket.SO_ERROR:
             return transport.take_error()

@@ -1,4 +1,8 @@
-"""Stand-ins for ``socket``: the socket class, with blocking calls and timeouts, and name resolution."""
+"""Stand-ins for ``socket``: the socket class, with blocking calls and timeouts, and name resolution.
+
+A socket's ``Transport`` has a ``path`` of None for IPv4. For a Unix socket, ``path`` is its name, or "" while
+it has none. ``refuse`` raises ``Escape``, for something that the simulation does not model.
+"""
 
 from __future__ import annotations
 
@@ -85,6 +89,7 @@ class Socket(socket.socket):
     _fd = -1  # the descriptor; -1 once it is closed or detached, or if ``__init__`` has failed
 
     def __init__(self, family: int = -1, type: int = -1, proto: int = -1, fileno: int | None = None) -> None:
+        """Create a socket, or wrap the descriptor ``fileno``. As in CPython, -1 selects a default."""
         self._io_refs = 0  # for the base class: the number of open files from ``makefile``
         self._closed = False  # for the base class: ``close`` or ``detach`` has been called
         self._process = system_call()  # that has created this object
@@ -94,6 +99,7 @@ class Socket(socket.socket):
             fileno = self._kernel.add(_new_transport(family, type))
         elif index(fileno) < 0:
             raise ValueError("negative file descriptor")
+        # Simulated descriptors have very high numbers, so this one is real.
         elif fileno < FIRST_DESCRIPTOR:
             refuse_real("socket.socket", fileno)
         transport = self._kernel.find(fileno)
@@ -112,6 +118,7 @@ class Socket(socket.socket):
         text = f"<socket.socket{state} fd={self._fd}, family={self.family:d}, type={self.type:d}"
         text += f", proto={self.proto}"
         if self._fd >= 0 and self._transport.path is None:
+            # ``peer_address`` raises if the socket is not connected, and the text then lacks that part.
             with suppress(OSError):
                 host, port = self._transport.local_address()
                 if port:  # it is bound
@@ -122,6 +129,7 @@ class Socket(socket.socket):
     def __del__(self) -> None:
         """Close the descriptor. As in CPython, warn if the program has left it open."""
         if self._fd >= 0:
+            # A process that has ended had no need to close its sockets, so it gets no warning.
             is_leak = self._process.alive and self._fd in self._kernel.descriptors
             self._kernel.close(self._fd, self._process)
             if is_leak:
@@ -133,6 +141,7 @@ class Socket(socket.socket):
         Raises:
             OSError: The socket is closed, or its process has ended (EBADF).
         """
+        # A fault or a preemption can happen here, but only for a caller inside the simulation.
         if is_guarded_thread():
             system_call()
         description = self._kernel.find(self.fileno())
@@ -195,6 +204,7 @@ class Socket(socket.socket):
             raise ValueError("Timeout value out of range")
         if value is not None and value > _TIMEOUT_SECONDS_MAX:
             raise OverflowError("timeout doesn't fit into C timeval")
+        # As in CPython, any timeout makes the descriptor non-blocking, and this object does the waiting.
         self.transport().blocking = value is None
         self._timeout = None if value is None else float(value)
 
@@ -215,6 +225,8 @@ class Socket(socket.socket):
         raw = _C_INT.pack(value) if isinstance(value, int) else bytes(value)
         if length:
             return raw[:length]
+        # Without ``length``, the caller gets the first bytes as a C ``int``, even if the option is a
+        # structure.
         (number,) = _C_INT.unpack_from(raw.ljust(_C_INT.size, b"\0"))
         return number
 
@@ -234,10 +246,12 @@ class Socket(socket.socket):
         try:
             transport.bind(self._parse(address, creates=True))
         except OSError as error:
+            # Linux would let these sockets share the port, so EADDRINUSE would be a false failure.
             if error.errno == errno.EADDRINUSE and transport.options.get((SOL_SOCKET, _SO_REUSEPORT)):
                 refuse("socket.bind", "sockets cannot share a port with SO_REUSEPORT")
             raise
         if self._transport.path is not None:
+            # Remember the name of a Unix socket, for ``getsockname``.
             self._transport.path = _unix_name(address)
 
     def listen(self, backlog: int = 128, /) -> None:
@@ -255,6 +269,7 @@ class Socket(socket.socket):
         transport.connect(self._parse(address))
         if self._timeout == 0 and not transport.writable():
             raise os_error(errno.EINPROGRESS)
+        # The socket becomes writable when the attempt has ended, whether it has succeeded or failed.
         self._wait("socket.connect", transport.writable)
         code = transport.take_error()
         if code:
@@ -264,6 +279,7 @@ class Socket(socket.socket):
         """Like ``connect``, but return the errno, or 0. A failed name lookup still raises."""
         try:
             self.connect(address)
+        # This is a subclass of ``OSError``, which the next clause would catch.
         except socket.gaierror:
             raise
         except OSError as error:
@@ -325,12 +341,15 @@ class Socket(socket.socket):
         transport = self.transport()
         if index(size) < 0:
             raise ValueError("negative buffersize in recv")
+        # A read of 0 bytes from a stream does not wait. A datagram would still be consumed.
         if not size and self.type == SOCK_STREAM:
             return b"", None
         if transport.is_listening():
             raise os_error(errno.ENOTCONN if transport.path is None else errno.EINVAL)
         self._wait("socket.recv", transport.readable, flags)
         data, sender = transport.receive(size, bool(flags & _MSG_PEEK))
+        # MSG_WAITALL asks for exactly ``size`` bytes. It applies only on a blocking stream, and not together
+        # with a flag such as MSG_PEEK or MSG_DONTWAIT. MSG_NOSIGNAL means nothing for a read.
         waits_for_all = (flags & ~_MSG_NOSIGNAL) == socket.MSG_WAITALL
         if waits_for_all and self._timeout is None and self.type == SOCK_STREAM:
             while 0 < len(data) < size:
@@ -378,6 +397,7 @@ class Socket(socket.socket):
         message_flags = 0
         sender = None
 
+        # ``scatter`` calls this with the total size of the buffers, and copies the result into them.
         def receive(size: int) -> bytes:
             nonlocal message_flags, sender
             data, _, message_flags, sender = Socket.recvmsg(self, size, ancbufsize, flags)
@@ -392,6 +412,7 @@ class Socket(socket.socket):
         payload = bytes(memoryview(data))
         self._wait("socket.send", transport.writable, flags)
         sent = transport.write(payload)
+        # A socket with a timeout has a non-blocking descriptor, so it returns after a partial write too.
         while sent < len(payload) and self._timeout is None and not flags & _MSG_DONTWAIT:
             self._wait("socket.send", transport.writable)
             sent += transport.write(payload[sent:])
@@ -439,6 +460,8 @@ class Socket(socket.socket):
         """Return a file for this socket, with buffers whose locks wait in virtual time."""
         if buffering == 0:
             return super().makefile(mode, 0)  # type: ignore[call-overload]
+        # Take only the unbuffered binary file from the base class, and add the simulated buffer and the text
+        # layer to it.
         binary_mode = mode.replace("b", "") + "b"
         raw = super().makefile(binary_mode, 0)  # type: ignore[call-overload]
         size = io.DEFAULT_BUFFER_SIZE if buffering is None or buffering < 0 else buffering
@@ -472,6 +495,7 @@ def _new_transport(family: int, kind: int) -> Transport:
     if kind != SOCK_STREAM and not is_udp:
         refuse("socket.socket", "the simulated network supports only TCP, UDP and Unix streams")
     transport = TcpTransport() if kind == SOCK_STREAM else UdpTransport()
+    # A new Unix socket has the empty name, and None marks an IPv4 socket.
     transport.path = "" if family == _AF_UNIX else None
     return transport
 
@@ -509,10 +533,12 @@ def getaddrinfo(host: Any, port: Any, family: int = 0, type: int = 0, proto: int
     must_be_numeric = flags & socket.AI_NUMERICHOST
     if not must_be_numeric:
         wait_for_lookup(host)
+    # Without a host, a server (AI_PASSIVE) gets the wildcard address, and a client the loopback address.
     if not host:
         host = ANY if flags & socket.AI_PASSIVE else LOOPBACK
     name = os.fsdecode(host)
     address = address_of(name)
+    # Hosts have no IPv6 addresses. A numeric address is recognized by resolving to itself.
     if family not in (socket.AF_UNSPEC, AF_INET) or (must_be_numeric and address != name):
         raise socket.gaierror(socket.EAI_NONAME, f"lookup {name}: no such host")
     port = _port_number(port)
@@ -560,6 +586,7 @@ async def getaddrinfo_on_loop(loop: Any, host: Any, port: Any, **options: int) -
     """
     if loop._default_executor is not None:  # the lookup must queue behind the program's own jobs
         return await _getaddrinfo_in_executor(loop, host, port, **options)
+    # The real lookup would yield to the loop, and take a varying time. Keep both effects.
     await asyncio.sleep(current_kernel().entropy.choice(_LOOKUP_SECONDS))
     if lookup_seconds(host):  # a slow lookup occupies a thread, and must not block the loop
         return await _getaddrinfo_in_executor(loop, host, port, **options)

@@ -6,6 +6,10 @@ from the simulated socket. ``ssl.SSLSocket`` itself runs unmodified on top of th
 OpenSSL reads the real clock, which is years ahead of a host's. So ``Session`` checks the dates instead, and
 accepts a certificate that is valid on either clock: a fixture creates it at one, and a program at the other.
 
+A ``transport`` is the kernel's side of a socket, whose methods never block. In the body of ``harness()``,
+calls reach the real clock and disk. ``real_file`` and ``real_node`` return None for a path that is not on the
+real disk.
+
 Source: CPython's ``Modules/_ssl.c``. ``tests/contract/test_blocking_tls.py`` compares the two.
 """
 
@@ -58,6 +62,7 @@ class Session:
 
     def __init__(self, context: ssl.SSLContext, *args: Any, **options: Any) -> None:
         # Turn off OpenSSL's own check of the dates for this session only.
+        # ``_Context`` is the C base class of ``SSLContext``. Its descriptor reads and writes the raw flags.
         flags = _Context.verify_flags.__get__(context)
         _Context.verify_flags.__set__(context, flags | _NO_CHECK_TIME)
         try:
@@ -100,9 +105,11 @@ class Session:
 
     def _check_dates(self) -> None:
         """Raise ``SSLCertVerificationError`` if a certificate of the peer is valid on neither clock."""
+        # The chain has been checked already, or the program has turned the check off.
         if not self._awaits_chain:
             return
         chain = self._openssl.get_verified_chain()
+        # The peer has sent no certificate so far. ``read`` calls this again.
         if not chain:
             return
         host_time = self._clock.wall_ns() / 1e9
@@ -168,6 +175,7 @@ class BlockingSession:
         """Decrypt data as ``Session.read`` does, and receive from the socket until there is some."""
         call = self._begin("read")
         result = self._perform(call, self._session.read, *args)
+        # A read can make OpenSSL produce bytes too, such as a reply to a key update.
         with suppress(OSError):  # the next operation fails too, and the data must not be lost
             self._send(call.transport)
         return result
@@ -206,6 +214,7 @@ class BlockingSession:
         """Call a function of OpenSSL, and exchange bytes with the peer until it has a result."""
         transport = call.transport
 
+        # While waiting for the peer, keep sending: it may need the unsent bytes before it can answer.
         def can_progress() -> bool:
             return transport.readable() or (bool(self._unsent) and transport.writable())
 
@@ -222,6 +231,7 @@ class BlockingSession:
                 with suppress(OSError):  # send OpenSSL's alert, if possible
                     self._send(transport)
                 raise
+            # OpenSSL waits for the peer. Send what it has produced, give it more input, and call it again.
             try:
                 self._send(transport)
             except BrokenPipeError:
@@ -257,10 +267,12 @@ class BlockingSession:
         else:
             size = _HEADER_BYTES - len(self._header)
         data = transport.read(size)
+        # The peer has closed the connection. OpenSSL decides whether that is an error.
         if not data:
             self._incoming.write_eof()
             return
         self._incoming.write(data)
+        # Track the position within the record, to know how much the next call may read.
         if self._missing:
             self._missing -= len(data)
             return
@@ -288,6 +300,7 @@ class _Call:
                 raise ssl.SSLWantReadError(code, "The operation did not complete (read)")
             raise ssl.SSLWantWriteError(code, "The operation did not complete (write)")
         seconds_left = self._timeout
+        # The timeout covers the whole operation, which can wait several times.
         if seconds_left is not None:
             seconds_left -= (self._clock.monotonic_ns() - self._began) / 1e9
         call = f"SSLSocket.{self._operation}"
@@ -344,6 +357,7 @@ def load_verify_locations(
     context: ssl.SSLContext, cafile: Any = None, capath: Any = None, cadata: Any = None
 ) -> None:
     """Stand in for ``SSLContext.load_verify_locations``. A simulated ``capath`` is read immediately."""
+    # OpenSSL can search a real directory itself. It cannot see the simulated disk.
     real_directory = None if capath is None else real_node(capath)
     real_capath = None if real_directory is None else real_directory.real
     with _readable_by_openssl(cafile) as real_cafile:
@@ -351,6 +365,7 @@ def load_verify_locations(
         is_simulated_directory = capath is not None and real_directory is None
         if not is_simulated_directory or real_cafile is not None or cadata is not None:
             _Context.load_verify_locations(context, real_cafile, real_capath, cadata)
+    # Even a real directory can have further files that a program has written to the simulated disk.
     if capath is not None and os.path.isdir(capath):
         _load_simulated_certificates(context, os.fsdecode(capath))
 
@@ -368,6 +383,8 @@ def set_default_verify_paths(context: ssl.SSLContext) -> None:
 
     The environment variables SSL_CERT_FILE and SSL_CERT_DIR may name files on the simulated disk.
     """
+    # OpenSSL loads what it finds on the real disk. The rest of this function adds the simulated files, and
+    # like OpenSSL ignores those that are missing or invalid.
     _Context.set_default_verify_paths(context)
     file = os.environ.get("SSL_CERT_FILE")
     directory = os.environ.get("SSL_CERT_DIR")

@@ -2,6 +2,11 @@
 
 Results and errors are those of Linux, which ``tests/contract/test_sockets.py`` checks. The seed chooses how
 much of a large ``send`` TCP accepts, and whether ``recv`` returns before the last packets have arrived.
+
+Terms: an ``Endpoint`` is one end of a connection on the simulated network. A socket's ``changed`` queue wakes
+the threads and tasks that wait for it. ``process.network_operation()`` counts an operation, and raises
+``ProcessDied`` if a fault kills the process there. A UDP socket is ``refused`` if a datagram that it has sent
+found no socket at its destination.
 """
 
 from __future__ import annotations
@@ -167,6 +172,7 @@ class TcpTransport(Transport):
     def bind(self, address: Address) -> None:
         if self._bound or self._endpoint or self._attempt:
             raise os_error(errno.EINVAL)
+        # A listener with a backlog of 0 only reserves the port. ``listen`` raises the backlog later.
         self._bound = NetworkPort(self.process, self.network).listen_now(*address, backlog=0)
         self._bound.waiter = self.changed
 
@@ -214,6 +220,8 @@ class TcpTransport(Transport):
         host, port = address
         ip = self._destination_of(host)
         _, source_port = self.local_address()
+        # The cluster reads this to learn that a foreign client, whose calls its checkers cannot see, has
+        # connected.
         self.network.socket_api_ports.add(port)
         self._attempt = ConnectionAttempt(self.network, self.process, ip, port, source_port)
         self._attempt.waiter = self  # it calls ``fire`` when it has a result
@@ -223,6 +231,7 @@ class TcpTransport(Transport):
         """Take the result of the connection attempt, which calls this. Return whether a waiter was woken."""
         attempt = self._attempt
         self._attempt = None
+        # Nobody is left to receive the result.
         if attempt is None or not self.process.alive:
             return False
         if attempt.error or attempt.endpoint is None:
@@ -236,6 +245,7 @@ class TcpTransport(Transport):
         """Make this socket one end of an established connection."""
         self._endpoint = endpoint
         endpoint.notify(self.changed)
+        # If the program has turned on keepalive before the connection existed, the probes start now.
         self.set_keepalive(self._keepalive_settings)
 
     def readable(self) -> bool:
@@ -254,12 +264,14 @@ class TcpTransport(Transport):
         """Return the mask that Linux's ``poll`` reports for a TCP socket in this state."""
         endpoint = self._endpoint
         if endpoint is None:
+            # A listener is readable when a connection waits. A socket that is connecting reports nothing.
             if self._attempt is not None or self.is_listening():
                 return POLLIN if self.readable() else 0
             if self._connect_error:
                 return POLLIN | POLLOUT | POLLHUP | POLLRDHUP | POLLERR
             return POLLOUT | POLLHUP  # it is not connected
 
+        # The connection is broken, so no call would block. POLLERR lasts until the program has the error.
         if endpoint.error:
             events = POLLIN | POLLOUT | POLLHUP | POLLRDHUP
             if not self._has_reported_error:
@@ -290,6 +302,8 @@ class TcpTransport(Transport):
             return size
         if endpoint.has_unread_handshake:  # the size of a TLS handshake is random, and must not affect a run
             return size
+        # ``send_ends`` has the stream positions at which the peer's latest sends ended. If the program has
+        # read all but the last send, the unread data comes from that one.
         is_from_one_send = len(peer.send_ends) < 2 or peer.send_ends[-2] <= self._received
         if is_from_one_send and size <= _SEGMENT_BYTES:  # a single packet
             return size
@@ -311,6 +325,7 @@ class TcpTransport(Transport):
         size = self._choose_read_size(self._endpoint, min(size, self._endpoint.available))
         data = self._endpoint.receive_now(size, peek)
         if peek:
+            # The program has now seen these bytes, so the seed must not shorten the next read.
             self._seen = max(self._seen, self._received + len(data))
         else:
             self._received += len(data)
@@ -326,7 +341,10 @@ class TcpTransport(Transport):
         if endpoint is None or endpoint.error or self._shut_writing:
             raise os_error(self.take_error() or errno.EPIPE)
         if is_tls_handshake(data):
+            # Encrypted bytes differ between runs, so they must stay out of the run's digest.
             endpoint.start_tls()
+        # A real send buffer always has room for its initial size, and may or may not have grown beyond it.
+        # The seed decides, which exposes programs that ignore the result of ``send``.
         buffer_size = self.options.get((SOL_SOCKET, SO_SNDBUF), _SEND_BUFFER_BYTES)
         guaranteed_size = min(buffer_size, _SEND_BUFFER_BYTES)
         if len(data) > guaranteed_size and self._choices.random() < _SHORT_WRITE_PROBABILITY:
@@ -343,6 +361,7 @@ class TcpTransport(Transport):
         if self._bound is not None and self._bound.backlog:  # servers do this to end a blocked ``accept``
             self._bound.backlog = 0
         else:
+            # As on Linux, a connection that has already ended counts as not connected.
             if self._connected().gone:
                 raise os_error(errno.ENOTCONN)
             if reading:
@@ -385,6 +404,7 @@ class UdpTransport(Transport):
         peer = self._bound.peer
         if peer is None and self._bound.ip is None:  # it is bound to all addresses, and not connected
             return ANY, self._bound.port
+        # Otherwise the address is the one from which its datagrams are sent.
         return self._bound.source(peer), self._bound.port
 
     def peer_address(self) -> Address:
@@ -434,6 +454,7 @@ class UdpTransport(Transport):
     def receive(self, size: int, peek: bool) -> tuple[bytes, Address | None]:
         """Return the next datagram and its sender. The bytes beyond ``size`` are discarded."""
         self.process.network_operation()
+        # As on Linux, the refusal of an earlier datagram is reported before any data.
         code = self.take_error()
         if code:
             raise os_error(code)

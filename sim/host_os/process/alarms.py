@@ -38,6 +38,7 @@ class _Alarm:
         self._process = process  # receives SIGALRM
         self._clock = machine_of(process).clock  # of its host
         self._timer = self._clock.start_timer(delay, self)  # for the next signal
+        # The timer stops when its process ends. The class only serves as a unique key.
         process.on_end[_Alarm] = self.stop
         self._table = _alarms()  # has this object while it runs
         self._table[process] = self
@@ -55,6 +56,7 @@ class _Alarm:
     def fire(self) -> bool:
         """Send SIGALRM, and restart a periodic timer. The clock calls this. Return whether it was sent."""
         process = self._process
+        # The timer may have been stopped or replaced while a pause had deferred this call.
         if not process.alive or self._table.get(process) is not self:
             return False
         if process.host.blocked:  # the host fires it again when it can run
@@ -108,6 +110,7 @@ def _invalid_argument() -> OSError:
 def get_timer(which: int, /) -> tuple[float, float]:
     """Stand in for ``signal.getitimer``."""
     process = system_call()
+    # ``set_timer`` refuses to start a timer of CPU time, so none is ever running.
     if index(which) in _CPU_TIMERS:
         return 0.0, 0.0
     if which != _ITIMER_REAL:
@@ -124,14 +127,17 @@ def set_timer(which: int, seconds: float, interval: float = 0.0, /) -> tuple[flo
     delay = _nanoseconds(seconds)
     period = _nanoseconds(interval)
     process = system_call()
+    # A delay of 0 only stops a timer, which is harmless even for those that are not simulated.
     if index(which) in _CPU_TIMERS:
         if delay:
             refuse("signal.setitimer", "CPU time is not simulated; use ITIMER_REAL")
         return 0.0, 0.0
     if which != _ITIMER_REAL:
         raise _invalid_argument()
+    # The test function runs in its host's main process, whereas programs run in child processes.
     if delay and process is process.host.process:
         refuse("signal.setitimer", "the test function handles no signals; run this code on a host")
+    # A process has one timer, so the new setting replaces it. The call returns the old setting.
     running = _alarms().get(process)
     previous = _setting(running)
     if running is not None:
@@ -149,4 +155,5 @@ def alarm(seconds: int, /) -> int:
     remaining, _ = set_timer(_ITIMER_REAL, unsigned_seconds)
     if not remaining:
         return 0
+    # A result of 0 would mean that no alarm was set.
     return max(int(remaining + 0.5), 1)

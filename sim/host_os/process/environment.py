@@ -79,6 +79,7 @@ def clock_ns(clock: int) -> int:
 @contextmanager
 def host_dates() -> Iterator[None]:
     """Make ``datetime.now`` and all references to ``time.time`` read the clock of the caller's host."""
+    # Remember how the real wall clock relates to the real monotonic clock, which stays readable.
     real_offset_ns = time.time_ns() - _real_monotonic_ns()
 
     def time_ns() -> int:
@@ -87,6 +88,8 @@ def host_dates() -> Iterator[None]:
         # Threads outside the simulation get the real time, which ``time.time_ns`` no longer returns.
         return real_offset_ns + _real_monotonic_ns()
 
+    # ``time_machine`` hooks the C functions behind ``datetime`` and ``time``, and they ask its ``time_ns``
+    # for the time. That method is replaced, so the destination 0 does not matter.
     with time_machine.travel(0, tick=False) as traveller:
         traveller.time_ns = time_ns  # type: ignore[method-assign]
         yield
@@ -137,8 +140,11 @@ def uname() -> os.uname_result:
 def add_log_handler(logger: logging.Logger, handler: logging.Handler) -> None:
     """Stand in for ``Logger.addHandler``. The handler is removed when its process ends."""
     is_shared = isinstance(logger, logging.Logger)  # a command has its own copy of ``logging``
+    # All functions share the loggers, so a handler would outlive its program. One that a module adds while it
+    # is imported has to stay, because the import is not repeated.
     if is_shared and handler not in logger.handlers and not is_importing():
         process = current_process()
+        # A dead process has already run its ``on_end`` functions, and would never remove the handler.
         process.check()
         process.on_end[logger, id(handler)] = partial(_remove_log_handler, logger, handler)
     _add_log_handler(logger, handler)
@@ -156,7 +162,9 @@ def _restored_loggers() -> Iterator[None]:
     A program can change them all. ``logging.config.dictConfig`` even disables the loggers that it omits.
     """
     manager = logging.root.manager
+    # The level up to which ``logging.disable`` has turned off all loggers.
     threshold = manager.disable
+    # ``loggerDict`` also has placeholders for the parents of loggers, which have no settings.
     saved = [
         (logger, logger.level, logger.disabled, logger.propagate, list(logger.handlers))
         for logger in (logging.root, *manager.loggerDict.values())
@@ -165,6 +173,7 @@ def _restored_loggers() -> Iterator[None]:
     try:
         yield
     finally:
+        # ``disable`` and ``setLevel`` clear the caches of all loggers, so call them only after a change.
         if manager.disable != threshold:
             logging.disable(threshold)
         for logger, level, is_disabled, propagates, handlers in saved:

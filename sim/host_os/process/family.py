@@ -3,6 +3,9 @@
 As in a container, all descendants of a program are killed when its first process ends. The children of any
 other process become orphans.
 
+``kernel.state(process)`` has a process's relatives, group and signal settings. ``host.children`` lists the
+live processes of all programs on a host.
+
 Sources: the Linux manual pages execve(2), wait(2), setpgid(2), setsid(2) and pid_namespaces(7).
 """
 
@@ -51,12 +54,16 @@ def adopt(child: Process, descriptors: Iterable[int]) -> None:
     state.session = parent_state.session
     state.umask = parent_state.umask
     state.blocked_signals = set(parent_state.blocked_signals)
+    # As across ``execve``, an ignored signal stays ignored, and all other handlers are reset.
     for number, handler in parent_state.signal_handlers.items():
         if handler is signal.SIG_IGN:
             state.signal_handlers[number] = handler
+    # A number that is listed twice is inherited only once.
     for descriptor in dict.fromkeys(descriptors):
         kernel.pass_on(descriptor, child)
     parent_state.children.append(child)
+    # From now on, the end of either process affects the other. The parent may have these hooks already, from
+    # an earlier child.
     for process in (parent, child):
         process.before_end = partial(_close_shared_descriptors, process)
         process.on_end.setdefault(_notify_relatives, partial(_notify_relatives, process))
@@ -77,6 +84,7 @@ def _close_shared_descriptors(process: Process) -> None:
     kernel = current_kernel()
     for number in kernel.descriptors_of(process):
         description = kernel.descriptors[number]
+        # It was inherited, or it is one end of a pipe or socket pair.
         if description.sharers or description.has_local_peer:
             kernel.close(number, process)
 
@@ -87,11 +95,13 @@ def _notify_relatives(process: Process) -> None:
     If it was the first process of a program, also kill all its descendants.
     """
     kernel = current_kernel()
+    # At the end of the run, all processes are killed anyway.
     if not kernel.sim.is_running:
         return
     state = kernel.state(process)
     for child in state.children:
         kernel.state(child).parent = None
+    # This list is empty unless ``process`` is the first process of its program.
     for descendant in descendants_of(process):
         kernel.sim.end_process(descendant, "SIGKILL")
     if state.parent is not None and state.parent.alive:
@@ -144,6 +154,7 @@ def _await_child(pid: int, options: int) -> Process | None:
         return None
     for child in selected():
         if not child.alive:
+            # Reaping means that the parent forgets the child, so that no later wait returns it again.
             if not options & _WNOWAIT:
                 state.children.remove(child)
             return child
@@ -163,8 +174,10 @@ def _fatal_signal(child: Process) -> int:
 def wait_for_pid(pid: int, options: int, /) -> tuple[int, int]:
     """Stand in for ``os.waitpid``."""
     child = _await_child(index(pid), index(options))
+    # With WNOHANG, this is the result if no child has ended.
     if child is None:
         return 0, 0
+    # A wait status has the fatal signal in its low byte, or else the exit code in the byte above.
     if child.fatal_signal:
         return child.pid, _fatal_signal(child)
     return child.pid, current_kernel().state(child).exit_code << _EXIT_CODE_SHIFT

@@ -15,6 +15,11 @@ when a process ends, this module leaves none of its objects with a finalizer tha
 The owner of an object follows from its position in the collector's youngest generation, which is in order of
 creation. A run disables automatic collection, and this module creates a marker whenever another process gets
 the turn. It reads the generation before each collection.
+
+Terms: the *role* of a class is the kind of finalizer that its instances have. An *owner* is a process, or
+None for the objects that a module creates while it is imported. To *hold* an object is to keep a strong
+reference to it, which postpones its finalizer. Code *without any system* gets an error from each system call,
+whether simulated or real.
 """
 
 from __future__ import annotations
@@ -109,6 +114,7 @@ def _class_attribute(kind: type, name: str) -> object:
 def _role_of(kind: type) -> _Role:
     """Classify a class by the finalizer of its instances, as in the table at the top of this module."""
     bases = kind.__mro__
+    # A marker has no finalizer. It gets a role so that the scan for objects with a role also finds it.
     if kind is _Marker:
         return "marker"
     if kind in (GeneratorType, CoroutineType, AsyncGeneratorType):
@@ -125,6 +131,7 @@ def _role_of(kind: type) -> _Role:
     is_file_class = io.IOBase.__base__ in bases  # its built-in destructor calls ``close``
     if is_file_class and _is_program_code(_class_attribute(kind, "close")):
         return "destructor"
+    # A buffered file must be flushed when its process exits normally.
     if _WRITE_BUFFERS.intersection(bases):
         return "buffer"
     return ""
@@ -157,6 +164,7 @@ class _Callback:
         is_in_own_run = kernel is not None and kernel is self._kernel() and escape_guard.is_guarded_thread()
         if not is_in_own_run:
             return _call_after_death(call)
+        # A module has registered it. All processes share the module, so it runs as the current one.
         if self._owner is None:
             return call()
         owner = self._owner()
@@ -177,9 +185,11 @@ def _caller() -> Process | None:
 
 def _call_as(process: Process | None, function: Callable[[], Any]) -> Any:
     """Call ``function`` as a task of ``process`` would. With None, its system calls raise ``ProcessDied``."""
+    # System calls find their process in the context, and an empty context has none.
     context = Context()
     kernel = current_kernel()
     if process is None:
+        # This tells ``is_silenced`` to hide the function's warnings and errors.
         context.run(_AFTER_DEATH.set, True)
     else:
         context.run(CURRENT_PROCESS.set, process)
@@ -192,11 +202,17 @@ def _call_as(process: Process | None, function: Callable[[], Any]) -> Any:
 
 
 def _call_after_death(function: Callable[[], Any]) -> None:
-    """Call ``function`` so that it can reach no system, real or simulated. Ignore its errors."""
+    """Call ``function`` so that it can reach no system, real or simulated. Ignore its errors.
+
+    The function is not called at all in a thread outside a run that is in progress, because nothing there
+    would keep it from the real system.
+    """
     with suppress(Exception, ProcessDied):
         if Kernel.current is not None and escape_guard.is_guarded_thread():
+            # In a run, the stand-ins reject the calls of code that has no process.
             _call_as(None, function)
         elif Kernel.current is None and not escape_guard.is_active():
+            # Between runs, the guard rejects real system calls. Its list of them is not needed.
             with escape_guard.guard([]):
                 function()
 
@@ -205,6 +221,7 @@ def _wrap_callback(reference: weakref.ref[Any], owner: Process | None) -> None:
     """Make the callback of a weak reference run on behalf of ``owner``, if it is a program's own code."""
     callback = vars(weakref.ref)["__callback__"].__get__(reference)  # a subclass may override the attribute
     function = callback
+    # Unwrap the callback, to learn in which module its code is defined.
     while type(function) in (partial, MethodType):
         function = function.func if type(function) is partial else function.__func__
     if function is None or type(function) in (_Callback, weakref.finalize):  # absent, or already wrapped
@@ -236,6 +253,7 @@ def _disable_destructors(objects: list[Any]) -> None:
         for item in objects:
             _call_finalizer(ctypes.py_object(item))
     finally:
+        # Other instances of these classes belong to live processes, and still need the real method.
         for kind, destructor in own_destructors.items():
             if destructor is None:  # the class inherits it
                 type.__delattr__(kind, "__del__")
@@ -260,6 +278,7 @@ def _has_cleanup(item: Any) -> bool:
     module = str(frame.f_globals.get("__name__"))
     if module.startswith((*_INFRASTRUCTURE, "contextlib")):
         return False
+    # This looks at the whole function, and not at where it is suspended, so it errs on the side of True.
     opcodes = frame.f_code.co_code[::2]  # each instruction has an opcode byte and an argument byte
     return _BEGINS_HANDLER in opcodes
 
@@ -270,6 +289,7 @@ def _close(item: Any) -> None:
         if _frame_of(item) is not None:
             with suppress(BaseException):
                 if type(item) is AsyncGeneratorType:
+                    # There is no event loop to await this, so run it by hand until it first suspends.
                     item.aclose().send(None)
                 else:
                     item.close()
@@ -332,6 +352,7 @@ class Owners(trio.abc.Instrument):
     @contextmanager
     def tracking(self) -> Iterator[None]:
         """Track the objects that the body creates, and release them all at its end."""
+        # The instrument notices each switch to another process, and the callback each garbage collection.
         self._switch_owner(None)
         trio.lowlevel.add_instrument(self)
         gc.callbacks.append(self._on_collection)
@@ -340,6 +361,7 @@ class Owners(trio.abc.Instrument):
         finally:
             trio.lowlevel.remove_instrument(self)
             gc.callbacks.remove(self._on_collection)
+            # Find the owners of the last objects, so that no finalizer of this run is left for a later one.
             self._read_youngest_generation()
             for owner in list(self._owned):
                 self._release(owner)
@@ -381,8 +403,10 @@ class Owners(trio.abc.Instrument):
                 marker = item
             elif marker is None:  # it is older than the run
                 continue
+            # A weak reference needs no tracking, because its wrapped callback remembers the owner.
             elif role == "reference":
                 _wrap_callback(item, marker.owner)
+            # A generator or coroutine matters only if closing it runs a program's code, or causes a warning.
             elif role != "frame" or _has_cleanup(item) or _is_unstarted_coroutine(item):
                 self._objects_of(marker.owner).add(item)
         self._markers.clear()
@@ -392,9 +416,13 @@ class Owners(trio.abc.Instrument):
 
         Python calls this before and after each collection, with the phase "start" or "stop".
         """
+        # A collection may have been started by a program (``collecting_process``), by the engine, by this
+        # class, or by a thread outside the simulation.
         is_simulated = escape_guard.is_guarded_thread() and not self._is_assigning
         collecting_process = _caller() if is_simulated else None
         if phase == "start":
+            # The collection destroys the order of creation, so read it now. Then protect the objects from
+            # being collected, by holding references to them.
             self._read_youngest_generation()
             for owner, owned in list(self._owned.items()):
                 owned.hold_all()
@@ -412,6 +440,7 @@ class Owners(trio.abc.Instrument):
 
     def _assign_new_objects(self) -> None:
         """Find the owners of the newest objects, and move those objects out of the youngest generation."""
+        # The real process exits after this run, so it need not free any garbage.
         if Kernel.is_disposable:
             self._read_youngest_generation()
             gc.freeze()  # empties that generation without visiting its objects
@@ -442,6 +471,7 @@ class Owners(trio.abc.Instrument):
         if not self.has_work_at_exit():
             return
         owned = self._objects_of(process)
+        # First the ``weakref.finalize`` objects, newest first, as their ``atexit`` handler would call them.
         for finalizer in reversed(owned.finalizers):
             with suppress(Exception):  # CPython only prints it
                 if finalizer.atexit:
@@ -449,8 +479,10 @@ class Owners(trio.abc.Instrument):
         logging.shutdown([weakref.ref(handler) for handler in owned.find("log handler")])
         if is_alone:
             for item in owned.find("destructor"):
+                # A fault can kill the process during a destructor. The remaining ones must then not run.
                 process.check()
                 _call_finalizer(ctypes.py_object(item))
+        # Newest first, so that a text file is flushed before the binary buffer into which it writes.
         for file in reversed(owned.find("buffer")):
             with suppress(OSError, ValueError):  # it is closed, has no descriptor, or cannot be written
                 is_simulated = file.fileno() >= FIRST_DESCRIPTOR
@@ -470,6 +502,7 @@ class Owners(trio.abc.Instrument):
         if owned is None:
             return
         for finalizer in owned.finalizers:
+            # Otherwise ``weakref`` would call it when the real process exits.
             finalizer.atexit = False
         _disable_destructors(owned.find("destructor"))
         _hide_from_logging_shutdown(owned.find("log handler"))
@@ -534,15 +567,21 @@ def register_for_module(function: Callable[..., object], /, *args: Any, **option
 
 
 def is_silenced(problem: object) -> bool:
-    """Return whether a warning or an error of a finalizer only results from the end of its process."""
+    """Return whether a warning or an error of a finalizer only results from the end of its process.
+
+    ``problem`` is the warning or the exception. The caller hides it if the result is True.
+    """
     process = _caller()
+    # A finalizer has made a system call for a dead process.
     if isinstance(problem, ProcessDied):
         return True
     is_about_open_resource = isinstance(problem, ResourceWarning)
+    # No process is running. ``_AFTER_DEATH`` is set if this module is cleaning up after one.
     if process is None:
         return _AFTER_DEATH.get() or is_about_open_resource
     if process.alive:  # a program need not close its files and sockets before it exits
         return is_about_open_resource and current_kernel().state().main_has_ended
+    # A really killed process would have run no finalizers at all.
     if process.was_killed:
         return True
     # After a normal exit, only warnings such as that about a coroutine that was never awaited are shown.

@@ -3,6 +3,9 @@
 Python hashes an object by its address. A server that keeps its connections in a set, or ``asyncio.wait``,
 would thus make a run depend on the memory allocator. Objects from before the run keep their hash, because
 sets may contain them.
+
+To *number* an object is to give it a hash that is computed from the seed, its class's name, and how many
+instances of that class the run has created before it.
 """
 
 from __future__ import annotations
@@ -34,12 +37,14 @@ def _next(name: str) -> tuple[int, int]:
 
     The hashes vary with the seed, as addresses would vary between real runs.
     """
+    # Outside a simulation there is no seed, and any distinct hashes will do.
     if not is_guarded_thread():
         number = next(_unsimulated)
         return number, number
     kernel = current_kernel()
     number = kernel.instances.get(name, 0) + 1
     kernel.instances[name] = number
+    # The hash of a string varies between real processes, so the name enters as a checksum.
     return number, hash((kernel.sim.seed, crc32(name.encode()), number))
 
 
@@ -55,6 +60,7 @@ def _number(item: object) -> None:
     if key in _hashes:  # the ``__init__`` of a subclass has already assigned it
         return
     hash_value = next_hash(type(item).__qualname__)
+    # Python can reuse the ``id`` once the object is freed, so a weak reference removes the entry then.
     forget = partial(_hashes.pop, key)
     _hashes[key] = (hash_value, weakref.ref(item, forget))
 
@@ -72,13 +78,16 @@ def can_number(kind: Any) -> bool:
     """Return whether a class hashes by address, and its ``__init__`` and ``__hash__`` can be replaced."""
     if issubclass(kind, type):  # a metaclass
         return False
+    # A metaclass with its own ``__setattr__`` could reject or react to the replacement of the methods.
     custom_metaclasses = type(kind).__mro__[:-2]  # without ``type`` and ``object``
     if any("__setattr__" in vars(metaclass) for metaclass in custom_metaclasses):
         return False
     if getattr(kind, "_is_protocol", False):  # ``isinstance`` would require a ``__hash__`` of its instances
         return False
+    # The class defines its own hash, or is unhashable.
     if kind.__hash__ is not object.__hash__ and kind.__hash__ is not numbered_hash:
         return False
+    # The wrapper of ``__init__`` assigns the hash, and a weak reference discards it with the object.
     has_own_python_init = hasattr(vars(kind).get("__init__"), "__code__")
     supports_weak_references = bool(kind.__weakrefoffset__)
     return has_own_python_init and supports_weak_references
@@ -122,5 +131,6 @@ class Task(asyncio.Task[Any]):
 
 def as_completed(awaitables: Iterable[Any], **options: Any) -> Any:
     """Stand in for ``asyncio.as_completed``, which starts coroutines in the order of their addresses."""
+    # Start the tasks here, in the caller's order. Like the original's set, ``fromkeys`` drops duplicates.
     futures = [asyncio.ensure_future(awaitable) for awaitable in dict.fromkeys(awaitables)]
     return _real_as_completed(futures, **options)

@@ -33,6 +33,7 @@ _real_sysconf: Final[Any] = getattr(os, "sysconf", None)
 def configuration(name: str | int, /) -> Any:
     """Stand in for ``os.sysconf``. Half of the memory is free."""
     names = getattr(os, "sysconf_names")  # noqa: B009 - not on Windows
+    # The caller can pass a name or its number.
     number = names.get(name, name)
     if number in (names.get("SC_NPROCESSORS_ONLN"), names.get("SC_NPROCESSORS_CONF")):
         return CPU_COUNT
@@ -46,6 +47,7 @@ def resource_usage(who: int, /) -> Any:
     user_seconds = 0.0
     system_seconds = 0.0
     resident_kib = 0
+    # The usage of children is not tracked, and is reported as zero.
     if who != _RUSAGE_CHILDREN:
         user_seconds = time.process_time()
         resident_kib = RESIDENT_KIB
@@ -98,6 +100,7 @@ def describe_executable(target: str, default: str = "") -> str:
             header = file.read(5)
     except OSError:
         return default
+    # An ELF file starts with four magic bytes, and the fifth gives its word size.
     descriptions = {b"\x7fELF\x01": "ELF 32-bit executable", b"\x7fELF\x02": "ELF 64-bit executable"}
     return descriptions.get(header, default)
 
@@ -108,6 +111,7 @@ def find_shared_library(name: str) -> str | None:
     This stands in for the run of ``ldconfig -p`` in ``ctypes.util.find_library``, and reads the same cache.
     """
     try:
+        # ``harness`` makes this read the real disk, from which the library will be loaded.
         with harness(), open("/etc/ld.so.cache", "rb") as file:
             cache = os.fsdecode(file.read())
     except OSError:

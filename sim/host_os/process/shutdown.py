@@ -69,6 +69,7 @@ def shut_down(on_lingering: Callable[[], object]) -> None:
     state.exit_handlers = []  # as in CPython, a handler that is registered from now on is not called
     while handlers:
         _call(handlers.pop()[1])  # the newest function, with its arguments bound
+    # Any thread besides this one is a daemon thread that is still running.
     is_alone = len(state.threads) == 1
     _call(partial(current_owners().finalize_at_exit, is_alone=is_alone))
 
@@ -85,10 +86,14 @@ def end_threads(on_lingering: Callable[[], object] = bool) -> None:
         on_lingering: See ``shut_down``. The default does nothing.
     """
     state = current_kernel().state()
+    # As in CPython, a thread that joins the main thread continues now. Otherwise each would wait for the
+    # other.
     state.main_has_ended = True
     state.main_ended.fire()
     while state.thread_exit_handlers:
         _call(state.thread_exit_handlers.pop())
+    # An idle worker waits for jobs forever. CPython's exit handler for executors tells the workers to end; do
+    # the same for those of this process.
     workers = [thread for thread in state.threads if _is_executor_worker(thread)]
     for worker in workers:
         executor = _executor_of(worker)
@@ -107,6 +112,7 @@ def _executor_of(worker: threading.Thread) -> Any:
     arguments = getattr(worker, "_args", None)  # ``Thread.run`` deletes them at its end
     if arguments is None:
         return None
+    # ``ThreadPoolExecutor`` passes each worker a weak reference to itself as the first argument.
     weak_reference = arguments[0]
     return weak_reference()
 
@@ -129,6 +135,7 @@ def clean_up(process: Process) -> None:
     async def wait_and_release() -> None:
         """Wait until the tasks and threads of the process have ended, then disable its finalizers."""
         await process.done.wait()
+        # Killed threads still run their ``finally`` blocks. Each leaves this table when it has ended.
         while threads := kernel.state(process).threads:
             wakeup = _Wakeup()
             oldest_id = id(next(iter(threads)))
@@ -141,13 +148,18 @@ def clean_up(process: Process) -> None:
 
 
 def _join_threads(on_lingering: Callable[[], object]) -> None:
-    """Join the other non-daemon threads of the calling process, including those that start meanwhile."""
+    """Join the other non-daemon threads of the calling process, including those that start meanwhile.
+
+    ``on_lingering`` is called before each wait that might never end, because the program has left a thread
+    running.
+    """
     threads = current_kernel().state().threads
     main = threading.current_thread()
     while True:
         remaining = [thread for thread in threads if not thread.daemon and thread is not main]
         if not remaining:
             return
+        # The workers of executors have been told to stop, so they do not count as left running.
         if not all(_is_executor_worker(thread) for thread in remaining):
             on_lingering()
         remaining[0].join()
@@ -157,11 +169,13 @@ def _call(step: Callable[[], object]) -> None:
     """Perform one step of the shutdown. An error fails the test, and does not prevent the later steps."""
     try:
         step()
+    # A kill is no error of the program, and does end the shutdown.
     except ProcessDied:
         raise
     except (SystemExit, KeyboardInterrupt):  # as from a signal handler; CPython goes on to the next step
         pass
     except BaseException as error:
         process = current_process()
+        # If the process was killed meanwhile, the error may only be a result of that, so do not report it.
         process.check()
         current_kernel().on_thread_error(f"an exit handler on {process.host.name}", error)

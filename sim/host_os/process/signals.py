@@ -4,6 +4,10 @@ As in CPython, a handler runs in the main thread, at the thread's next call or d
 call then continues, unless the handler raises an exception (PEP 475). While the main thread runs Trio, a task
 calls the handler, and the handler's exception ends the main function.
 
+A signal is *pending* while the process blocks it, and *caught* from its arrival until its Python handler
+runs. ``state.signalled`` wakes the waiters in both cases. ``system_call()`` begins a simulated call, at which
+a fault or a preemption can happen. ``refuse`` raises ``Escape``, for an action that is not simulated.
+
 Sources: the Linux manual page signal(7), and the documentation of Python's ``signal`` module.
 """
 
@@ -98,11 +102,13 @@ def set_handler(signalnum: int, handler: Any) -> object:
     if not callable(handler):
         if not isinstance(handler, int) or handler not in (signal.SIG_DFL, signal.SIG_IGN):
             raise TypeError("signal handler must be signal.SIG_IGN, signal.SIG_DFL, or a callable object")
+        # Convert a plain 0 or 1 to the enum's member, because this module compares handlers by identity.
         handler = signal.Handlers(handler)
     if signalnum in _UNCATCHABLE:
         raise os_error(errno.EINVAL)
     state.signal_handlers[int(signalnum)] = handler
     if handler is signal.SIG_IGN:
+        # POSIX discards a pending signal when the process starts to ignore it.
         state.pending_signals.discard(signalnum)
     return previous
 
@@ -133,17 +139,22 @@ def send(process: Process, number: int) -> None:
         state.pending_signals.add(number)
         state.signalled.fire()
     elif callable(handler):
+        # The handler does not run here, but later in the receiver's main thread.
         state.caught_signals[number] = handler
         state.has_caught_signal = True
         wakeup = kernel.descriptors.get(state.wakeup_descriptor)  # from ``signal.set_wakeup_fd``
+        # An event loop such as asyncio's learns of the signal from this byte. As in CPython, the byte is lost
+        # if it cannot be written.
         if wakeup is not None and wakeup.writable():
             with suppress(OSError):
                 wakeup.write(bytes([number]))
         state.signalled.fire()
     elif handler is signal.SIG_DFL and number not in _IGNORED_BY_DEFAULT:
+        # The default action of the remaining signals is to stop or to end the process.
         name = getattr(_named(number), "name", f"signal {number}")
         if number in _STOPPING:
             refuse(f"sending {name}", "one process cannot be stopped; use world.pause for its host")
+        # The test function runs in its host's main process, whereas programs run in child processes.
         if process is process.host.process:
             refuse(f"sending {name}", "it would end the test; run this code as a program on a host")
         kernel.sim.end_process(process, name)
@@ -161,12 +172,16 @@ def kill(pid: int, number: int, /) -> None:
     if pid > 0:
         targets = [find_process(caller, pid)]
     else:
+        # A negative PID names a process group, and 0 the caller's group.
         targets = _members(caller, -pid)
     if number == 0:  # it only checks that the targets exist
         return
     for target in targets:
+        # A target may be a child that has ended and was not reaped yet, or may have died with an earlier
+        # target.
         if target.alive:
             send(target, number)
+    # The caller may be one of the targets.
     _handle_now()
 
 
@@ -232,6 +247,7 @@ def pause() -> None:
     state = current_kernel().state()
     is_main = _in_main_thread()
     handled_before = state.handled_signals
+    # No queue is needed: ``block`` wakes a main thread for each signal, and runs the handler.
     block("signal.pause", lambda: is_main and state.handled_signals != handled_before, None)
 
 
@@ -250,6 +266,7 @@ def set_mask(how: int, mask: Iterable[int]) -> set[int]:
     else:
         raise os_error(errno.EINVAL)
     newly_blocked = new_mask - old_mask
+    # On Linux this would affect only the calling thread, which a shared mask cannot represent.
     if newly_blocked and len(state.threads) > 1:
         refuse("signal.pthread_sigmask", "threads share one mask; block signals before starting threads")
     state.blocked_signals = new_mask
@@ -281,6 +298,7 @@ def wait(sigset: Iterable[int]) -> int:
         block("signal.sigwait", lambda: wanted & state.pending_signals, None, state.signalled)
     finally:
         state.blocked_signals = state.blocked_signals - added
+    # If several are pending, take the one with the lowest number.
     number = min(wanted & state.pending_signals)
     state.pending_signals.remove(number)
     return _named(number)
@@ -321,13 +339,16 @@ class _TrioMain:
 async def run_as_main(function: Callable[..., Awaitable[T]], *args: Any) -> T:
     """Return ``await function(*args)``, and handle signals meanwhile. A handler's exception cancels it."""
     main = _TrioMain()
+    # Each signal now calls ``main.fire``, which starts a task for the handlers.
     main.state.signalled.waiters[main] = None
     try:
         with main.scope:
+            # First handle the signals that were caught before ``main`` was registered.
             main.state.run_signal_handlers()
             result = await function(*args)
     finally:
         del main.state.signalled.waiters[main]
+    # The cancel scope has absorbed the cancellation, so raise the handler's exception in its place.
     if main.errors:
         raise main.errors.pop(0)
     return result
@@ -353,6 +374,7 @@ class _Receiver(AsyncIterator[int]):
         number = next(iter(self.numbers))
         del self.numbers[number]
         if not self.numbers:
+            # A Trio event cannot be cleared, so the next wait needs a new one.
             self._arrived = trio.Event()
         return number
 

@@ -3,6 +3,12 @@
 A run replaces the methods of the built-in types, and leaves the objects and their state real. So a lock works
 no matter when it was created or who refers to it. The standard library builds ``Condition``, ``Event``,
 ``Semaphore``, ``Queue`` and futures from these locks.
+
+Terms: only one thread runs at a time. A *preempted* thread could run, but the seed makes it wait. To *hurry*
+it is to end that wait early, so that it releases a lock. A *hold* records who has a lock. ``kernel.thread``
+is the calling thread, or None if the caller is a Trio task. A ``_Use`` says how much of a call is simulated:
+nothing (``_REAL_USE``), its wait and a possible preemption (``_SWITCHING``), or only its wait (``_ATOMIC``;
+``_SIGNAL`` and ``_RESTORING`` for the two waits inside ``Condition.wait``).
 """
 
 from __future__ import annotations
@@ -160,11 +166,14 @@ class LockTable:
         """
         kernel = self.kernel
         thread = kernel.thread
+        # A Trio task can be stopped only at an ``await``.
         if thread is None:
             return
         # A dead thread needs its locks to unwind, so nothing here may raise ``ProcessDied`` again.
         if kernel.due_faults and thread.can_be_preempted():
             start_due_faults()
+        # A loop that polls a lock or queue never blocks, so virtual time would stand still. ``charge`` makes
+        # the thread sleep after many such calls.
         if call != "release" and thread.can_be_preempted():
             thread.charge(_FREE_ACQUISITIONS)
         if thread.is_preemptible:
@@ -200,6 +209,7 @@ class LockTable:
             deadline = clock.monotonic_ns() + seconds_to_ns(with_slack(seconds))
 
         while True:
+            # A Trio task or a thread of another process must not wait for a holder that is merely preempted.
             if is_lock and subject in self.held:
                 was_acquired = self._acquire_from_preempted_holder(subject, attempt)
                 if was_acquired:
@@ -210,6 +220,8 @@ class LockTable:
                 if seconds_left <= 0:
                     return False
 
+            # Each wait has a queue of its own, so that ``wake_one`` can wake a single thread. Waking removes
+            # the queue from ``_waiters``, which is what ``was_woken`` tests.
             waiter = WaitQueue()
             was_woken = partial(self._was_woken, key, waiter)
             if thread is None:
@@ -221,6 +233,8 @@ class LockTable:
                 try:
                     self._blocked[thread] = was_woken
                     self._waiters.setdefault(key, {})[waiter] = thread.process
+                    # Only a wait without a timeout, for a lock with a known holder, can be part of a
+                    # deadlock.
                     if seconds_left is None and is_lock and subject in self.held:
                         self.begin_wait(thread, subject, is_with)
                     if handles_signals:
@@ -234,6 +248,7 @@ class LockTable:
                     self._remove_waiter(key, waiter)
                 if handles_signals:
                     state.run_signal_handlers()
+            # Another thread may have been faster, or a signal or the timeout has ended the wait.
             if attempt():
                 return True
 
@@ -286,8 +301,11 @@ class LockTable:
         so a pause of the holder must not stop it.
         """
         thread = self.kernel.thread
+        # Within one process, waiting for the holder is what a real thread would do.
         if thread is not None and self.held[lock].process is thread.process:
             return False
+        # One turn may not be enough: the holder can wait again before it releases the lock, or depend on the
+        # holder of another lock.
         for _ in range(_HURRIES_MAX):
             self._release_abandoned()
             if attempt():
@@ -298,25 +316,38 @@ class LockTable:
             if thread is None:
                 self._hurry(hold)
             else:
+                # Only Trio's thread can give another thread the turn, so this thread's task has to do it.
                 thread.call(self._hurry_on_trio, hold)
         return False
 
     def _hold_to_hurry(self, lock: Any) -> _Hold | None:
-        """Return the hold that ultimately keeps ``lock`` from being released, if its thread can continue."""
+        """Find the thread that has to run next so that ``lock`` becomes free, and return its hold.
+
+        The holder of ``lock`` may itself wait for a second lock, whose holder waits for a third, and so on.
+        Only the last thread in that chain can make progress.
+
+        Returns:
+            The record of the lock that this last thread holds, or None if it cannot be made to run now.
+        """
         chain = self._chain(lock)
+        # No simulated code holds the lock.
         if not chain:
             return None
         holder = chain[-1].thread
+        # A Trio task (None) cannot be resumed from here, nor can a thread in a call such as ``sleep``.
         if holder is None or not holder.can_be_hurried():
             return None
-        was_woken = self._blocked.get(holder)
-        if was_woken is not None and not was_woken():  # it is not preempted, but waits for something
+        # ``can_be_hurried`` is also true during a wait for a lock or queue. Resuming such a thread is useless
+        # until that wait has been satisfied.
+        check_woken = self._blocked.get(holder)
+        if check_woken is not None and not check_woken():
             return None
         return chain[-1]
 
     def _hurry(self, hold: _Hold) -> None:
         """Run a preempted holder now, until it releases its lock or waits. The caller is a Trio task."""
         assert hold.thread is not None
+        # This tells ``released`` to stop the holder again as soon as it has released this lock.
         self._wanted = hold.lock
         try:
             hold.thread.hurry()
@@ -344,8 +375,10 @@ class LockTable:
         """Return the hold of ``lock``, that of the lock which its holder awaits, and so on."""
         chain: list[_Hold] = []
         hold = self.held.get(lock)
+        # In a deadlock the chain is a cycle, so stop at the first repetition.
         while hold is not None and hold not in chain:
             chain.append(hold)
+            # A Trio task holds the lock, and a task never waits for one.
             if hold.thread is None:
                 break
             awaited_lock = self.awaited.get(hold.thread)
@@ -367,6 +400,7 @@ class LockTable:
         while blocker is not None and blocker not in cycle:
             cycle.append(blocker)
             blocker = self._blocker(blocker)
+        # The walk can also end in a cycle that ``first`` only waits for, without being a part of it.
         if blocker is first and all(thread.process.alive for thread in cycle):
             return cycle
         return []
@@ -382,6 +416,7 @@ class LockTable:
         cycle = self._cycle(thread)
         if not cycle or (len(cycle) == 1 and not is_with):
             return
+        # If a thread outside the cycle could still release one of the locks, this is no deadlock yet.
         if all(map(self._is_certain, cycle)):
             lines = ["threads wait for each other:", *map(self._describe, cycle)]
             error = Deadlock("\n  ".join(lines))
@@ -400,6 +435,7 @@ class LockTable:
         assert hold.thread is not None
         if hold.code is None:  # a ``with`` statement
             return True
+        # Look for the function that has called ``acquire`` on the holder's stack, and inspect its bytecode.
         return any(frame.f_code is hold.code and _releases_in_handler(frame) for frame in _stack(hold.thread))
 
     def describe_cycles(self) -> list[str]:
@@ -450,6 +486,7 @@ def _releases_in_handler(frame: FrameType) -> bool:
             return False
         if any(instruction.argval == "release" for instruction in handler):
             return True
+        # This handler raises the exception again at its end, so continue from there.
         offset = handler[-1].offset
     return False
 
@@ -492,8 +529,10 @@ def _force_release(lock: Any) -> None:
         if type(lock) is _Lock:
             _release_lock(lock)
         elif sys.version_info >= (3, 14):  # only the owner can release it
+            # This resets the lock to its unlocked state.
             lock._at_fork_reinit()
         else:
+            # This releases all levels of the lock, and does not check the owner.
             _REAL[_RLock]["_release_save"](lock)
 
 
@@ -511,11 +550,14 @@ def _use_by(caller: FrameType | None) -> _Use:
 
     ``caller`` is None if C code calls the method as the function of a new thread.
     """
+    # Between runs, and in a real thread outside the simulation, locks behave as usual.
     if _table is None or caller is None or not is_guarded_thread():
         return _REAL_USE
     caller_globals = caller.f_globals
+    # ``threading`` uses locks both for the program, as in ``Condition``, and to manage the real threads.
     if caller_globals is _THREADING:
         return _USES_IN_THREADING.get(caller.f_code.co_qualname, _REAL_USE)
+    # Otherwise it depends on whose code calls: the program's, a library's, the simulator's or the runner's.
     return _USES[ORIGINS[caller_globals.get("__name__")]]
 
 
@@ -528,6 +570,7 @@ def _acquire(lock: Any, caller: FrameType, use: _Use, seconds: float | None, is_
     assert table is not None
     if use is _SWITCHING:
         table.switch_point(caller, "acquire")
+        # Only the run that a failure report shows has a log. It calls ``perform`` and records the result.
         if (log := table.kernel.call_log) is not None:
             perform = partial(_take, table, lock, caller, use, seconds, is_with)
             return bool(log.lock_call("acquire", lock, caller, perform))
@@ -549,12 +592,13 @@ def _take(
     if is_reentrant and lock._is_owned():  # the caller holds it already
         return bool(real_acquire(lock))
 
+    # Never block on the real lock at first: a simulated holder cannot run while this thread has the turn.
     is_acquired = real_acquire(lock, False)
     if not is_acquired:
         if seconds == 0:
             return False
-        is_known = use is _SIGNAL or lock in table.held or lock in table.created
-        if not is_known:  # a thread outside the simulation may hold it, which needs real time
+        is_simulated_lock = use is _SIGNAL or lock in table.held or lock in table.created
+        if not is_simulated_lock:  # a thread outside the simulation may hold it, which needs real time
             is_acquired = real_acquire(lock, True, _FOREIGN_SECONDS)
     if not is_acquired:
         # A signal interrupts neither the end of ``Condition.wait`` nor the wait for a lock in C code.
@@ -568,10 +612,14 @@ def _take(
                 raise
             return True  # so that ``Condition.wait`` goes on to remove its waiter
 
+    # Record the holder, for deadlock reports and to free the lock if its process dies. The lock on which
+    # ``Condition.wait`` sleeps is only a wakeup signal, and has no holder.
     if use is not _SIGNAL:
         thread = table.kernel.thread
         process = CURRENT_PROCESS.get(None) if thread is None else thread.process
         frame = tested_frame(caller)
+        # A ``with`` statement is sure to release the lock. For a plain ``acquire``, keep the function, in
+        # which ``_is_certain`` looks for a ``finally`` block that releases it.
         is_in_with = is_with or use is _RESTORING or caller.f_code.co_name == "__enter__"
         file = frame.f_globals.get("__file__")
         code = None if is_in_with else frame.f_code
@@ -625,6 +673,7 @@ def _lock_methods(kind: type) -> dict[str, Any]:
             hold = table.held.get(self)
             if hold is not None and hold.thread is not thread:
                 return
+        # In the run that a failure report shows, the log performs the release and records it.
         if use is _SWITCHING and kernel.call_log is not None:
             kernel.call_log.lock_call("release", self, caller, partial(real_release, self))
         else:
@@ -633,6 +682,7 @@ def _lock_methods(kind: type) -> dict[str, Any]:
             return
         table.released(self)
         if use is _SWITCHING and thread is not None:
+            # Otherwise ``switch_point`` would do nothing for a release, so save the call.
             if thread.is_preemptible or kernel.due_faults:
                 table.switch_point(caller, "release")
 
@@ -692,6 +742,7 @@ def _queue_methods(kind: Any) -> dict[str, Any]:
             except BaseException:  # from a signal handler; another waiter must take the item
                 table.wake_one(self)
                 raise
+        # The wait is over, so take the item without blocking.
         return real_get(self, False)
 
     def get_nowait(self: Any) -> Any:
@@ -729,6 +780,7 @@ def _rebinding_property(name: str, default: Any) -> property:
 
     def get_method(self: Any) -> Any:
         stored = vars(self).get(name)
+        # This is a real method that was bound before the run. Look it up again, to get the replacement.
         if type(stored) is BuiltinMethodType:
             lock = stored.__self__
             return getattr(lock, name)
@@ -757,6 +809,8 @@ def simulated_locks(kernel: Kernel) -> Iterator[None]:
     _table = table
     for kind, methods in _METHODS.items():
         set_methods(kind, methods)
+    # A ``Condition`` from before the run has stored the real methods of its lock. These properties override
+    # them.
     for name, default in _CONDITION.items():
         setattr(threading.Condition, name, _rebinding_property(name, default))
     try:
@@ -769,6 +823,7 @@ def simulated_locks(kernel: Kernel) -> Iterator[None]:
                 setattr(threading.Condition, name, default)
         for kind, methods in _METHODS.items():
             set_methods(kind, {name: _REAL[kind][name] for name in methods})
+        # A lock in a module outlives the run, and would block the next run or test.
         for hold in table.held.values():
             _force_release(hold.lock)
 

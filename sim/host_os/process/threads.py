@@ -1,4 +1,9 @@
-"""Stand-ins for threads and sleeps. See also ``thread_locks`` and ``preemption``."""
+"""Stand-ins for threads and sleeps. See also ``thread_locks`` and ``preemption``.
+
+``system_call()`` begins a simulated call: a fault can start there, the thread can be preempted, and a dead
+process gets ``ProcessDied``. ``kernel.thread`` is the calling ``HostThread``, or None for a Trio task.
+``kernel.threads`` has the unfinished ones, by the ``id`` of their ``threading.Thread``.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +49,7 @@ async def run_in_thread(function: Callable[[], T], thread: threading.Thread) -> 
     results: list[outcome.Outcome[T]] = []
     thread.run = function  # type: ignore[method-assign, assignment]
     main = main_thread() if thread.daemon else None
+    # Creating this object starts the thread. Its outcome is appended to ``results`` when it ends.
     host_thread = HostThread(thread, results.append, main)
     await until(lambda: results, None, [host_thread.exited])
     if isinstance(results[0], outcome.Error):
@@ -58,6 +64,7 @@ def start(thread: threading.Thread) -> None:
     host = current_process().host.name
 
     def on_exit(result: outcome.Outcome[Any]) -> None:
+        # As in ``threading``, ``SystemExit`` ends a thread silently.
         if isinstance(result, outcome.Error) and not isinstance(result.error, SystemExit):
             kernel.on_thread_error(f"{host_thread.name} on {host}", result.error)
 
@@ -85,6 +92,7 @@ def submit(executor: ThreadPoolExecutor, /, *args: Any, **options: Any) -> Futur
     Raises:
         Escape: The executor's threads are real or belong to another process, so the call would run there.
     """
+    # One worker is enough to tell whose executor this is. Each simulated thread has ``_simulated_by``.
     worker = next(iter(executor._threads), None)
     if worker is not None:
         if "_simulated_by" not in vars(worker):
@@ -114,9 +122,11 @@ def join(thread: threading.Thread, timeout: float | None = None) -> None:
     if caller is not None and timeout is None and not _has_ended(thread):
         locks.begin_wait(caller, running)
     try:
+        # A main thread counts as ended once its function has returned, so wait for that event too.
         block("Thread.join", lambda: _has_ended(thread), timeout, running.exited, running.state.main_ended)
     finally:
         if caller is not None:
+            # Undo ``begin_wait``.
             locks.awaited.pop(caller, None)
 
 
@@ -131,9 +141,12 @@ def _has_ended(thread: threading.Thread) -> bool:
 def is_alive(thread: threading.Thread) -> bool:
     """Stand in for ``Thread.is_alive``. A loop that polls it lets the thread run."""
     caller = current_kernel().thread
+    # The system call makes a polling loop take virtual time. It is skipped in a thread that is being killed,
+    # where it would raise ``ProcessDied``.
     if caller is not None and caller.can_be_preempted():
         system_call()
     if id(thread) not in current_kernel().threads:
+        # The thread has not started, has ended, or is not simulated.
         return _real_is_alive(thread)
     _check_owner(thread)  # the caller would rely on another process to do its work
     return not _has_ended(thread)
@@ -154,6 +167,7 @@ def set_pending_error(ident: Any, error: Any, /) -> int:
     for thread in current_kernel().threads.values():
         if thread.process is process and thread.thread.ident == getattr(ident, "value", ident):
             thread.pending_error = error_class
+            # A thread that names itself is not waiting, so it raises at once.
             if thread is current_kernel().thread:
                 thread.raise_pending_error()
             return 1
@@ -179,5 +193,6 @@ def sleep(seconds: float) -> None:
     if seconds == 0:
         thread = current_kernel().thread
         if thread is not None:
+            # ``block`` returns at once for 0 s, so give up the turn explicitly.
             thread.call(trio.lowlevel.checkpoint)
     block("time.sleep", bool, with_slack(seconds))  # ``bool()`` is False, so only the timeout ends the wait
