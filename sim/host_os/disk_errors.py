@@ -64,6 +64,7 @@ def is_caused_by_disk_error(error: BaseException) -> bool:
         return bool(error.code)
     visited: set[int] = set()  # a program can make the chain of causes circular
     cause: BaseException | None = error
+    # Follow the chain of causes. It ends at None or at a mere ``BaseException``, such as pytest's outcomes.
     while isinstance(cause, Exception) and id(cause) not in visited:
         if isinstance(cause, AssertionError):
             return False

@@ -2,6 +2,10 @@
 
 The real file system lies below the simulated one. The first lookup of a real name copies its metadata into a
 node, and the first ``open`` copies its contents. No code writes to the real file system.
+
+A node is *real* while it shows a file of the real machine. A change is *durable* once it would survive a
+power cut. Code that reads the real file system does so in ``harness()``, which suspends the simulator's guard
+against such access.
 """
 
 from __future__ import annotations
@@ -32,6 +36,7 @@ class Node:
     """An inode. Its timestamps are wall times in ns. ``parent`` and ``name`` give its most recent name."""
 
     def __init__(self, number: int, device: int, attributes: Attributes, now: int) -> None:
+        """Create an empty node that is in no directory yet. ``now`` becomes all three of its timestamps."""
         self.number = number  # st_ino
         self.device = device  # st_dev
         self.kind = stat.S_IFMT(attributes.mode)  # the file type, such as S_IFREG
@@ -43,11 +48,17 @@ class Node:
         self.links = 0  # st_nlink
         self.parent: Directory | None = None  # None for the root, and before the node has a name
         self.name = ""  # in ``parent``
-        self.contents = Inode(number)  # of a symbolic link: its target
+        # The file's bytes, both cached and durable. For a symbolic link, they are its target.
+        self.contents = Inode(number)
         self.real: str | None = None  # the path of the real file, until the host has its own copy
-        self.is_loaded = True  # False: ``contents`` has only the size of the real file
-        self.logged = 0  # the ``Journal.stamp`` of the last change of its names, size or attributes
-        self.resized = 0  # the ``Inode.written`` mark of its last truncation
+        # False while the bytes of a real file have not been read. ``contents`` then has only its size.
+        self.is_loaded = True
+        # The file system's journal numbers all changes. This is the number of the latest one that affected
+        # this node's names, size or attributes, or 0. It tells an fsync how much of the journal to persist.
+        self.logged = 0
+        # How many writes and size changes ``contents`` had received up to and including the latest truncation
+        # or extension. A failed fsync can lose only later ones.
+        self.resized = 0
 
     @property
     def path(self) -> str:
@@ -66,9 +77,11 @@ class Node:
 
     def fill(self, data: bytes) -> None:
         """Give a new node durable contents."""
+        # The node of a real file already has a size, which need not be that of ``data``.
         self.contents.size = 0
         self.is_loaded = True
         self.contents.write(0, data)
+        # Make all writes so far durable.
         self.contents.commit(self.contents.written)
 
     def load(self) -> None:
@@ -83,6 +96,7 @@ class Node:
         Args:
             copies: Receives each node with its copy, so that hard links stay links.
         """
+        # A file with several names is reached once through each of them.
         if self in copies:
             return copies[self]
         copy = type(self)(self.number, self.device, self.attributes, self.changed)
@@ -91,7 +105,8 @@ class Node:
         copy.modified = self.modified
         copy.links = self.links
         copy.real = self.real
-        if self.real is not None and self.kind == stat.S_IFREG:  # the copy reads the real file when it must
+        # The host has not changed this real file, so the copy can read it when a program opens it.
+        if self.real is not None and self.kind == stat.S_IFREG:
             copy.contents.size = self.contents.size
             copy.is_loaded = False
         else:
@@ -118,6 +133,8 @@ class Directory(Node):
     def get(self, name: str) -> Node | None:
         """Return the node of an entry, or None. The first lookup of a real entry creates its node."""
         node = self.entries.get(name)
+        # If a real name was copied earlier and has no entry now, a program has removed or renamed it. It must
+        # not reappear.
         if node is None and self.real is not None and name not in self._covered:
             node = _real_node(posixpath.join(self.real, name))
             if node is not None:
@@ -130,6 +147,7 @@ class Directory(Node):
             return list(self.entries)
         with harness():
             real_names = set(os.listdir(self.real)) - self._covered
+            # Sorting keeps the run independent of the order in which the real file system lists names.
             return sorted(real_names | set(self.entries))
 
     def mount(self, name: str, node: Node) -> None:
@@ -139,6 +157,7 @@ class Directory(Node):
         self.durable[name] = node
         node.parent = self
         node.name = name
+        # The node may have a count already, from the real directory or from the node that it is a copy of.
         if not node.links:
             node.links = 2 if isinstance(node, Directory) else 1  # a directory also has the entry "."
 
@@ -148,6 +167,7 @@ class Directory(Node):
         assert isinstance(copy, Directory)
         for name, node in self.entries.items():
             copy.mount(name, node.durable_copy(copies))
+        # Real names that programs have removed must stay hidden in the copy.
         copy._covered |= self._covered
         return copy
 
@@ -173,6 +193,7 @@ def _real_node(path: str) -> Node | None:
         node.modified = status.st_mtime_ns
         node.changed = status.st_ctime_ns
         node.real = path
+        # Path resolution needs a link's target at once. A file's bytes are read only when it is opened.
         if node.kind == stat.S_IFLNK:
             node.fill(os.fsencode(os.readlink(path)))
         elif node.kind == stat.S_IFDIR:

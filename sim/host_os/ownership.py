@@ -39,8 +39,10 @@ class Owner:
             resource: Its kind with an article, such as "a socket".
         """
         process = self._process()
+        # A killed process still runs its ``finally`` blocks, which are no use by a live program.
         if caller is process or not caller.alive or _is_shared_use():
             return
+        # The call is refused in any case. The rest only chooses the words of the error message.
         if self._engine() is not caller.host.engine:
             owner = "an earlier run"
         elif process is None or not process.alive:
@@ -62,6 +64,7 @@ def _is_shared_use() -> bool:
     """
     for frame, _ in walk_stack(sys._getframe()):
         function = frame.f_code.co_name
+        # ``logging`` is passing a record to a handler, or is closing all handlers.
         if function in ("handle", "shutdown") and frame.f_globals.get("__name__") == "logging":
             return True
         if function == "__del__":

@@ -6,6 +6,11 @@ callback while SQLite holds the connection's real mutex, and no other thread may
 If the VFS cannot be registered, connections are "trusted": they use real files (see ``sqlite_trusted``).
 
 A connection ends with its process. After a kill, it is closed without I/O, which releases its file locks.
+
+The VFS is SQLite's interface to the operating system, and SQLite calls its Python callbacks for all I/O. A
+callback cannot raise through C code, so it stores its exception in the thread-local ``pending.error``. Each
+simulated connection has a *session*, which holds its lock and its process. A connection that was opened
+outside a simulation has none, and behaves as usual.
 """
 
 from __future__ import annotations
@@ -81,6 +86,7 @@ class _Mutex:
     def release(self) -> None:
         """Release the lock once. The outermost release first calls the deferred functions."""
         try:
+            # The lock is still held during these calls, and they may defer further functions.
             while self._depth == 1 and self._deferred:
                 function = self._deferred.pop(0)
                 function()
@@ -91,7 +97,10 @@ class _Mutex:
                 self._released.fire()
 
     def run_when_free(self, function: Callable[[], object]) -> None:
-        """Call ``function`` under the lock: now if the lock is free, or else before its release."""
+        """Call ``function`` under the lock: now if the lock is free, or else before its release.
+
+        This never waits, so finalizers can use it.
+        """
         self._deferred.append(function)
         if self._depth == 0:
             # ``acquire`` needs a run in progress, but a finalizer can call this after the run.
@@ -138,9 +147,12 @@ class _Session:
         self._creator: _Creator | None = None
         if checks_thread:
             self._creator = _Creator(current_kernel().thread, threading.get_ident())
-        # When a process ends, it calls ``cut`` of each entry in ``sockets``.
+        # The connection must end with its process. Despite its name, ``sockets`` holds any such resource:
+        # when the process ends, it calls ``cut`` of each entry.
         self._handle = process.next_handle()
         process.sockets[self._handle] = self
+        # On a normal exit, one handler closes all connections of the process. It must run after the program's
+        # own ``atexit`` handlers, which may still use them.
         handlers = current_kernel().state().exit_handlers
         if _EXIT_HANDLER not in handlers:
             handlers.insert(0, _EXIT_HANDLER)  # the last one to run
@@ -159,6 +171,8 @@ class _Session:
         killed during the call, this raises that exception afterward, instead of SQLite's own error.
         """
         self.mutex.acquire()
+        # Tell the callbacks that this method will raise an exception that they store. Calls can nest, so the
+        # previous value is restored afterward.
         was_expected = pending.is_expected
         pending.is_expected = True
         was_alive = self.process.alive
@@ -181,7 +195,9 @@ class _Session:
                 process_state.defers_handlers = was_deferring
             if callback_error is not None:
                 raise callback_error from None
-            if was_alive and not self.process.alive:  # the C module swallows the errors of user functions
+            # A kill may have struck in an SQL function written in Python, whose exceptions the C module
+            # swallows.
+            if was_alive and not self.process.alive:
                 raise ProcessDied(self.process.host.name) from None
             if process_state is not None:
                 process_state.run_signal_handlers()
@@ -198,6 +214,7 @@ class _Session:
                 if getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_BUSY:
                     raise
             sleep(_BUSY_POLL_SECONDS)
+        # The time is up. If the database is still locked, the program gets the error of this last attempt.
         return self.call(function, *args)
 
     def forget(self) -> None:
@@ -229,6 +246,7 @@ class _Session:
             # still releases its statement, which SQLite would otherwise finalize after the run.
             with suppress(sqlite3.Error):
                 _RealCursor.__init__(cursor, cursor.connection)
+        # The reference is weak, so the connection may have been collected already.
         if (connection := self._connection()) is not None:
             with suppress(sqlite3.Error):
                 _RealConnection.close(connection)
@@ -272,7 +290,9 @@ def _system_call(real: Any, *, checks_caller: bool = True) -> Any:
         process = system_call()
         if checks_caller:
             session.check_caller(process)
+        # Only a trusted connection has ``busy_seconds``. It retries here while the database is locked.
         call = session.call_until_free if is_repeatable and session.busy_seconds else session.call
+        # The call log lists the program's calls in the report of a failed test.
         log = current_kernel().call_log
         if log is not None:
             perform = partial(call, real, self, *args, **options)
@@ -316,6 +336,7 @@ class _CursorMethods:
     _tercet_session: _Session | None = None
 
     def __init__(self, connection: Any, /) -> None:
+        """Initialize the cursor. For a simulated connection, do so under the lock and join its session."""
         session = _session_of(connection) if isinstance(connection, _ConnectionMethods) else None
         if session is None:
             _RealCursor.__init__(self, connection)
@@ -323,6 +344,7 @@ class _CursorMethods:
         session.check_caller(current_process())
         session.call(_RealCursor.__init__, self, connection)
         vars(self)["_tercet_session"] = session  # bypasses the ``__setattr__`` of a subclass
+        # The session closes its cursors when the process ends.
         session.cursors[id(self)] = self
 
     def __del__(self) -> None:
@@ -387,8 +409,13 @@ def _split_uri(name: bytes, is_uri: bool, library: ctypes.CDLL | None) -> tuple[
 
 
 def _locate(database: Any, is_uri: bool, process: Process) -> tuple[str, _Mutex]:
-    """Return the URI with which the real SQLite opens a database, and the lock of the connection."""
+    """Return the URI with which the real SQLite opens a database, and the lock of the connection.
+
+    The URI selects the simulated VFS if there is one. ``database`` and ``is_uri`` are the program's arguments
+    of ``connect``.
+    """
     name = os.fsencode(database)
+    # This is None if the interpreter does not let the VFS be registered.
     library = sqlite_vfs.load_library()
     mutex = _Mutex()
     if b"\0" in name:
@@ -398,6 +425,9 @@ def _locate(database: Any, is_uri: bool, process: Process) -> tuple[str, _Mutex]
     if parameters.get("vfs", "unix") != "unix":
         refuse(f"SQLite's VFS {parameters['vfs']!r}", "only the default VFS is simulated")
     is_in_memory = unquote(path) in ("", ":memory:") or parameters.get("mode") == "memory"
+    # Connections can share an in-memory database by name. All simulated processes are in one real process, so
+    # the name gets a prefix that is unique to the simulated one. Such connections share a real mutex, so they
+    # must share the simulated lock too.
     if is_in_memory and path and parameters.get("cache") == "shared":
         cache = _SharedCache.by_process.setdefault(process, _SharedCache())
         path = cache.prefix + path
@@ -437,26 +467,32 @@ class _ConnectionMethods:
         if not _is_simulated() or has_too_many_arguments or repeats_argument:
             _RealConnection.__init__(self, database, *args, **options)  # in a simulation, it raises TypeError
             return
+        # Name all arguments, so that some can be replaced below.
         options |= dict(zip(_PARAMETERS, args, strict=False))
         process = system_call()
         is_trusted = sqlite_vfs.load_library() is None
         uri, mutex = _locate(database, options.get("uri", False), process)
         session = _Session(self, process, mutex, options.get("check_same_thread", True))
+        # This bypasses the ``__setattr__`` of a subclass.
         vars(self)["_tercet_session"] = session
         options.update(uri=True, check_same_thread=False)  # the session checks the thread
         if is_trusted:
             current_kernel().trusted.add("SQLite")
             session.busy_seconds = options.get("timeout", _DEFAULT_TIMEOUT)
             options["timeout"] = 0  # the session waits instead, in virtual time
-        # The escape guard permits this call of the C module only from this module.
+        # Open the database. The simulator's guard refuses that call of the C module unless this module makes
+        # it. The call log, if there is one, records it for the report of a failed test.
         perform = partial(session.call, _RealConnection.__init__, self, uri, **options)
         if (log := current_kernel().call_log) is not None:
             log.sql_call("connect", (self, database), perform)
         else:
             perform()
         if is_trusted:
-            with suppress(sqlite3.OperationalError):  # it only saves real time, and fails in a transaction
+            # The file is real but temporary, so syncing it would only waste real time. The pragma fails if a
+            # transaction is already open, which is harmless.
+            with suppress(sqlite3.OperationalError):
                 _RealCursor(self).execute("PRAGMA synchronous = OFF")
+            # Keep SQL statements from writing other real files, or from waiting in real time.
             _RealConnection.set_authorizer(self, sqlite_trusted.authorize)
 
     def cursor(self, factory: Any = _RealCursor) -> Any:
@@ -500,6 +536,7 @@ class _ConnectionMethods:
             if status in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
                 sleep(retry_seconds)
 
+        # SQLite calls ``progress`` after each step, so the wait moves there, where it takes virtual time.
         options.update(progress=between_steps, sleep=0)
         copy_database = partial(session.call, _RealConnection.backup, self, target, **options)
         outer_session = target_session or session  # hold the target's lock too
@@ -553,6 +590,7 @@ def connect(database: Any, *args: Any, **options: Any) -> Any:
     """Stand in for ``sqlite3.connect``."""
     arguments = dict(zip(_PARAMETERS, args, strict=False)) | options
     factory = arguments.get("factory", Connection)
+    # A program may have imported the real class before the run replaced it.
     if factory is _RealConnection:
         factory = Connection
     return factory(database, *args, **options)
@@ -560,10 +598,15 @@ def connect(database: Any, *args: Any, **options: Any) -> Any:
 
 @contextmanager
 def simulated_subclasses() -> Iterator[None]:
-    """In the body, give the simulated methods to the subclasses that were defined before the run."""
+    """In the body, give the simulated methods to the subclasses that were defined before the run.
+
+    They inherit from the real ``Connection`` or ``Cursor``, and would bypass the simulation. So the mixin is
+    inserted before the real class in their bases, and removed again at the end.
+    """
     original_bases: dict[type, tuple[type, ...]] = {}
     for real_class, mixin in ((_RealConnection, _ConnectionMethods), (_RealCursor, _CursorMethods)):
         for subclass in real_class.__subclasses__():
+            # Skip the classes that have the mixin, and those written in C, whose bases cannot be changed.
             if issubclass(subclass, mixin) or subclass.__flags__ & _IMMUTABLE_TYPE:
                 continue
             original_bases[subclass] = subclass.__bases__

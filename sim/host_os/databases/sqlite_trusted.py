@@ -32,12 +32,15 @@ def real_file(path: str) -> str:
     file = find_file(descriptor)
     kernel.close(descriptor)
     assert file.inode is not None
+    # Commits count as durable at once, so a power cut must not lose the database's name either.
     file.system.persist_path(file.node)
+    # ``harness`` suspends the simulator's guard against access to real files.
     with harness():
         if kernel.scratch is None:  # the run's temporary directory
             kernel.scratch = tempfile.mkdtemp(prefix="tercet-sqlite-")
             kernel.allow_real(os.path.realpath(kernel.scratch))
             kernel.cleanups.append(partial(shutil.rmtree, kernel.scratch, ignore_errors=True))
+        # The name depends on the inode and not on the path, so the data follows a rename of the database.
         real = os.path.join(kernel.scratch, f"{file.process.host.index}-{file.inode.number}")
         if not os.path.exists(real):
             # The simulated file is empty, unless it shows a real database that existed before the run.
@@ -47,7 +50,12 @@ def real_file(path: str) -> str:
 
 
 def authorize(action: int, name: str | None, value: str | None, *_: object) -> int:
-    """Deny ``ATTACH`` and ``VACUUM INTO``, which would write real files, and ignore pragmas that wait."""
+    """Deny ``ATTACH`` and ``VACUUM INTO``, which would write real files, and ignore pragmas that wait.
+
+    This is a callback for ``Connection.set_authorizer``. ``name`` is the file to attach or the pragma's name,
+    and ``value`` is the pragma's new value.
+    """
+    # SQLite performs ``VACUUM INTO`` by attaching its target. Temporary and in-memory databases are allowed.
     if action == sqlite3.SQLITE_ATTACH and name not in ("", ":memory:"):
         return sqlite3.SQLITE_DENY
     sets_pragma = action == sqlite3.SQLITE_PRAGMA and value is not None

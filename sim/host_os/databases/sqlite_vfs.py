@@ -5,6 +5,10 @@ unlinks as SQLite's Unix VFS. File locks and the WAL index are in memory.
 
 ``ctypes`` discards an exception that leaves a callback, and SQLite would then assume success. So a callback
 stores the exception in ``pending`` and returns an I/O error. ``sqlite`` raises it when SQLite has returned.
+
+SQLite passes pointers for results, so ``result[0] = value`` returns a value to it. The *WAL index* is the
+shared memory ("shm") through which the connections to a database in WAL mode coordinate. With a rollback
+journal instead, SQLite commits by deleting the journal; if it finds one later, it undoes that transaction.
 """
 
 from __future__ import annotations
@@ -83,6 +87,8 @@ _SECTOR_SIZE: Final = 4096
 _PATH_MAX: Final = 512
 _FILE_MODE: Final = 0o644
 _UNIX_EPOCH_MS: Final = 210_866_760_000_000  # in milliseconds since Julian day 0
+#: In place of an error code, this tells ``_callback`` to run the method for every caller.
+_ALWAYS_RUNS: Final = None
 _HIDDEN_NAME: Final = ctypes.create_string_buffer(b"hidden during a simulation")
 _UNDONE_COMMIT: Final = (
     "loses an SQLite commit: the power cut restored {}, so SQLite rolls the commit back. With"
@@ -104,12 +110,13 @@ pending: Final = _Pending()
 # -- files ----------------------------------------------------------------------------------------
 
 
-def _is_caller(process: Process) -> bool:
+def _may_act_for(process: Process) -> bool:
     """Return whether a callback runs on behalf of this process, and may make system calls.
 
     The garbage collector can close a connection on behalf of another process or of none, even after the run.
     """
     if pending.error is None and process.alive and Kernel.current is not None and is_guarded_thread():
+        # ``current_process`` raises this if the caller belongs to no process.
         with suppress(ProcessDied):
             return current_process() is process
     return False
@@ -148,13 +155,15 @@ class _File:
         is_journal = flags & (_OPEN_MAIN_JOURNAL | _OPEN_SUPER_JOURNAL | _OPEN_WAL)
         #: Whether the next sync also syncs the directory, as the first sync of a new journal does.
         self._syncs_parent = bool(is_journal and flags & _OPEN_CREATE)
-        #: Whether the removal of this file is a commit. A rollback first reads the journal's header.
+        # Whether deleting this file would commit a transaction. That holds for a new rollback journal, until
+        # ``read`` sees that SQLite uses it for a rollback.
         self._removal_commits = bool(flags & _OPEN_MAIN_JOURNAL and flags & _OPEN_CREATE)
         self._level = _LOCK_NONE  # of its lock on the database
         self._shm_locks: dict[int, int] = {}  # the flags of each slot of the WAL index that it has locked
         self._is_mapped = False  # it uses the WAL index
         shared = vfs.shared.get(self.node)
-        # After a power cut, the threads of the dead process may not have closed their files yet.
+        # Join the other connections to this file. After a power cut, the threads of dead processes may not
+        # have closed their files yet. Their locks and WAL index must not survive, so start afresh then.
         if shared is None or not any(file.process.alive for file in shared.files):
             shared = vfs.shared[self.node] = _Shared()
         self._shared = shared
@@ -165,20 +174,27 @@ class _File:
         return [file for file in self._shared.files if file is not self]
 
     def close(self) -> None:
+        """Close the file, which releases its locks."""
         del _open_files[self._address]
         self._shared.files.remove(self)
+        # After a power cut, the table may already have a newer entry for this file, which must stay.
         if not self._shared.files and self._vfs.shared.get(self.node) is self._shared:
             del self._vfs.shared[self.node]
+        # SQLite closes a journal before it deletes it. This lets ``_Vfs.delete`` recognize the commit.
         if self._removal_commits:
             self._vfs.closed_journals[self.process.host.name, self._path] = self.node
         self._vfs.kernel.close(self._descriptor)
 
     def read(self, buffer: int, size: int, offset: int) -> int | None:
-        if offset == 0:  # SQLite reads the header of a journal, so it is rolling back
+        """Read ``size`` bytes at ``offset`` into the C buffer at the address ``buffer``."""
+        # SQLite reads a journal's header in order to roll back, so deleting it afterward is no commit.
+        if offset == 0:
             self._removal_commits = False
         try:
             data = files.find_file(self._descriptor).read_at(size, offset)
-        except OSError as error:  # SQLite reports this code as "database disk image is malformed"
+        except OSError as error:
+            # Since 3.34, the Unix VFS reports EIO with this code, which programs see as "database disk image
+            # is malformed". The caller turns any other error into SQLITE_IOERR_READ.
             if error.errno == errno.EIO and sqlite3.sqlite_version_info >= (3, 34):
                 return _IOERR_CORRUPTFS
             raise
@@ -186,6 +202,7 @@ class _File:
         return _IOERR_SHORT_READ if len(data) < size else None
 
     def write(self, buffer: int, size: int, offset: int) -> int | None:
+        """Write ``size`` bytes from the C buffer at the address ``buffer``. Continue after a short write."""
         data = ctypes.string_at(buffer, size)
         written = 0
         try:
@@ -210,7 +227,11 @@ class _File:
         result[0] = files.status(self._descriptor).st_size
 
     def lock(self, level: int) -> int | None:
-        """Raise the lock to ``level``, or return SQLITE_BUSY. See https://sqlite.org/lockingv3.html."""
+        """Raise the lock to ``level``, or return SQLITE_BUSY. See https://sqlite.org/lockingv3.html.
+
+        The levels are, in increasing order: NONE, SHARED (reading), RESERVED (intending to write), PENDING
+        (waiting for readers to finish) and EXCLUSIVE (writing).
+        """
         if level <= self._level:
             return None
         highest_other = max((file._level for file in self._others()), default=_LOCK_NONE)
@@ -233,7 +254,8 @@ class _File:
 
     def file_control(self, operation: int, argument: int) -> int | None:
         """Handle SQLITE_FCNTL_HAS_MOVED: store in ``argument`` whether the file was renamed or removed."""
-        if operation != _FCNTL_HAS_MOVED or not _is_caller(self.process):
+        # SQLITE_NOTFOUND tells SQLite that an operation is not supported, which it tolerates.
+        if operation != _FCNTL_HAS_MOVED or not _may_act_for(self.process):
             return _NOTFOUND
         try:
             has_moved = metadata.look_up(self._path) is not self.node
@@ -256,7 +278,9 @@ class _File:
         regions = self._shared.regions
         self._is_mapped = True
         if extends and len(regions) <= region:
-            # The file is visible and takes space, but SQLite never trusts what a previous run left in it.
+            # The index itself is in memory. Its file is created only so that programs see it and it takes
+            # disk space. It needs no contents, because SQLite never trusts what an earlier process left in
+            # it.
             descriptor = files.open_descriptor(f"{self._path}-shm", os.O_RDWR | os.O_CREAT, _FILE_MODE)
             try:
                 files.find_file(descriptor).allocate(0, (region + 1) * size)
@@ -273,7 +297,8 @@ class _File:
             for slot in slots:
                 self._shm_locks.pop(slot, None)
             return None
-        if not _is_caller(self.process):
+        # Any caller may unlock, even a finalizer or a killed process. Only the live owner may lock.
+        if not _may_act_for(self.process):
             return _IOERR
         for file in self._others():
             for slot, held_flags in file._shm_locks.items():
@@ -292,7 +317,7 @@ class _File:
         self._shm_locks.clear()
         if was_mapped and not any(file._is_mapped for file in self._shared.files):
             self._shared.regions.clear()
-            if deletes and _is_caller(self.process):
+            if deletes and _may_act_for(self.process):
                 with suppress(OSError):
                     files.remove(f"{self._path}-shm")
 
@@ -323,6 +348,7 @@ class _Vfs:
         The flags of ``open`` do not show that, but SQLite holds SQLITE_MUTEX_STATIC_OPEN only then. The mode
         cannot be simulated, because all hosts would share the cache of one path.
         """
+        # For a static mutex, "alloc" returns the existing one. Trying to lock it shows whether it is held.
         mutex = c_void_p(self._library.sqlite3_mutex_alloc(_MUTEX_STATIC_OPEN))
         if self._library.sqlite3_mutex_try(mutex) != _OK:
             return True
@@ -330,10 +356,14 @@ class _Vfs:
         return False
 
     def open(self, name: bytes | None, address: int, flags: int, flags_out: Any) -> None:
-        """Open a file, and initialize the ``sqlite3_file`` at ``address``. A temporary file has no name."""
+        """Open a file, and initialize the ``sqlite3_file`` at ``address``. A temporary file has no name.
+
+        ``flags`` has SQLITE_OPEN_* bits. Unless ``flags_out`` is NULL, it receives those that took effect.
+        """
         if flags & _OPEN_MAIN_DB and self._is_opening_shared_cache():
             refuse("SQLite's shared-cache mode", "it is simulated only for in-memory databases; use WAL")
         if name is None:
+            # The Unix VFS gives its temporary files this prefix, too.
             path = f"/tmp/etilqs_{next(self._temporary_files)}"
         else:
             path = os.fsdecode(name)
@@ -352,6 +382,7 @@ class _Vfs:
             flags |= _OPEN_READONLY
             descriptor = files.open_descriptor(path, os.O_RDONLY)
         if flags & _OPEN_DELETEONCLOSE:
+            # Like the Unix VFS, remove the name at once. The file lasts until it is closed.
             with suppress(OSError):
                 files.remove(path)
 
@@ -360,7 +391,8 @@ class _Vfs:
         c_void_p.from_address(address).value = ctypes.addressof(_IO_METHODS)  # the field ``pMethods``
         if flags_out:
             flags_out[0] = flags
-        # SQLite opens an existing journal for writing in order to roll it back.
+        # SQLite opens an existing journal for writing in order to roll it back. If a commit had deleted this
+        # journal, then a power cut has brought it back, and the committed transaction is about to be lost.
         is_hot_journal = flags & _OPEN_MAIN_JOURNAL and flags & _OPEN_READWRITE and not flags & _OPEN_CREATE
         if is_hot_journal and file.node in self._committed_journals:
             self._report_undone_commit(file, path)
@@ -373,13 +405,18 @@ class _Vfs:
             on_loss(_UNDONE_COMMIT.format(path))
 
     def delete(self, name: bytes, syncs_parent: int) -> int | None:
-        """Remove a file. If that is a commit and the directory is not synced, remember the journal."""
+        """Remove a file. If that is a commit and the directory is not synced, remember the journal.
+
+        A power cut can undo such a removal, and with it the commit. ``open`` reports that if it sees the
+        journal again.
+        """
         path = os.fsdecode(name)
         journal = self.closed_journals.pop((self.process.host.name, path), None)
         try:
             files.remove(path)
         except FileNotFoundError:
             return _IOERR_DELETE_NOENT
+        # Like the Unix VFS, test only the lowest bit of this flag.
         if syncs_parent & 1:
             try:
                 _sync_parent(path)
@@ -425,43 +462,50 @@ _c_objects: list[object] = []
 ctypes.pythonapi.Py_IncRef(ctypes.py_object(_c_objects))
 
 
-def _c_function(function: Callable[..., int], *arguments: Any) -> int | None:
+def _c_function(function: Callable[..., int], *argument_types: Any) -> int | None:
     """Return the address of a C function that calls ``function`` with a pointer and these further types."""
-    prototype = CFUNCTYPE(c_int, c_void_p, *arguments)
+    prototype = CFUNCTYPE(c_int, c_void_p, *argument_types)
     pointer = prototype(function)
     _c_objects.append(pointer)
     return ctypes.cast(pointer, c_void_p).value
 
 
-def _callback(method: Callable[..., int | None], failure: int | None, *arguments: Any) -> int | None:
+def _callback(method: Callable[..., int | None], error_code: int | None, *argument_types: Any) -> int | None:
     """Return the address of a C function that calls a method of ``_Vfs`` or ``_File``.
 
-    Args:
-        failure: The result after an exception, and for a caller that may not make system calls. With None,
-            the method runs for every caller, as it must if it releases something.
-        arguments: The C types of the arguments after the first.
+    The C function returns an SQLite result code, and never raises. ``argument_types`` has the C types of its
+    arguments after the first, which is the address of the VFS or of a file.
+
+    ``error_code`` is returned if the method raises. It is also returned, without calling the method, if the
+    caller may not make system calls, as after a kill. Pass ``_ALWAYS_RUNS`` instead for a method that must
+    run for every caller, such as one that releases a lock.
     """
-    is_finalizing = sys.is_finalizing  # by then, the module's names may have been cleared
+    # Keep a reference to the function, because Python may clear this module's globals when it exits.
+    is_finalizing = sys.is_finalizing
 
     def call(address: int, *args: Any) -> int:
+        # The interpreter is exiting and closes a leftover connection. Do no I/O, and use no global name: 0 is
+        # SQLITE_OK.
         if is_finalizing():
-            return failure or 0
+            return error_code or 0
         try:
             if method is _Vfs.open:
                 # Clear the new file's ``pMethods``, or SQLite would close the file after a failure.
                 file_address = args[1]
                 c_void_p.from_address(file_address).value = None
             target = _open_files.get(address) or _Vfs.current  # the address is that of a file or of the VFS
-            if target is not None and (failure is None or _is_caller(target.process)):
+            if target is not None and (error_code is _ALWAYS_RUNS or _may_act_for(target.process)):
                 return method(target, *args) or _OK
         except OSError:
+            # An I/O error of the simulated disk is an ordinary failure, for which SQLite needs only the code.
             pass
-        except BaseException as error:  # such as ``ProcessDied``; ``sqlite`` raises it later
+        except BaseException as error:  # such as ``ProcessDied``, when a fault kills the caller
+            # Keep the first exception, but only if a caller will raise it. In a finalizer, none will.
             if pending.is_expected and pending.error is None:
                 pending.error = error
-        return failure or _IOERR
+        return error_code or _IOERR
 
-    return _c_function(call, *arguments)
+    return _c_function(call, *argument_types)
 
 
 def _randomness(vfs: int, size: int, buffer: int) -> int:
@@ -507,22 +551,22 @@ class _CVfs(ctypes.Structure):
 _IO_METHODS: Final = _IoMethods(
     2,
     (
-        _callback(_File.close, None),
+        _callback(_File.close, _ALWAYS_RUNS),
         _callback(_File.read, _IOERR_READ, c_void_p, c_int, c_int64),
         _callback(_File.write, _IOERR_WRITE, c_void_p, c_int, c_int64),
         _callback(_File.truncate, _IOERR_TRUNCATE, c_int64),
         _callback(_File.sync, _IOERR_FSYNC, c_int),
         _callback(_File.file_size, _IOERR_FSTAT, POINTER(c_int64)),
         _callback(_File.lock, _IOERR, c_int),
-        _callback(_File.unlock, None, c_int),
+        _callback(_File.unlock, _ALWAYS_RUNS, c_int),
         _callback(_File.check_reserved_lock, _IOERR, POINTER(c_int)),
-        _callback(_File.file_control, None, c_int, c_void_p),
-        _callback(_File.sector_size, None),
-        _callback(_File.device_characteristics, None),
+        _callback(_File.file_control, _ALWAYS_RUNS, c_int, c_void_p),
+        _callback(_File.sector_size, _ALWAYS_RUNS),
+        _callback(_File.device_characteristics, _ALWAYS_RUNS),
         _callback(_File.shm_map, _IOERR_SHMSIZE, c_int, c_int, c_int, POINTER(c_void_p)),
-        _callback(_File.shm_lock, None, c_int, c_int, c_int),
-        _callback(_File.shm_barrier, None),
-        _callback(_File.shm_unmap, None, c_int),
+        _callback(_File.shm_lock, _ALWAYS_RUNS, c_int, c_int, c_int),
+        _callback(_File.shm_barrier, _ALWAYS_RUNS),
+        _callback(_File.shm_unmap, _ALWAYS_RUNS, c_int),
     ),
 )
 _C_NAME: Final = ctypes.create_string_buffer(NAME.encode())
@@ -547,11 +591,13 @@ def load_library() -> ctypes.CDLL | None:
     """Return the library that ``sqlite3`` uses, or None if the interpreter hides its symbols."""
     try:
         library = ctypes.CDLL(getattr(_sqlite3, "__file__", None))  # None: the executable
+        # Both return pointers, which ctypes would truncate to C ints. A hidden symbol raises here.
         library.sqlite3_vfs_find.restype = library.sqlite3_mutex_alloc.restype = c_void_p
     except (AttributeError, OSError, TypeError):
         return None
+    # Borrow the default VFS's functions for loading extensions, which are real shared libraries.
     default = _CVfs.from_address(library.sqlite3_vfs_find(None))
-    _C_VFS.dynamic_loading = default.dynamic_loading  # extensions are real libraries
+    _C_VFS.dynamic_loading = default.dynamic_loading
     return library
 
 
@@ -566,6 +612,7 @@ class _Assignment(NamedTuple):
 def _isolating_assignments(library: ctypes.CDLL) -> list[_Assignment]:
     """Return the changes that keep the real VFSs from affecting a run."""
     default = _CVfs.from_address(library.sqlite3_vfs_find(None))
+    # SQLite seeds its random generator from the default VFS, so that must use the run's seed too.
     assignments = [_Assignment(default, "randomness", _C_VFS.randomness)]
     # ``ATTACH 'file:name?vfs=unix'`` would open a real file, so the real VFSs lose their names. Other
     # threads still get the default one. "memdb" has no files, and ``deserialize`` needs it.
@@ -579,7 +626,11 @@ def _isolating_assignments(library: ctypes.CDLL) -> list[_Assignment]:
 
 
 def activate(library: ctypes.CDLL) -> None:
-    """Make the VFS available until the end of the current run, if it is not yet."""
+    """Make the VFS available until the end of the current run, if it is not yet.
+
+    This also changes fields of SQLite's real VFSs, so that they cannot affect the run. The end of the run
+    restores them.
+    """
     if _Vfs.current is not None:
         return
     kernel = current_kernel()
@@ -599,5 +650,6 @@ def activate(library: ctypes.CDLL) -> None:
         _Vfs.current = None
 
     apply(changes)
+    # The 0 means that it does not become the default. Simulated connections select it by name.
     library.sqlite3_vfs_register(ctypes.byref(_C_VFS), 0)
     kernel.cleanups.append(deactivate)

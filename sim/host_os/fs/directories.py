@@ -1,6 +1,14 @@
 """Stand-ins for the functions of ``os`` that list, create, rename and remove names.
 
 Each call makes its checks in the order of Linux, so that a call with several faults gets the same error.
+
+The calls that change a name have the same steps. ``begin_disk_call`` starts the system call. After the
+checks, ``report_io`` announces the change, so that a simulated fault can fail the call or kill the process
+before it takes effect. ``FileSystem.set_entries`` then makes the change. Within ``naming(path)``, an
+``OSError`` gets the path as its ``filename``.
+
+A *place* is a directory and a name in it, which need not exist. A *real* node shows a file of the machine on
+which the test runs.
 """
 
 from __future__ import annotations
@@ -61,10 +69,10 @@ _RMDIR_ERRORS: Final = {"": errno.EBUSY, ".": errno.EINVAL, "..": errno.ENOTEMPT
 
 
 def use_disk(system: FileSystem, *, allocates: bool = False) -> None:
-    """Count a disk operation for the faults that are armed.
+    """Count a disk operation, and let a fault that is due at this operation crash the host or fail the call.
 
-    Raises:
-        OSError: A fault has failed it, with EIO or, only if it ``allocates`` blocks, with ENOSPC.
+    Raise ``OSError`` if a fault fails it. The error is EIO, or can be ENOSPC if the operation ``allocates``
+    blocks.
     """
     current_process().disk_operation()
     problem = system.disk.random_error()
@@ -95,6 +103,7 @@ def _free_place(system: FileSystem, path: str, dir_fd: int | None, *, for_direct
     place = Resolver(system).place(path, dir_fd)
     if place.get() is not None:
         raise os_error(errno.EEXIST)
+    # Only the path of a new directory may end with a slash.
     if place.has_slash and not for_directory:
         raise os_error(errno.ENOENT)
     require_creatable(system, place)
@@ -113,7 +122,8 @@ def _require_removable(system: FileSystem, place: Place, node: Node, *, as_direc
     """Raise ``OSError`` unless the caller may remove the entry, and the node has the expected type."""
     require(system, place.directory, os.W_OK | os.X_OK)
     mode, owner, _, _ = place.directory.attributes
-    # In a sticky directory such as /tmp, only root and the owners of the directory and of the node may.
+    # In a sticky directory such as /tmp, only root (user 0), the directory's owner and the node's owner may
+    # remove an entry. Real files are exempt from permission checks.
     is_sticky = mode & stat.S_ISVTX
     if is_sticky and node.real is None and system.uid not in (0, owner, node.attributes.uid):
         raise os_error(errno.EPERM)
@@ -151,6 +161,7 @@ def mkdir(path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
 def mknod(path: Any, mode: int = 0o600, device: int = 0, *, dir_fd: int | None = None) -> None:
     """Stand in for ``os.mknod``. It creates a regular file, a named pipe or the file of a Unix socket."""
     text = parse(path)
+    # A mode without a file type means a regular file.
     kind = stat.S_IFMT(mode) or stat.S_IFREG
     if kind not in (stat.S_IFREG, stat.S_IFIFO, stat.S_IFSOCK):
         refuse(f"os.mknod({text!r})", "devices are not simulated")
@@ -171,8 +182,12 @@ def socket_name(path: str, *, creates: bool) -> str:
     """Return what identifies a Unix socket on its host, within a system call that has begun.
 
     ``bind`` creates the socket's file. The file outlives the socket, so a restarted server must remove it.
+
+    The result is the inode number of that file, so all paths to it reach the same socket. ``creates`` is true
+    for ``bind``; otherwise the file must exist.
     """
-    if not path or path[0] == "\0":  # the abstract namespace
+    # A name in Linux's abstract namespace has no file.
+    if not path or path[0] == "\0":
         return path
     if len(os.fsencode(path)) > _SOCKET_PATH_MAX:
         raise OSError("AF_UNIX path too long")
@@ -182,6 +197,7 @@ def socket_name(path: str, *, creates: bool) -> str:
             node = _add_node(system, parse(path), stat.S_IFSOCK | 0o777)
         else:
             node = find_node(path)
+            # Connecting to a socket needs write permission on its file.
             require(system, node, os.W_OK)
     except FileExistsError:
         raise os_error(errno.EADDRINUSE) from None
@@ -206,6 +222,7 @@ def symlink(src: Any, dst: Any, target_is_directory: bool = False, *, dir_fd: in
         place = _free_place(system, text, dir_fd)
         report_io("write", "symlink", place.path)
     node = system.create(place.directory, stat.S_IFLNK | 0o777)
+    # The contents of a link's node are its target.
     node.fill(target)
     system.set_entries((place.directory, place.name, node))
 
@@ -229,6 +246,7 @@ def link(
         place = _free_place(system, new, dst_dir_fd)
         if isinstance(node, Directory):
             raise os_error(errno.EPERM)
+        # A real file counts as being on another device, and hard links cannot cross devices.
         if node.real is not None:
             raise os_error(errno.EXDEV)
         report_io("write", "link", f"{node.path} to {place.path}")
@@ -242,6 +260,7 @@ def remove(path: Any, *, dir_fd: int | None = None) -> None:
         system = begin_disk_call()
         place = Resolver(system).place(text, dir_fd)
         node = _existing(place)
+        # The path ends with "/", "." or "..", so it cannot name a file that ``unlink`` could remove.
         if place.has_slash or not place.is_entry:
             raise os_error(errno.EISDIR if isinstance(node, Directory) else errno.ENOTDIR)
         _require_removable(system, place, node, as_directory=False)
@@ -256,6 +275,7 @@ def rmdir(path: Any, *, dir_fd: int | None = None) -> None:
     with naming(path):
         system = begin_disk_call()
         place = Resolver(system).place(text, dir_fd)
+        # The path is the root, or ends with "." or "..".
         if not place.is_entry:
             raise os_error(_RMDIR_ERRORS[place.name])
         node = _existing(place)
@@ -273,6 +293,7 @@ def rename(src: Any, dst: Any, *, src_dir_fd: int | None = None, dst_dir_fd: int
         system = begin_disk_call()
         old = Resolver(system).place(old_text, src_dir_fd)
         new = Resolver(system).place(new_text, dst_dir_fd)
+        # The root, "." and ".." can be neither renamed nor replaced.
         if not (old.is_entry and new.is_entry):
             raise os_error(errno.EBUSY)
         node = _existing(old)
@@ -286,6 +307,7 @@ def rename(src: Any, dst: Any, *, src_dir_fd: int | None = None, dst_dir_fd: int
             raise os_error(errno.ENOTDIR)
         if new.directory.is_within(node):  # a directory would move into itself
             raise os_error(errno.EINVAL)
+        # The directory to replace contains the source, so it is not empty.
         if replaced is not None and old.directory.is_within(replaced):
             raise os_error(errno.ENOTEMPTY)
         if replaced is node:  # both paths are names of one file
@@ -302,6 +324,7 @@ def rename(src: Any, dst: Any, *, src_dir_fd: int | None = None, dst_dir_fd: int
             _require_empty(replaced)
         _require_own(node)
         report_io("write", "rename", f"{old.path} to {new.path}")
+    # One atomic change removes the old name and sets the new one.
     system.set_entries((old.directory, old.name, None), (new.directory, new.name, node))
 
 
@@ -427,6 +450,7 @@ class scandir(Iterator[_Entry]):
         entries = []
         for name in names:
             node = directory.get(os.fsdecode(name))
+            # A listed name has no node if it is that of a real file whose metadata cannot be read.
             if node is not None:
                 entries.append(_Entry(path, name, node))
         self._entries = iter(entries)  # those that have not been returned yet

@@ -1,6 +1,13 @@
 """Stand-ins for ``open``, ``io.FileIO`` and the calls that take an offset.
 
 The layers above the raw file are the standard library's.
+
+A ``FileIO`` is either *real*, and then behaves like the standard class, or *simulated*, and then keeps its
+fields in a ``_State``. Methods with the decorator ``_unless_real`` run only for simulated files. Descriptors
+below ``FIRST_DESCRIPTOR`` are real.
+
+A file object can outlive the simulated process and the *run* (one execution of a simulated test) that opened
+it, for example in a global variable or as garbage. Its methods must then not touch the simulation.
 """
 
 from __future__ import annotations
@@ -81,6 +88,8 @@ def _unless_real(method: Any) -> Any:
     """Decorate a method of ``FileIO``, so that a real file uses the inherited method instead.
 
     For a simulated file, the calls of the ``_RECORDED`` methods also go to the run's call log, if it has one.
+
+    The call log lists the program's calls in the report of a failed test.
     """
     inherited = getattr(_RealFileIO, method.__name__)
     real = inherited if callable(inherited) else inherited.__get__  # a method or a property
@@ -91,8 +100,9 @@ def _unless_real(method: Any) -> Any:
         if state is None:
             return real(self, *args, **options)
         log = state.kernel.call_log
-        if log is not None and method.__name__ in _RECORDED and state.is_current():
+        if log is not None and method.__name__ in _RECORDED and state.is_in_own_run():
             perform = partial(method, self, *args, **options)
+            # The log calls ``perform``, records the call, and returns its result.
             return log.file_call(method.__name__, (state.descriptor, *args), perform)
         return method(self, *args, **options)
 
@@ -114,7 +124,7 @@ class _State:
         self.description = self.kernel.find(descriptor)
         self.seekable = isinstance(self.description, OpenFile)  # it is no pipe or socket
 
-    def is_current(self) -> bool:
+    def is_in_own_run(self) -> bool:
         """Return whether the caller is in the run that opened the file."""
         return is_guarded_thread() and self.kernel is Kernel.current
 
@@ -127,6 +137,7 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
     _simulated: Any = None  # the ``_State``, or None for a real file
 
     def __init__(self, file: Any, mode: str = "r", closefd: bool = True, opener: Any = None) -> None:
+        # The file is real outside a run, in a thread that is not part of the run, and for Python's imports.
         is_simulated = Kernel.current is not None and is_guarded_thread()
         if not is_simulated or is_importer(sys._getframe(1)):
             self._simulated = None
@@ -134,6 +145,7 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
             return
         if not self.closed:  # ``__init__`` is called a second time
             FileIO.close(self)
+        # Check the mode with the errors of CPython, and translate it to the flags of ``os.open``.
         if not isinstance(mode, str):
             raise TypeError(f"FileIO() argument 'mode' must be str, not {type(mode).__name__}")
         if set(mode) - set("rwaxb+"):
@@ -153,6 +165,7 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
         target = _open_target(file, _MODE_FLAGS[letter] | access, closefd, opener)
         if isinstance(target, str) or target < FIRST_DESCRIPTOR:  # a real path or descriptor
             self._simulated = None
+            # ``harness`` suspends the simulator's guard against access to real files.
             with harness():
                 _RealFileIO.__init__(self, target, mode, closefd)
             self.name = file  # type: ignore[misc]
@@ -160,6 +173,7 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
 
         file_status = status(target)
         if stat.S_ISDIR(file_status.st_mode):
+            # Close the descriptor only if it was opened above. Otherwise it belongs to the caller.
             if not is_descriptor:
                 current_kernel().close(target)
             raise os_error(errno.EISDIR, file)
@@ -170,7 +184,10 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
             find_file(target).seek(0, os.SEEK_END)
 
     def _open_state(self, needs: str | None = None) -> Any:
-        """Return the state. Raise if the file is closed, or not open for "reading" or "writing"."""
+        """Return the state. Raise if the file is closed, or not open for "reading" or "writing".
+
+        ``needs`` is one of these two words, or None if any open file will do.
+        """
         state = self._simulated
         if state.descriptor < 0:
             raise ValueError("I/O operation on closed file")
@@ -189,7 +206,7 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
     def _live_descriptor(self, needs: str | None = None) -> int:
         """Like ``_own_state``, but return the descriptor. Raise EBADF outside the run that opened it."""
         state = self._own_state(needs)
-        if not state.is_current():
+        if not state.is_in_own_run():
             raise os_error(errno.EBADF)
         descriptor: int = state.descriptor
         return descriptor
@@ -248,7 +265,8 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
         state = self._own_state()
         offset = index(offset)
         whence = index(whence)
-        if not state.is_current():  # a buffered layer seeks before it flushes; see ``write``
+        # The file has outlived its run. Its buffer may still seek and flush, which must do nothing.
+        if not state.is_in_own_run():
             return 0
         return find_file(state.descriptor).seek(offset, whence)
 
@@ -269,6 +287,7 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
         descriptor = self._live_descriptor("reading")
         if size < 0:
             return FileIO.readall(self)
+        # A raw file returns None if it is non-blocking and has no data.
         with suppress(BlockingIOError):
             return descriptors.read(descriptor, size)
         return None
@@ -287,6 +306,7 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
 
     @_unless_real
     def readinto(self, buffer: Any, /) -> int | None:
+        # A raw file returns None if it is non-blocking and has no data.
         with descriptors.writable_view(buffer) as view, suppress(BlockingIOError):
             data = descriptors.read(self._live_descriptor("reading"), len(view))
             view[: len(data)] = data
@@ -295,21 +315,24 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
 
     @_unless_real
     def write(self, data: Any, /) -> int | None:
+        """Write ``data``, and return the number of bytes written, or None if a non-blocking file is full."""
         size = memoryview(data).nbytes
         state = self._own_state("writing")
         # A file can outlive its run or process, as that of a log handler does. The data is then discarded.
-        if not state.is_current():
+        if not state.is_in_own_run():
             return size
         if not state.process.alive:
             system_call()  # raises if the caller itself is dead
             return size
         log = state.kernel.call_log
         with suppress(BlockingIOError):
+            # The call log lists the program's calls in the report of a failed test.
             if log is None:
                 written = descriptors.write(state.descriptor, data)
             else:
                 perform = partial(descriptors.write, state.descriptor, data)
                 written = int(log.file_call("write", (state.descriptor, data), perform))
+            # A fault that this write has triggered may kill the process here, before the program continues.
             return end_call(written)
         return None
 
@@ -323,6 +346,7 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
         finally:
             if getattr(self, "_finalizing", False):  # CPython sets it when it collects an open file
                 self._dealloc_warn(self)
+            # Mark the file as closed first, because releasing the descriptor raises if the process is killed.
             descriptor = state.descriptor
             state.descriptor = -1
             if state.closefd:
@@ -334,12 +358,19 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
 
     @_unless_real
     def _dealloc_warn(self, source: object) -> None:
-        """Warn about an unclosed file. CPython calls this when it collects the file object ``source``."""
+        """Warn about an unclosed file. CPython calls this when it collects the file object ``source``.
+
+        ``source`` is this raw file, or the buffered or text file around it.
+        """
         state = self._simulated
+        # The descriptor belongs to other code, so this object does not leak it.
         if not state.closefd:
             return
+        # CPython is about to flush and close the file, in whichever simulated process happened to trigger the
+        # collection. This flag turns off the check that only the file's owner uses it.
         state.description.is_finalizing = True
-        if state.descriptor >= 0 and state.process.alive and state.is_current():
+        # Warn only if the program is at fault: not if its process was killed or its run is over.
+        if state.descriptor >= 0 and state.process.alive and state.is_in_own_run():
             warnings.warn(f"unclosed file {source!r}", ResourceWarning, stacklevel=3, source=source)
 
 
@@ -347,6 +378,7 @@ def _open_target(file: Any, flags: int, closefd: bool, opener: Any) -> int | str
     """Return the descriptor for the arguments of ``FileIO``, or the path of a real file to read."""
     if hasattr(file, "__index__"):
         descriptor = index(file)
+        # CPython treats a number that is too large for a descriptor as a path, and fails with this error.
         if not -_C_INT_LIMIT <= descriptor < _C_INT_LIMIT:
             raise TypeError("expected str, bytes or os.PathLike object, not int")
         if descriptor < 0:
@@ -368,6 +400,7 @@ def _open_target(file: Any, flags: int, closefd: bool, opener: Any) -> int | str
             raise TypeError("expected integer from opener")
         if descriptor < 0:
             raise ValueError(f"opener returned {descriptor}")
+    # Of the real descriptors, a program may write only to standard output and error.
     if descriptor < FIRST_DESCRIPTOR and flags != os.O_RDONLY:
         descriptors.require_standard_stream("open", descriptor)
     return descriptor
@@ -377,6 +410,9 @@ def adopt_subclasses() -> Callable[[], None]:
     """Make the existing subclasses of ``io``'s classes inherit from the stand-ins instead.
 
     Return a function that restores their bases.
+
+    A class that was defined before the run, such as a library's subclass of ``io.FileIO``, would otherwise
+    bypass the simulation.
     """
     stand_ins: dict[Any, type] = {kind.__base__: kind for kind in (FileIO, *BUFFER_CLASSES.values())}
     original_bases: dict[type, tuple[type, ...]] = {}
@@ -385,7 +421,9 @@ def adopt_subclasses() -> Callable[[], None]:
             if subclass is not stand_in:
                 original_bases[subclass] = subclass.__bases__
     for subclass, bases in original_bases.items():
-        with suppress(TypeError):  # a class in C; the escape guard refuses its instances
+        # The bases of a class that is written in C cannot be changed. If one of its instances opens a real
+        # file, the simulator's guard refuses that.
+        with suppress(TypeError):
             subclass.__bases__ = tuple(stand_ins.get(base, base) for base in bases)
 
     def restore() -> None:
@@ -436,12 +474,14 @@ def open_file(
 
     if not hasattr(file, "__index__"):
         file = os.fspath(file)
+    # Open the raw file, and wrap it in a buffer and a text layer as the mode requires.
     raw = FileIO(file, mode.replace("t", ""), closefd, opener)
     try:
         if buffering == 0 and "b" not in mode:
             raise ValueError("can't have unbuffered text I/O")
         if buffering == 0:
             return raw
+        # A negative value asks for the default size, and so does 1, which means line buffering.
         size = buffering if buffering > 1 else _default_buffer_size(raw._blksize)
         return add_layers(raw, mode, size, line_buffering=buffering == 1, **text_options)
     except BaseException:

@@ -2,6 +2,16 @@
 
 The ``SimDisk`` supplies latency and faults. Its own flat table of files belongs to Tercet's members, and
 programs do not see it. The methods here change the tree without checks; the system calls make those first.
+
+The tree also shows the *real* files of the machine on which the test runs. A file that a program has created
+or changed is the host's *own*.
+
+A change is *durable* once it would survive a power cut. Until then, a change of names or attributes waits in
+the journal, and a write waits in the file's ``contents``. The journal gives both kinds a *stamp*, which is a
+sequence number. ``Node.logged`` is the stamp of the last change of a node's names, size or attributes. If the
+journal ``is_ordered``, its changes become durable in the order of their stamps, as on ext4.
+``contents.written`` counts a file's writes and size changes, and ``contents.commit(n)`` makes the first n of
+them durable.
 """
 
 from __future__ import annotations
@@ -69,6 +79,8 @@ class FileSystem:
         self.journal = Journal[Callable[[], None]](machine.disk.model, operator.call)
         self.uid, self.gid, self.groups = credentials()
         self.rng = stream(machine.engine.seed, "file system", machine.name)
+        # Real file systems differ in these properties, so the seed chooses them for each host. "hash" is
+        # listed twice to make it the most likely order.
         self._tick = self.rng.choice(_TICKS_NS)  # the resolution of timestamps, in ns
         self._order = self.rng.choice(("hash", "hash", "oldest", "newest"))  # of the names in a listing
         self._salt = self.rng.randbytes(8)  # for the order "hash"
@@ -80,6 +92,7 @@ class FileSystem:
         self.root = Directory(2, _DEVICE, Attributes(stat.S_IFDIR | 0o755, 0, 0), _EARLIEST_NS)
         self.root.real = "/"
         self.root.links = 2
+        # These directories start empty or simulated, so that programs do not see those of the real machine.
         self.home = self._mount(HOME[1:])
         self.devices = self._mount("dev")
         self._mount("proc", ProcDirectory)
@@ -112,6 +125,7 @@ class FileSystem:
         self.root = saved.root.durable_copy({})
         self._number = saved.last_number
         self._used = saved.used
+        # The attributes still refer to directories of the old tree, so look them up in the new one.
         self.home = self._directory(HOME[1:])
         self.devices = self._directory("dev")
         self._mount_devices()
@@ -126,6 +140,8 @@ class FileSystem:
 
         A tick begins whenever a process starts. A real start takes longer than a tick, so the files of
         successive processes never have the same timestamp.
+
+        As on Linux, timestamps have a coarse resolution: the time is rounded down to the start of a *tick*.
         """
         now = self.machine.clock.wall_ns() + self._durations.elapsed_ns
         started_at = self._durations.started_at.get(self.machine.name, 0)
@@ -152,7 +168,10 @@ class FileSystem:
     # -- changes ----------------------------------------------------------------------------------
 
     def create(self, directory: Directory, mode: int) -> Node:
-        """Return a node without a name, for ``directory``. ``mode`` includes the file type."""
+        """Return a node without a name, for ``directory``. ``mode`` includes the file type.
+
+        The caller gives it a name with ``set_entries``, unless it is an ``O_TMPFILE`` file.
+        """
         self._number += 1
         gid = self.gid
         if directory.attributes.mode & stat.S_ISGID:  # new nodes inherit the directory's group
@@ -161,6 +180,7 @@ class FileSystem:
                 mode |= stat.S_ISGID
         kind = Directory if stat.S_ISDIR(mode) else Node
         node = kind(self._number, directory.device, Attributes(mode, self.uid, gid), self.now())
+        # Until the node has a name, messages show it as "#" and its inode number, as Linux does.
         node.parent = directory
         node.name = f"#{node.number}"
         return node
@@ -173,6 +193,7 @@ class FileSystem:
                 rename has two edits: the removal of the old name, and then the new name.
         """
         now = self.now()
+        # In a rename, this node loses its old name in the first edit, but is not removed.
         _, _, moved = edits[-1]
         touched: list[Node] = []
         removed_directory = None
@@ -184,29 +205,34 @@ class FileSystem:
             old = directory.entries.pop(name, None)
             if old is not None:
                 touched.append(old)
-                self._count(directory, old, -1)
+                self._count_name(directory, old, -1)
                 if isinstance(old, Directory) and old is not moved:
                     removed_directory = old
             if new is not None:
                 touched.append(new)
                 if isinstance(new, Directory) and new.parent is not directory:
-                    keys.append("a directory moves")  # reordered moves could form a cycle
+                    # All moves of directories share this key. If a power cut reordered them, two directories
+                    # could end up inside each other.
+                    keys.append("a directory moves")
                 directory.entries[name] = new
                 new.parent = directory
                 new.name = name
-                self._count(directory, new, 1)
+                self._count_name(directory, new, 1)
         directories = [directory for directory, _, _ in edits]
-        sequence_number = self.journal.record(partial(_persist, edits), directories, keys, removed_directory)
+        # An fsync of any of these directories persists the change. The removal of a directory persists only
+        # together with the earlier changes that emptied it.
+        stamp = self.journal.record(partial(_persist, edits), directories, keys, removed_directory)
         for node in touched:
             node.changed = now
-            node.logged = sequence_number
+            node.logged = stamp
 
-    def _count(self, directory: Directory, node: Node, step: int) -> None:
+    def _count_name(self, directory: Directory, node: Node, step: int) -> None:
         """Update the link counts and the used space after ``node`` has gained (1) or lost (-1) a name."""
         if isinstance(node, Directory):
             directory.links += step  # the node's entry ".."
             node.links += 2 * step  # its name and its entry "."
             return
+        # A file's size counts once, however many names it has. Real files take no space on this disk.
         is_first_or_last_name = min(node.links, node.links + step) == 0
         if node.real is None and is_first_or_last_name:
             self._used += step * node.contents.size
@@ -236,13 +262,17 @@ class FileSystem:
         """Truncate or extend a file."""
         contents = node.contents
         size = node.contents.size
-        if new_size < size and self.journal.is_ordered:  # it frees blocks, which the journal records
-            persist_truncation = partial(contents.commit, contents.written + 1)  # the next operation
+        # Shrinking a file frees blocks, which an ordered journal records. So the truncation becomes durable
+        # with any later change in the journal, even if the file itself is never synced.
+        if new_size < size and self.journal.is_ordered:
+            # The truncation will be the next operation on ``contents``, hence the 1.
+            persist_truncation = partial(contents.commit, contents.written + 1)
             stamp = self.journal.record(persist_truncation)
         else:
             stamp = self.journal.next_stamp()
         if new_size != size:
             contents.resize(new_size, stamp)
+            # A failed fsync must not undo this change of the size; see ``fail_sync``.
             node.resized = contents.written
         self._modified(node, size)
 
@@ -265,6 +295,8 @@ class FileSystem:
             nodes = [child for _, _, _, child in self.root.walk()]
         else:
             nodes = [node]
+        # Note now what there is to persist: the writes to each file, and the changes in the journal. Other
+        # threads can make more of both while the caller waits for the disk.
         write_counts = [(synced.contents, synced.contents.written) for synced in nodes]
         if node is None:
             changes = self.journal.up_to(self.journal.stamp)
@@ -288,20 +320,32 @@ class FileSystem:
         """Handle a failed fsync. No later fsync writes what this one lost."""
         contents = node.contents
         size = node.contents.size
+        # On ext4 and XFS, only data is lost: the journal is still committed, and the lost data stays in the
+        # page cache. In the other model the cache may revert too, as on Btrfs.
         if self.journal.is_ordered:
             self.journal.commit(self.journal.up_to(node.logged))
+        # Lose some or all of the unsynced writes that followed the last truncation.
         contents.fail_sync(
             contents.written, self.rng, may_revert=not self.journal.is_ordered, kept=node.resized
         )
+        # If the cache has reverted, the file may have become shorter.
         if node.links:
             self._used += contents.size - size
 
     def power_cut(self, mode: str) -> list[str]:
-        """Lose changes that are not durable, and describe them. ``mode`` is that of ``SimDisk.power_cut``."""
+        """Lose changes that are not durable, and describe them. ``mode`` is that of ``SimDisk.power_cut``.
+
+        ``mode`` selects how much survives, such as nothing ("lose"), everything ("keep") or a random part
+        ("prefix", "scatter"). The result has a line of text for each loss.
+        """
         before = self._snapshot()
+        # First decide which changes of names and attributes survive. The result is the stamp of the first
+        # lost one, or None.
         first_lost = self.journal.power_cut(mode, self.rng)
+        # /dev/shm is in memory, so even its synced files are lost.
         self._shared_memory.durable.clear()
         nodes = self._restore_durable_entries()
+        # Then reset each remaining node to what is on the disk, and count the used space anew.
         self._used = 0
         for node in nodes:
             node.attributes = node.durable_attributes
@@ -321,6 +365,7 @@ class FileSystem:
             node.name = name
             if isinstance(node, Directory):
                 node.entries = dict(node.durable)  # the walk descends into these
+                # Real directories keep their counts, which include subdirectories that have no node yet.
                 if node.real is None:
                     node.links = 2  # its name and its entry "."
                 if directory.real is None:
@@ -333,9 +378,16 @@ class FileSystem:
         return list(visited)
 
     def _lose_writes(self, node: Node, mode: str, first_lost: int | None) -> None:
-        """Apply a power cut to a file's contents. ``first_lost`` is the result of ``Journal.power_cut``."""
+        """Apply a power cut to a file's contents.
+
+        ``first_lost`` is the stamp of the first change that the journal has lost, or None.
+        """
+        # The file's last change of size or names is in the lost part of the journal. An ordered journal then
+        # cannot have persisted anything newer, so discard the writes from that stamp on.
         if self.journal.is_ordered and first_lost is not None and node.logged >= first_lost:
-            node.contents.roll_back_after(first_lost - 1)  # its size is in a later transaction
+            # The argument is the last stamp to keep.
+            node.contents.roll_back_after(first_lost - 1)
+        # Each file is written back at its own time, so this one may lose more than the others.
         file_mode = node.contents.own_cut_mode(mode, self.rng)
         outcome = node.contents.power_cut(file_mode, self.rng)
         if outcome == "tear":
@@ -363,11 +415,13 @@ def _describe_losses(before: dict[str, _Seen], after: dict[str, _Seen]) -> Itera
     new_paths = {seen.node: path for path, seen in after.items()}
 
     def describe_entry(path: str) -> Iterator[str]:
+        """Yield a line if the power cut has removed this path, restored it, or given it another node."""
         old = before.get(path)
         new = after.get(path)
         if new is None:
             assert old is not None
             restored_path = new_paths.get(old.node)
+            # If the node now has a name that did not exist before the cut, a rename was undone.
             if restored_path is not None and restored_path not in before:
                 yield f"loses the renaming of {restored_path} to {path}: the directory was not synced"
             elif isinstance(old.node, Directory):
@@ -375,6 +429,7 @@ def _describe_losses(before: dict[str, _Seen], after: dict[str, _Seen]) -> Itera
             else:
                 yield f"loses {path}: its directory entry was not synced"
         elif old is None:
+            # If the node has lost another name in the cut, the line for that name reports the rename.
             is_described_as_renaming = new.node in old_paths and old_paths[new.node] not in after
             if not is_described_as_renaming:
                 yield f"has {path} again: its removal or renaming was not synced"

@@ -1,6 +1,11 @@
 """Open files of the host's ``FileSystem``: opening, reading, writing and syncing.
 
 ``directories`` has the calls that change names, and ``metadata`` those that read or change attributes.
+
+``report_io`` announces a change of the disk before it happens. That is a *crash point*: a simulated fault can
+fail the call or kill the process there. ``refuse`` fails the test, because the program uses something that is
+not simulated. A *real* file is one of the machine on which the test runs, and ``system.null`` is the node of
+``/dev/null``.
 """
 
 from __future__ import annotations
@@ -109,7 +114,10 @@ class OpenFile(NodeDescription):
         return self.node.path
 
     def _contents(self, forbidden_mode: int) -> Inode:
-        """Return the file's contents for a read or write. Raise EBADF if its access mode is the given one."""
+        """Return the file's contents for a read or write. Raise EBADF if its access mode is the given one.
+
+        A reader passes ``os.O_WRONLY``, and a writer ``os.O_RDONLY``. ``O_PATH`` allows neither.
+        """
         if self.flags & _ACCESS_MODE == forbidden_mode or self.flags & _O_PATH:
             raise os_error(errno.EBADF)
         if self.inode is None:
@@ -122,8 +130,11 @@ class OpenFile(NodeDescription):
             raise os_error(errno.EINVAL)
         inode = self._contents(forbidden_mode=os.O_WRONLY)
         disk = self.system.disk
+        # A fault can fail the read or crash the host here.
         use_disk(self.system)
-        if self.node.real is None:  # a cache can spare later runs the reading of a real file
+        # The read takes simulated time, unless the file is real. Libraries cache real files, so only the
+        # first run in an interpreter would read one, and the clocks of runs would differ.
+        if self.node.real is None:
             current_kernel().durations.add_call()
         data = inode.read(offset, size)
         if size and not self.flags & _O_NOATIME:
@@ -150,11 +161,13 @@ class OpenFile(NodeDescription):
         system = self.system
         if not data or self.node is system.null:
             return offset, len(data)
+        # A fault can fail the write here, or shorten it.
         data = self._begin_write(data)
         if self.flags & os.O_APPEND:
             offset = inode.size
         if offset + len(data) > _MAX_SIZE:
             raise os_error(errno.EFBIG)
+        # The simulator would have to fill the gap with zeros in real memory.
         if offset - len(inode.data) > _MAX_HOLE:
             refuse(f"write({self.path!r})", f"holes of more than {_MAX_HOLE >> 20} MiB are not simulated")
         if system.disk.capacity is not None:
@@ -171,6 +184,7 @@ class OpenFile(NodeDescription):
             rest = f"{self.path} (the part after {copied:,} of {len(data):,} bytes)"
             report_io("write", "write", rest, faults=())  # after some bytes, a write returns their number
         system.write(self.node, offset + copied, data[copied:])
+        # Add the write to the run's digest, the hash by which two runs are checked to be identical.
         fingerprint = (offset << 16) ^ crc32(data)
         system.disk.engine.note(_NOTE_WRITE, system.machine.index, fingerprint)
         return offset, len(data)
@@ -180,29 +194,36 @@ class OpenFile(NodeDescription):
         system = self.system
         file_size = self.node.contents.size
         free_bytes = max(capacity - system.disk.used(), 0)
+        # Overwriting existing bytes takes no space, so the write can extend to the file's end plus the free
+        # space.
         fitting_bytes = file_size + free_bytes - offset
+        # If only a part fits, a real write may store all of that part, store less, or fail. Programs must
+        # handle each outcome, so the seed chooses one.
         if 0 < fitting_bytes < len(data) and system.rng.random() < _PARTIAL_WRITE_PROBABILITY:
             fewer_bytes = system.rng.randint(1, fitting_bytes)
             count = system.rng.choice((fitting_bytes, fewer_bytes))
             data = data[:count]
+        # This raises if the data, shortened or not, still does not fit.
         _require_space(system, offset + len(data) - file_size)
         return data
 
     def _begin_write(self, data: bytes) -> bytes:
         """Pass the crash point before a write, and return the part of ``data`` that faults let through.
 
-        Raises:
-            OSError: A fault fails this write, has cut the previous one short, or has just failed the same.
+        Raise ``OSError`` in three cases: a fault fails this write; a fault has made the previous write short;
+        or this write immediately repeats one that a fault has failed.
         """
         now = self.system.disk.engine.now
         failed = self._failed_write
         self._failed_write = None
         try:
             is_short = report_io("write", "write", self.path, faults_of_write(len(data)))
+            # A short write means that the disk has filled up, so the attempt to write the rest fails.
             if self._was_cut_short:
                 raise disk_error(errno.ENOSPC)
             use_disk(self.system, allocates=True)
         except OSError as error:
+            # Remember the failure, in order to recognize a repetition of this write.
             self._was_cut_short = False
             self._failed_write = _FailedWrite(bytes(data), error.errno or errno.EIO, now)
             raise
@@ -235,6 +256,8 @@ class OpenFile(NodeDescription):
         size = self.node.contents.size
         if self.flags & _O_PATH:
             raise os_error(errno.EBADF)
+        # SEEK_DATA and SEEK_HOLE look for the next data or hole from an offset within the file. Without
+        # holes, the next data is at that offset, and the next hole is the end of the file.
         if whence in (_SEEK_DATA, _SEEK_HOLE) and not 0 <= offset < size:
             raise os_error(errno.ENXIO)
         if not 0 <= whence <= _SEEK_HOLE:
@@ -249,6 +272,7 @@ class OpenFile(NodeDescription):
 
     def truncate(self, size: int) -> None:
         """Set the size in bytes, within a system call that has begun."""
+        # Linux checks the size first, so a negative one gives EINVAL even for an ``O_PATH`` descriptor.
         if operator.index(size) >= 0 and self.flags & _O_PATH:
             raise os_error(errno.EBADF)
         is_writable = self.flags & _ACCESS_MODE != os.O_RDONLY
@@ -272,6 +296,7 @@ class OpenFile(NodeDescription):
         try:
             report_io("sync", "fsync", self.path)
         except OSError as problem:
+            # A fault fails this sync. It still takes time and loses data, so ``_sync`` raises the error.
             _sync(self.system, self.node, problem)
         else:
             _sync(self.system, self.node)
@@ -290,6 +315,7 @@ def _resize(system: FileSystem, node: Node, size: int, call: str) -> None:
     if size > _MAX_SIZE:
         raise os_error(errno.EFBIG)
     report_io("write", call, node.path)
+    # Extending a file with ``truncate`` only leaves a hole, so that call cannot run out of space.
     allocates = call == "fallocate"
     use_disk(system, allocates=allocates)
     if allocates:
@@ -301,28 +327,34 @@ def _resize(system: FileSystem, node: Node, size: int, call: str) -> None:
 def _sync(system: FileSystem, node: Node | None, problem: OSError | None = None) -> None:
     """Sync one node, or all with None. A thread waits for the disk, but a Trio task cannot.
 
-    Args:
-        problem: The error with which a fault fails the sync, or None. The pages are then clean, not durable.
+    ``problem`` is the error with which a fault has already failed this sync, or None. A failed sync drops
+    unsynced writes for good, as on Linux, and raises ``OSError``.
     """
     process = current_process()
     thread = current_kernel().thread
     disk = system.disk
+    # Count the operation. A crash that is scheduled for it happens here.
     process.disk_operation()
     if node is not None and problem is None:  # ``os.sync`` reports no errors
         problem = disk.random_error()
+    # Note which changes the sync covers, and wait for the disk. Only ``complete`` makes them durable.
     complete = system.begin_sync(node)
     delay = disk.start_sync()
     if thread is not None:
         never_ready = bool  # ``bool()`` is False, so the thread sleeps for the whole delay
         thread.call(until, never_ready, delay / SECOND, ())
+    # A crash can also be scheduled for the end of the wait, when nothing is durable yet. ``check`` raises if
+    # the process has died.
     system.machine.reached("sync")
     process.check()
     if node is not None and problem is not None:
         system.fail_sync(node)
+        # A fault that this call has triggered may kill the process before it sees the result.
         end_call(None)
         raise disk_error(problem.errno or errno.EIO)
     if not disk.lying:  # a fault can make the disk acknowledge a sync without performing it
         complete()
+    # Add the sync to the run's digest, the hash by which two runs are checked to be identical.
     disk.engine.note(_NOTE_SYNC, system.machine.index, system.journal.stamp)
     end_call(None)
 
@@ -344,7 +376,8 @@ def open_descriptor(path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | N
         refuse(f"open({text!r})", "O_DIRECT is not simulated")
     if text in _STANDARD_STREAMS:
         streams = current_kernel().state().standard_streams
-        if streams:  # only a command has its own
+        # A process that runs a command line has simulated standard streams. Other processes have none.
+        if streams:
             return descriptors.dup(streams[_STANDARD_STREAMS.index(text)])
     if flags & _O_PATH:  # Linux then ignores the other flags
         flags &= _O_PATH | _O_DIRECTORY | _O_NOFOLLOW
@@ -366,6 +399,7 @@ def _open(system: FileSystem, path: str, flags: int, mode: int, dir_fd: int | No
         raise os_error(errno.EINVAL)
     resolver = Resolver(system)
     place = resolver.place(path, dir_fd)
+    # In /dev, only the null device and the directory shm are simulated.
     if place.directory is system.devices:
         if place.name == "tty":  # a program has no controlling terminal
             raise os_error(errno.ENXIO)
@@ -399,7 +433,8 @@ def _open(system: FileSystem, path: str, flags: int, mode: int, dir_fd: int | No
     wanted = _PERMISSIONS[flags & _ACCESS_MODE]
     if flags & os.O_TRUNC:
         wanted |= os.W_OK
-    _prepare(system, node, wanted)
+    # Check the node's type and permissions, and load the contents of a real file.
+    _check_and_load(system, node, wanted)
     if flags & os.O_TRUNC and node.kind == stat.S_IFREG:
         report_io("write", "truncate", node.path)
         drop_privileges(system, node)
@@ -409,18 +444,21 @@ def _open(system: FileSystem, path: str, flags: int, mode: int, dir_fd: int | No
 
 def _follow_to_create(resolver: Resolver, place: Place, flags: int) -> Place:
     """Follow symbolic links to the place at which ``O_CREAT`` finds or creates its file."""
+    # The loop also ends at "/", "." and "..", which are existing directories.
     while place.is_entry:
         if place.has_slash:
             raise os_error(errno.EISDIR)
         node = place.get()
+        # With O_EXCL or O_NOFOLLOW, a link is not followed, and ``open`` then fails on the link itself.
         if node is None or node.kind != stat.S_IFLNK or flags & (os.O_EXCL | _O_NOFOLLOW):
             break
         place = resolver.through(place, node)
     return place
 
 
-def _prepare(system: FileSystem, node: Node, wanted: int) -> None:
+def _check_and_load(system: FileSystem, node: Node, wanted: int) -> None:
     """Check that an existing node can be opened with the ``wanted`` permissions, and load a real file."""
+    # Path resolution stops at a link only with O_NOFOLLOW, for which Linux reports ELOOP.
     if node.kind == stat.S_IFLNK:
         raise os_error(errno.ELOOP)
     if node.kind == stat.S_IFDIR and wanted & os.W_OK:
@@ -428,6 +466,7 @@ def _prepare(system: FileSystem, node: Node, wanted: int) -> None:
     require(system, node, wanted)
     if node.kind == stat.S_IFREG:
         if wanted & os.W_OK:
+            # The host gets its own copy of a real file, so that writes never reach the original.
             system.copy_up(node)
         else:
             node.load()
@@ -455,6 +494,7 @@ def sync_all() -> None:
 def truncate(path: Any, length: int) -> None:
     """Stand in for ``os.truncate`` and ``os.ftruncate``."""
     if isinstance(path, int):
+        # Lower numbers are descriptors of the real process, whose files a simulation must not change.
         if path < FIRST_DESCRIPTOR:
             descriptors.refuse_real("os.ftruncate", path)
         file = descriptors.find(path)
@@ -468,7 +508,8 @@ def truncate(path: Any, length: int) -> None:
             raise os_error(errno.EINVAL)
         system = current_file_system()
         node = find_node(path)
-        _prepare(system, node, os.W_OK)
+        # Make the same checks as for opening the file for writing.
+        _check_and_load(system, node, os.W_OK)
         if node is system.null:
             raise os_error(errno.EINVAL)
         _resize(system, node, length, "truncate")

@@ -8,6 +8,9 @@
 
 All locks end with their process. POSIX and OFD locks conflict with each other, but not with ``flock``.
 
+POSIX and OFD locks are both *record locks*: they cover a range of bytes. An open file description is what
+``open`` creates, and what duplicates of a descriptor share.
+
 Sources: the Linux manual pages flock(2) and fcntl_locking(2).
 """
 
@@ -73,7 +76,11 @@ class _Table:
         return None
 
     def put(self, new: _Lock) -> None:
-        """Replace the owner's locks in a range. Adjacent locks of the same kind become one."""
+        """Replace the owner's locks in a range. Adjacent locks of the same kind become one.
+
+        ``new`` gives the owner and the range. If its kind is ``_UNLOCK``, the range is left unlocked. The
+        caller has checked for conflicts with other owners.
+        """
         kept = []
         for old in self.held.get(new.owner, ()):
             touches = old.start <= new.end and new.start <= old.end
@@ -115,12 +122,17 @@ class _Locks:
             table = self._tables.get((_identity(file), is_flock))
             if table is None:
                 continue
+            # Closing any descriptor of a file ends the process's POSIX locks on it.
             table.release(process)
             if not file.references:  # that was the last descriptor
                 table.release(file)
 
     def acquire(self, call: str, table: _Table, wanted: _Lock, waits: bool) -> None:
-        """Take or release a lock. Raise ``OSError`` (EAGAIN or EDEADLK), which leaves the locks unchanged."""
+        """Take or release a lock. Raise ``OSError`` (EAGAIN or EDEADLK), which leaves the locks unchanged.
+
+        If another owner's lock conflicts with ``wanted``, wait for it if ``waits`` is set. ``call`` names the
+        program's function for error messages.
+        """
         while wanted.kind != _UNLOCK:
             blocker = table.conflict(wanted)
             if blocker is None:
@@ -129,8 +141,10 @@ class _Locks:
                 raise os_error(errno.EAGAIN)
             if self._would_deadlock(wanted.owner, blocker.owner):
                 raise os_error(errno.EDEADLK)
+            # While the request is listed, the deadlock checks of other processes can see it.
             self._waiting.append((table, wanted))
             try:
+                # Wait until this blocker is gone. The loop then checks again, because there may be another.
                 block(call, lambda: table.conflict(wanted) != blocker, None, table.changed)  # noqa: B023
             finally:
                 self._waiting.remove((table, wanted))
@@ -139,7 +153,10 @@ class _Locks:
 
     def _would_deadlock(self, owner: object, holder: object) -> bool:
         """Return whether ``holder`` waits for ``owner``, even indirectly. Linux checks only POSIX locks."""
-        for _ in self._waiting:  # a longer chain would be a cycle of other processes
+        # Follow the chain of who waits for whom. Each step uses one waiting request, so their number bounds
+        # the loop even if other processes form a cycle.
+        for _ in self._waiting:
+            # The chain ends at a process that does not wait (None), or at a lock that is not a POSIX lock.
             if not isinstance(holder, Process) or not isinstance(owner, Process):
                 break
             holder = self._blocker_of(holder)
@@ -177,7 +194,10 @@ def _locks() -> _Locks:
 
 
 def flock(descriptor: Any, operation: int, /) -> None:
-    """Stand in for ``fcntl.flock``. As in Linux, a conversion that fails or waits gives up the old lock."""
+    """Stand in for ``fcntl.flock``. As in Linux, a conversion that fails or waits gives up the old lock.
+
+    A conversion is a change between a shared and an exclusive lock.
+    """
     if descriptors.number_of(descriptor) > _DESCRIPTOR_MAX:
         raise OverflowError("Python int too large to convert to C int")
     file = descriptors.find(descriptor)
@@ -185,11 +205,14 @@ def flock(descriptor: Any, operation: int, /) -> None:
     if kind is None:
         raise os_error(errno.EINVAL)
     table = _locks().table(file, is_flock=True)
+    # The lock belongs to the open file description, and covers the whole file.
     wanted = _Lock(file, kind, 0, _END)
+    # Requesting the lock that the description already holds changes nothing.
     if table.held.get(file) != [wanted]:
         table.release(file)
         _locks().acquire("fcntl.flock", table, wanted, waits=not operation & _LOCK_NB)
-        if not file.references:  # another thread has closed it during the wait
+        # Another thread may have closed the file during the wait. No later close would release the new lock.
+        if not file.references:
             table.release(file)
 
 
@@ -209,17 +232,23 @@ def lockf(descriptor: Any, command: int, length: int = 0, start: int = 0, whence
 
 
 def control(descriptor: Any, command: int, argument: Any = 0, /) -> Any:
-    """Stand in for ``fcntl.fcntl``. It passes the commands that are not about locks to ``descriptors``."""
+    """Stand in for ``fcntl.fcntl``. It passes the commands that are not about locks to ``descriptors``.
+
+    For a lock command, ``argument`` has the bytes of a ``struct flock``, and so has the result. The command
+    either sets a lock, or asks which lock would prevent that (F_GETLK).
+    """
     is_ofd = command in _OFD_COMMANDS
     action = _OFD_COMMANDS.get(command, command)
     if action not in (_GET, _SET, _SET_WAITING):
         return descriptors.control(descriptor, command, argument)
     file = descriptors.find(descriptor)
+    # Linux would take an integer as the address of the structure.
     if isinstance(argument, int):
         raise os_error(errno.EFAULT)
     given = argument.encode() if isinstance(argument, str) else bytes(argument)
     padded = given.ljust(_FLOCK_STRUCT.size, b"\0")
     kind, whence, start, length, pid = _FLOCK_STRUCT.unpack_from(padded)
+    # Linux requires a PID of 0 in an OFD request, and F_GETLK must ask about a read or write lock.
     if (is_ofd and pid) or (command == _GET and kind == _UNLOCK):
         raise os_error(errno.EINVAL)
     owner = file if is_ofd else current_process()
@@ -229,6 +258,7 @@ def control(descriptor: Any, command: int, argument: Any = 0, /) -> Any:
         return given
     blocker = _locks().table(file, is_flock=False).conflict(wanted)
     if blocker is None:
+        # F_GETLK reports "no conflict" by changing only the type to F_UNLCK.
         result = _FLOCK_STRUCT.pack(_UNLOCK, whence, start, length, pid)
     else:
         result = _pack_lock(blocker)
@@ -244,7 +274,11 @@ def _pack_lock(lock: _Lock) -> bytes:
 
 
 def _request(file: Any, owner: Process | Description, kind: int, whence: int, start: int, size: int) -> _Lock:
-    """Return the lock that the fields of a ``struct flock`` describe. A negative size extends backward."""
+    """Return the lock that the fields of a ``struct flock`` describe. A negative size extends backward.
+
+    ``start`` is relative to the position that ``whence`` selects, as in ``lseek``. A size of 0 means up to
+    the end of the file, however much that grows.
+    """
     if kind not in (_READ, _WRITE, _UNLOCK) or whence not in (os.SEEK_SET, os.SEEK_CUR, os.SEEK_END):
         raise os_error(errno.EINVAL)
     position = getattr(file, "offset", 0)  # pipes and sockets have neither a position nor a size
@@ -269,10 +303,12 @@ def _request(file: Any, owner: Process | Description, kind: int, whence: int, st
 def _set_record_lock(call: str, file: Description, wanted: _Lock, waits: bool) -> None:
     """Take or release a POSIX or OFD lock. The file must be open for the access that the lock protects."""
     mode = getattr(file, "flags", os.O_RDWR) & (os.O_WRONLY | os.O_RDWR)
+    # A read lock needs a file that is open for reading, and a write lock one that is open for writing.
     if (wanted.kind, mode) in ((_READ, os.O_WRONLY), (_WRITE, os.O_RDONLY)):
         raise os_error(errno.EBADF)
     table = _locks().table(file, is_flock=False)
     _locks().acquire(call, table, wanted, waits)
-    if not file.references:  # another thread has closed it during the wait
+    # Another thread may have closed the file during the wait. No later close would release the new lock.
+    if not file.references:
         table.release(wanted.owner)
         raise os_error(errno.EBADF)

@@ -6,6 +6,10 @@ with CPython's methods and the kernel's copy-on-write. A change of the inode rea
 A store through a method of the map is a system call that writes to the inode. No call announces a store
 through the buffer, so the mirror is compared with the inode when that is read or synced, and when the map or
 its process ends. In both cases the data is then in the page cache, and a power cut can lose any part of it.
+
+The *inode* holds the contents of the simulated file. A *store* is a write to mapped memory, and stores into a
+*shared* map reach the file. ``kernel.trusted`` lists for the test's report what the run has used but could
+not simulate exactly. ``harness()`` suspends the simulator's guard against access to real files.
 """
 
 from __future__ import annotations
@@ -84,6 +88,7 @@ class _Mirror:
         #: The open maps, by their ``id``.
         self.maps: weakref.WeakValueDictionary[int, MemoryMap] = weakref.WeakValueDictionary()
         with harness():
+            # Use a file in memory where the platform has that, and a temporary file elsewhere.
             memfd_create = getattr(os, "memfd_create", None)
             if memfd_create is not None:
                 self.file: Any = open(memfd_create("tercet-mmap"), "r+b", buffering=0)  # noqa: SIM115
@@ -92,8 +97,10 @@ class _Mirror:
         self.extent = 0  # the size of the real file; it never shrinks, or an access could raise SIGBUS
         self._is_collecting = False  # ``collect`` is writing to the inode, so ``changed`` must not copy back
         self.reload()
+        # From now on, the inode calls ``changed``, ``resized``, ``reload`` and ``flush``.
         inode.mirrors += (self,)
-        # When a process ends, it calls ``cut`` of each entry in ``sockets``.
+        # The mirror must end with its process. Despite its name, ``sockets`` holds any such resource: when
+        # the process ends, it calls ``cut`` of each entry.
         self._handle = self.process.next_handle()
         self.process.sockets[self._handle] = self
         self.kernel.cleanups.append(self.file.close)
@@ -112,7 +119,11 @@ class _Mirror:
             self._check_maps()
 
     def resized(self, size: int) -> None:
-        """Follow a change of the inode's size."""
+        """Follow a change of the inode's size.
+
+        The real file keeps its greatest size, because touching a mapped page beyond its end would kill the
+        interpreter with SIGBUS. Shrinking and extending it again turns the removed part into zeros.
+        """
         if size < self.extent:
             self.file.truncate(size)  # discards the rest; no other thread runs before the next line
         self.extent = max(self.extent, size)
@@ -124,11 +135,12 @@ class _Mirror:
         for key, memory_map in self.maps.items():
             span = self.spans[key]
             end_of_last_page = _round_up(self.inode.size, mmap.PAGESIZE)
-            memory_map._is_cut_off = span.offset + span.length > end_of_last_page
+            memory_map._extends_past_file = span.offset + span.length > end_of_last_page
 
     def collect(self, start: int, end: int) -> bool:
         """Copy to the inode what maps have stored in a range of bytes. Return whether there was anything."""
-        if self._is_collecting:  # reading the inode below flushes its mirrors
+        # Reading the inode makes it call ``flush``, which would reenter this method.
+        if self._is_collecting:
             return False
         has_changed = False
         sector_start = start - start % SECTOR
@@ -137,6 +149,8 @@ class _Mirror:
             for span in list(self.spans.values()):
                 if not span.is_shared:
                     continue
+                # Compare the part of the range that lies in both this map and the file. It is widened to
+                # whole disk sectors, and read in chunks.
                 stop = min(end, span.offset + span.length, self.inode.size)
                 sector_stop = _round_up(stop, SECTOR)
                 for offset in range(max(sector_start, span.offset), stop, _COMPARED_BYTES):
@@ -169,7 +183,12 @@ class _Mirror:
             self.kernel.trusted.add("stores through the buffer of an mmap")
 
     def remove(self, key: int) -> None:
-        """Forget a map that was closed."""
+        """Forget a map that was closed.
+
+        ``key`` is the map's ``id``. Its last stores are copied to the inode, and the mirror ends with its
+        last map.
+        """
+        # The mirror has already ended if its process has.
         if self in self.inode.mirrors:
             span = self.spans[key]
             self.flush(span.offset, span.offset + span.length)
@@ -179,7 +198,11 @@ class _Mirror:
                 self.cut()
 
     def cut(self, reset: bool = False, silent: bool = False) -> None:
-        """End the mirror with its process. Stores by the ``finally`` blocks of a dead program are lost."""
+        """End the mirror with its process. Stores by the ``finally`` blocks of a dead program are lost.
+
+        ``reset`` and ``silent`` are unused. The process passes them because it ends its sockets by the same
+        method.
+        """
         if self in self.inode.mirrors:
             self.flush(0, self.inode.size)
             self.inode.mirrors = tuple(mirror for mirror in self.inode.mirrors if mirror is not self)
@@ -188,7 +211,10 @@ class _Mirror:
 
 
 def _mirror_of(file: OpenFile, inode: Inode, is_shared: bool) -> _Mirror:
-    """Return the calling process's mirror of an inode for a new map, and create it if necessary."""
+    """Return the calling process's mirror of an inode for a new map, and create it if necessary.
+
+    ``is_shared`` tells whether stores into the new map reach the file.
+    """
     process = current_process()
     mirrors: tuple[Any, ...] = inode.mirrors
     own_mirror: _Mirror | None = None
@@ -196,12 +222,14 @@ def _mirror_of(file: OpenFile, inode: Inode, is_shared: bool) -> _Mirror:
         if mirror.process is process:
             own_mirror = mirror
         elif is_shared or any(span.is_shared for span in mirror.spans.values()):
+            # Each process has its own mirror, so one would not see the other's stores at once.
             refuse("mmap.mmap", "processes cannot share memory; another one has mapped this file")
     return own_mirror or _Mirror(file, inode)
 
 
 def _is_shared_and_writable(arguments: dict[str, Any]) -> bool:
     """Return whether stores reach the file, given the arguments of ``mmap.mmap`` by name."""
+    # A caller gives either ``access``, or ``flags`` and ``prot``. By default, a map is shared and writable.
     access = arguments.get("access", mmap.ACCESS_DEFAULT)
     if access != mmap.ACCESS_DEFAULT:
         return bool(access == mmap.ACCESS_WRITE)
@@ -235,7 +263,7 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
 
     _mirror: _Mirror | None = None
     _is_shared = False  # stores reach the file
-    _is_cut_off = False  # the file ends before the last page
+    _extends_past_file = False  # the file ends before the last page
     _file: OpenFile  # the mapped file, if there is a mirror
     _offset: int  # at which the map starts in that file
 
@@ -248,16 +276,19 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
         if index(fileno) < FIRST_DESCRIPTOR:  # a real file, or -1 for an anonymous map
             with harness():
                 real = _RealMap.__new__(cls, fileno, length, *args, **options)
+            # Stores into this map would change a real file.
             if is_shared and fileno >= 0:
                 real.close()
                 refuse_real("mmap.mmap", fileno)
             return real
 
+        # The descriptor is simulated. Make the checks of Linux, and then map the mirror instead of the file.
         file = find(fileno)
         if not isinstance(file, OpenFile) or file.inode is None:
             raise os_error(errno.ENODEV if length else errno.EINVAL)
         offset = arguments.get("offset", 0)
         length = _length_of_map(length, offset, file.inode.size)
+        # Every map needs read access to the file, and a shared one needs write access too.
         if file.flags & _ACCESS_MODE == os.O_WRONLY or (is_shared and not file.flags & os.O_RDWR):
             raise os_error(errno.EACCES)
         mirror = _mirror_of(file, file.inode, is_shared)
@@ -290,6 +321,7 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
     def _begin_call(self) -> _Mirror | None:
         """Begin a system call, and return the mirror. Return None if the map is not that of a live file."""
         mirror = self._mirror
+        # A map can outlive its run, or be used by a thread that is not part of the simulation.
         if mirror is None or mirror.kernel is not Kernel.current or not is_guarded_thread():
             return None
         system_call()
@@ -302,6 +334,7 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
         return size if self._mirror is None else self._mirror.inode.size
 
     def flush(self, offset: int = 0, size: int | None = None, /) -> None:
+        """Sync the file of a shared map. The simulator syncs all of it, even if only a part is requested."""
         # The real method checks the arguments.
         if size is None:
             _RealMap.flush(self, offset)
@@ -314,13 +347,16 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
             size = len(self)
         covers_file = self._offset + offset == 0 and size >= mirror.inode.size
         if not covers_file:
+            # A real power cut could still lose the rest, so this run may miss a bug. Report that.
             mirror.kernel.trusted.add("mmap.flush of a part of a file, which synced all of it")
         self._file.sync()
 
     def resize(self, newsize: int, /) -> None:
+        """Change the length of the map and the size of its file. If the latter fails, undo the former."""
         if (mirror := self._begin_call()) is None:
             _RealMap.resize(self, newsize)
             return
+        # ``_remap`` overwrites the mirror with the inode, so first copy the map's stores to the inode.
         mirror.flush(0, mirror.inode.size)
         old_length = len(self)
         self._remap(mirror, newsize)
@@ -353,6 +389,7 @@ def _stored_range(memory_map: MemoryMap, name: str, args: tuple[Any, ...]) -> tu
     if name == "move":
         destination, _, count = args
         return destination, destination + count
+    # ``write`` and ``write_byte`` have advanced the position past the bytes that they stored.
     count = memoryview(args[0]).nbytes if name == "write" else 1
     return memory_map.tell() - count, memory_map.tell()
 
@@ -366,10 +403,12 @@ def _accessor(name: str) -> Any:
         mirror = None
         if stores and self._is_shared:
             mirror = self._begin_call()
-        if self._is_cut_off and not self.closed:
+        # A closed map is left to the real method, which raises ``ValueError``.
+        if self._extends_past_file and not self.closed:
             refuse("mmap", "the file has become shorter than its map, so Linux can send SIGBUS")
         if mirror is None:
             return inherited(self, *args)
+        # A fault can kill the process here, before the store. After it, copy the changed bytes to the inode.
         report_io("write", "mmap", self._file.path)
         result = inherited(self, *args)
         start, end = _stored_range(self, name, args)

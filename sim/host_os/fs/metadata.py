@@ -1,4 +1,9 @@
-"""Stand-ins for the functions of ``os`` that read or change modes, owners, times and extended attributes."""
+"""Stand-ins for the functions of ``os`` that read or change modes, owners, times and extended attributes.
+
+Within ``naming(path)``, an ``OSError`` gets the path as its ``filename``. ``report_io`` announces a change,
+so that a simulated fault can fail the call or kill the process before the change takes effect. A *real* file
+is one of the machine on which the test runs.
+"""
 
 from __future__ import annotations
 
@@ -61,6 +66,8 @@ _LIMITS: Final = {"PC_NAME_MAX": NAME_MAX, "PC_PATH_MAX": PATH_MAX, "PC_PIPE_BUF
 
 def look_up(path: Any, dir_fd: int | None = None, follow: bool = True) -> Node:
     """Begin a system call that only reads, and return the node of a path or descriptor."""
+    # Reading a real file does not count as a system call. Libraries cache such reads, so only the first run
+    # in an interpreter would make the call, and runs would differ.
     if (node := real_node(path, dir_fd, follow)) is not None:
         return node
     system_call()
@@ -82,6 +89,7 @@ def status(path: Any, *, dir_fd: int | None = None, follow_symlinks: bool = True
         with naming(path):
             node = look_up(path, dir_fd, follow_symlinks)
     mode, uid, gid, _ = node.attributes
+    # As on ext4, a directory takes a block, and a short symbolic link is stored in its inode.
     size = _BLOCK if node.kind == stat.S_IFDIR else node.contents.size
     blocks = 0 if node.kind == stat.S_IFLNK else (size + _BLOCK - 1) // _BLOCK
     # ``stat_result`` is a tuple with times in whole seconds. It has these further fields only by name.
@@ -112,13 +120,17 @@ def access(
         node = look_up(parse(path), dir_fd, follow_symlinks)
     except OSError:
         return False
+    # Linux rejects unknown bits with EINVAL, and ``os.access`` turns every error into False.
     if mode & ~(os.R_OK | os.W_OK | os.X_OK):
         return False
     return is_permitted(current_file_system(), node, mode)
 
 
 def space(path: Any) -> os.statvfs_result:
-    """Stand in for ``os.statvfs`` and ``os.fstatvfs``. A block has one byte."""
+    """Stand in for ``os.statvfs`` and ``os.fstatvfs``. A block has one byte.
+
+    With that block size, all counts of blocks are exact counts of bytes.
+    """
     device = status(path).st_dev
     disk = current_file_system().disk
     capacity = _REPORTED_CAPACITY if disk.capacity is None else disk.capacity
@@ -197,6 +209,7 @@ def chmod(path: Any, mode: int, *, dir_fd: int | None = None, follow_symlinks: b
     mode = operator.index(mode) & 0o7777
     with naming(path):
         system, node = _begin_change(path, dir_fd, follow_symlinks)
+        # Linux cannot change the mode of a symbolic link itself. This is Python's error for that case.
         if node.kind == stat.S_IFLNK:
             raise NotImplementedError("chmod: follow_symlinks unavailable on this platform")
         if not _is_owner(system, node):
@@ -223,6 +236,7 @@ def chown(path: Any, uid: int, gid: int, *, dir_fd: int | None = None, follow_sy
             is_own_group = new_gid == old_gid or new_gid in system.groups
             if not _is_owner(system, node) or new_uid != old_uid or not is_own_group:
                 raise os_error(errno.EPERM)
+    # Linux clears a file's set-user-ID and set-group-ID bits in ``chown``, even for root.
     if node.kind != stat.S_IFDIR:
         mode = _unprivileged(mode)
     _change(system, node, "chown", mode=mode, uid=new_uid, gid=new_gid)
@@ -275,7 +289,9 @@ def _require_pair(parameter: str, value: Any) -> tuple[Any, Any]:
     return value
 
 
-def _extended(path: Any, name: str, follow: bool, wanted: int) -> tuple[FileSystem, Node, dict[str, bytes]]:
+def _begin_xattr_call(
+    path: Any, name: str, follow: bool, wanted: int
+) -> tuple[FileSystem, Node, dict[str, bytes]]:
     """Begin a call on the extended attribute ``name``, for which the caller needs the ``wanted`` permissions.
 
     Return the file system, the node, and a copy of all its extended attributes. The file system has the
@@ -286,13 +302,16 @@ def _extended(path: Any, name: str, follow: bool, wanted: int) -> tuple[FileSyst
         raise os_error(errno.ERANGE)
     if not name.startswith(("user.", "trusted.")):
         raise os_error(errno.ENOTSUP)
+    # See xattr(7): only files and directories have "user" attributes, and only root sees "trusted" ones.
     if name.startswith("user."):
         is_available = node.kind in (stat.S_IFREG, stat.S_IFDIR)
     else:
         is_available = system.uid == 0
     if not is_available:
+        # A change is forbidden, and to a reader the attribute appears to be missing.
         raise os_error(errno.EPERM if wanted == os.W_OK else _NO_ATTRIBUTE)
     require(system, node, wanted)
+    # The name has a namespace, but nothing after it.
     if name in ("user.", "trusted."):
         raise os_error(errno.EINVAL)
     return system, node, dict(node.attributes.extended)
@@ -302,7 +321,7 @@ def getxattr(path: Any, attribute: Any, *, follow_symlinks: bool = True) -> byte
     """Stand in for ``os.getxattr``."""
     with naming(path):
         name = parse(attribute)
-        _, _, values = _extended(path, name, follow_symlinks, os.R_OK)
+        _, _, values = _begin_xattr_call(path, name, follow_symlinks, os.R_OK)
         if name not in values:
             raise os_error(_NO_ATTRIBUTE)
     return values[name]
@@ -313,7 +332,7 @@ def setxattr(path: Any, attribute: Any, value: Any, flags: int = 0, *, follow_sy
     name = parse(attribute)
     data = bytes(memoryview(value))
     with naming(path):
-        system, node, values = _extended(path, name, follow_symlinks, os.W_OK)
+        system, node, values = _begin_xattr_call(path, name, follow_symlinks, os.W_OK)
         if len(data) > _XATTR_SIZE_MAX:
             raise os_error(errno.E2BIG)
         if flags & _XATTR_CREATE and name in values:
@@ -328,7 +347,7 @@ def removexattr(path: Any, attribute: Any, *, follow_symlinks: bool = True) -> N
     """Stand in for ``os.removexattr``."""
     with naming(path):
         name = parse(attribute)
-        system, node, values = _extended(path, name, follow_symlinks, os.W_OK)
+        system, node, values = _begin_xattr_call(path, name, follow_symlinks, os.W_OK)
         if name not in values:
             raise os_error(_NO_ATTRIBUTE)
     del values[name]

@@ -2,6 +2,9 @@
 
 Permissions are checked for the user who runs the test, as on Linux, so root passes almost every check. Real
 files and directories are exempt, because a host changes only its own copy of them.
+
+A *real* file is one of the machine on which the test runs. A simulated host sees it until it makes its own
+copy in order to change it. A *description* is what a descriptor refers to, as in POSIX.
 """
 
 from __future__ import annotations
@@ -55,7 +58,9 @@ def current_file_system() -> FileSystem:
     if isinstance(mounted, FileSystem):
         return mounted
     kernel = current_kernel()
+    # The constructor stores the new file system in ``machine.disk.mounted``.
     file_system = FileSystem(machine, kernel.durations, lambda: _open_nodes(kernel, machine))
+    # A run can start with the files that the host had in an earlier run.
     if machine.name in kernel.saved_files:
         file_system.restore(kernel.saved_files[machine.name])
     return file_system
@@ -109,6 +114,7 @@ def is_permitted(system: FileSystem, node: Node, wanted: int) -> bool:
         if wanted & os.X_OK and node.kind != stat.S_IFDIR:
             return bool(mode & _EXECUTE_BITS)
         return True
+    # Exactly one class applies: owner, group or others. The shift aligns its three bits with ``wanted``.
     if uid == system.uid:
         granted = (mode & stat.S_IRWXU) >> 6
     elif gid in system.groups:
@@ -151,7 +157,8 @@ class Place(NamedTuple):
             if self.name == ".." and directory.parent is not None:
                 return directory.parent
             return directory  # the root is its own parent
-        # In a directory that has been removed, Linux reports a long name as missing.
+        # Check the length of the name, unless the directory has been removed and so has no links: Linux then
+        # reports the name as missing. A name with few characters cannot be too long, and is not encoded.
         if directory.links and len(self.name) > NAME_MAX // _CHARACTER_BYTES_MAX:
             if len(os.fsencode(self.name)) > NAME_MAX:
                 raise os_error(errno.ENAMETOOLONG)
@@ -169,6 +176,7 @@ class Resolver:
         """Resolve all components but the last. A relative path starts at ``dir_fd``, if that is given."""
         if not path:
             raise os_error(errno.ENOENT)
+        # The first comparison avoids encoding a path that has too few characters to be too long.
         if len(path) >= PATH_MAX // _CHARACTER_BYTES_MAX and len(os.fsencode(path)) >= PATH_MAX:
             raise os_error(errno.ENAMETOOLONG)
         if dir_fd is None or path[0] == "/":
@@ -186,9 +194,11 @@ class Resolver:
         last = components.pop() if components else ""
         for name in components:
             require(self._system, directory, os.X_OK)
+            # ``has_slash`` makes the lookup raise ENOTDIR unless it finds a directory.
             child = self.node(Place(directory, name, has_slash=True), follow=True)
             assert isinstance(child, Directory)
             directory = child
+        # Looking up the last name needs search permission too. The path "/" has no name to look up.
         if last:
             require(self._system, directory, os.X_OK)
         return Place(directory, last, has_slash=path[-1] == "/")
@@ -204,6 +214,7 @@ class Resolver:
     def node(self, place: Place, *, follow: bool) -> Node:
         """Return the node at a place. ``follow`` tells whether to follow a symbolic link there."""
         node = place.get()
+        # A trailing slash makes Linux follow the link even for a call such as ``lstat``.
         while node is not None and node.kind == stat.S_IFLNK and (follow or place.has_slash):
             place = self.through(place, node)
             node = place.get()
@@ -215,11 +226,16 @@ class Resolver:
 
 
 def find_node(path: Any, dir_fd: int | None = None, follow: bool = True) -> Node:
-    """Return the node of a path or of a descriptor."""
+    """Return the node of a path or of a descriptor.
+
+    A relative path starts at the directory ``dir_fd``, if that is given. ``follow`` tells whether to follow a
+    symbolic link in the last component.
+    """
     if isinstance(path, int):
         if dir_fd is not None or not follow:
             raise ValueError("a descriptor cannot be combined with dir_fd or follow_symlinks")
         opened = current_kernel().find(path)
+        # A pipe or socket has no node.
         if not isinstance(opened, NodeDescription):
             raise os_error(errno.EINVAL)
         return opened.node
@@ -241,12 +257,14 @@ def real_node(path: Any, dir_fd: int | None = None, follow: bool = True) -> Node
         is_in_simulated_directory = text.startswith(f"{HOME}/")
     else:
         is_in_simulated_directory = working_directory().real is None
-    if is_in_simulated_directory and dir_fd is None:  # the common case needs no lookup
+    # Most paths are in the host's own directories, such as ``HOME``, so they need no lookup here.
+    if is_in_simulated_directory and dir_fd is None:
         return None
     try:
         node = find_node(text, dir_fd, follow)
     except OSError:
         return None
+    # ``node.real`` is the path on the real machine, which the host's own nodes lack.
     return None if node.real is None else node
 
 

@@ -45,9 +45,11 @@ class ProcDirectory(Directory):
     """``/proc``, or a directory below it."""
 
     def get(self, name: str) -> Node | None:
+        """Return a new node with the current contents of an entry, or None if there is no such entry."""
         content = self._contents().get(name)
         if content is None:
             return None
+        # The inode number is derived from the path, so that each lookup gives the same one.
         number = crc32(f"{self.path}/{name}".encode())
         if isinstance(content, Mapping):
             node: Node = ProcDirectory(number, _DEVICE, Attributes(stat.S_IFDIR | 0o555, 0, 0), self.changed)
@@ -70,6 +72,7 @@ class ProcDirectory(Directory):
         caller = current_process()
         processes = {str(process.pid): process for process in (*caller.host.children, caller)}
         if self.path == "/proc":
+            # An empty mapping only says that the entry is a directory. That generates its own entries.
             directories: dict[str, _Content] = {pid: {} for pid in processes}
             return {**_files_of_host(caller), "self": _Link(str(caller.pid)), **directories}
         if self.name in processes:
@@ -81,15 +84,18 @@ def _files_of_host(caller: Process) -> dict[str, str]:
     """Return the text of each file directly in ``/proc``, by name."""
     uptime = machine_of(caller).clock.wall_ns() / SECOND - _BOOT_TIME
     idle_ticks = max(round(uptime * _TICKS_PER_SECOND), 0)
+    # The fourth number is the idle time. The first line has the sums over all CPUs.
     cpu_lines = [f"cpu  0 0 0 {idle_ticks * CPU_COUNT} 0 0 0 0 0 0"]
     cpu_lines += [f"cpu{number} 0 0 0 {idle_ticks} 0 0 0 0 0 0" for number in range(CPU_COUNT)]
     memory = {"MemTotal": _MEMORY_KIB, "MemFree": _MEMORY_KIB // 2, "MemAvailable": _MEMORY_KIB // 2}
     memory |= dict.fromkeys(("Buffers", "Cached", "Active", "Inactive", "Shmem", "SwapTotal", "SwapFree"), 0)
     return {
         "cpuinfo": "".join(f"processor\t: {number}\n\n" for number in range(CPU_COUNT)),
+        # The three load averages, the running and total tasks, and the latest PID.
         "loadavg": f"0.00 0.00 0.00 1/{len(caller.host.children) + 1} {caller.host.last_pid}\n",
         "meminfo": "".join(f"{name}: {size} kB\n" for name, size in memory.items()),
         "stat": "\n".join([*cpu_lines, "intr 0", "ctxt 0", f"btime {_BOOT_TIME}", "softirq 0\n"]),
+        # The seconds since the boot, and the idle seconds of all CPUs together.
         "uptime": f"{uptime:.2f} {uptime * CPU_COUNT:.2f}\n",
     }
 
@@ -98,6 +104,7 @@ def _files_of_process(process: Process) -> dict[str, str]:
     """Return the text of each file in ``/proc/PID``, by name."""
     state = current_kernel().state(process)
     name = process.name[:_NAME_CHARACTERS]
+    # A process without a simulated parent appears as a child of init.
     parent = 1 if state.parent is None else state.parent.pid
     threads = max(len(state.threads), 1)
     pages = RESIDENT_KIB // _PAGE_KIB
@@ -119,6 +126,7 @@ def _files_of_process(process: Process) -> dict[str, str]:
         "State": "S (sleeping)",
         "Pid": process.pid,
         "PPid": parent,
+        # The real, effective, saved and file system IDs are all the same.
         "Uid": "\t".join([str(user)] * 4),
         "Gid": "\t".join([str(group)] * 4),
         "VmRSS": f"{RESIDENT_KIB} kB",
@@ -127,6 +135,7 @@ def _files_of_process(process: Process) -> dict[str, str]:
     return {
         "cmdline": "".join(f"{word}\0" for word in state.arguments or [process.name]),
         "stat": " ".join(str(fields.get(number, 0)) for number in range(1, _STAT_FIELDS + 1)) + "\n",
+        # In pages: the total size, resident, shared, text, libraries, data and dirty.
         "statm": f"{pages} {pages} 0 0 0 {pages} 0\n",
         "status": "".join(f"{key}:\t{value}\n" for key, value in status.items()),
     }

@@ -62,7 +62,9 @@ def _locked(base: type) -> type:
             with _lock_of(self):
                 try:
                     return inherited(self, *args)
-                except BlockingIOError as error:  # the C code takes the number from the real ``errno``
+                except BlockingIOError as error:
+                    # The C code takes the number from the real ``errno``, which a simulated call does not
+                    # set.
                     error.errno = errno.EAGAIN
                     error.args = (errno.EAGAIN, *error.args[1:])
                     raise
@@ -70,8 +72,10 @@ def _locked(base: type) -> type:
         return method
 
     def describe(self: Any) -> str:
+        # The real method gives "<BufferedReader ...>" for the stand-in, but "<_io.BufferedReader ...>" for
+        # the real class. Add the module, except for a program's own subclass.
         text: str = base.__repr__(self)  # type: ignore[call-arg]
-        if type(self).__base__ is base:  # the stand-in itself, whose name lacks the module
+        if type(self).__base__ is base:
             return f"<_io.{text[1:]}"
         return text
 
@@ -111,6 +115,7 @@ def add_layers(raw: Any, mode: str, size: int, *, is_duplex: bool = False, **tex
     if text_options.get("encoding") is None:
         text_options["encoding"] = "utf-8"
     text = io.TextIOWrapper(buffered, **text_options)
+    # ``open`` sets this attribute too. The class itself does not.
     text.mode = mode  # type: ignore[misc]
     return text
 

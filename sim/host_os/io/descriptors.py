@@ -2,6 +2,11 @@
 
 A real descriptor is one that was open before the run, or that of a real file which a program reads. Programs
 can read from those, but can write only to the standard streams.
+
+Real descriptors are below ``FIRST_DESCRIPTOR``, and simulated ones above. A simulated descriptor refers to a
+``Description``, the open file description of POSIX. Its ``file_type`` is set for a pipe or socket, and is 0
+for a file. ``refuse`` fails the test, because the program does something that is not simulated. ``harness()``
+suspends the simulator's guard, so that a call reaches the real system.
 """
 
 from __future__ import annotations
@@ -120,6 +125,7 @@ def is_standard_stream(descriptor: int) -> bool:
     """Return whether a real descriptor refers to standard output or error. Raise EBADF if it is closed."""
     with harness():
         file_status = os.fstat(descriptor)
+        # ``sys.stdout`` and ``sys.stderr`` need not be descriptors 1 and 2, as when pytest captures output.
         for stream in (sys.stdout, sys.stderr, 1, 2):
             with suppress(OSError, TypeError, ValueError):  # a stream can be closed or have no descriptor
                 if os.path.samestat(file_status, os.fstat(number_of(stream))):
@@ -180,7 +186,8 @@ def read(descriptor: int, size: int) -> bytes:
         raise os_error(errno.EINVAL)
     if size:
         _wait("os.read", description, description.readable)
-    elif description.file_type:  # a pipe or socket; a file checks even an empty read for errors
+    # An empty read of a pipe or socket returns at once. That of a file still checks for errors below.
+    elif description.file_type:
         return b""
     return description.read(size)
 
@@ -228,6 +235,8 @@ def _copy(
     """Copy at most ``count`` bytes between descriptors, and return the number. The source may be real.
 
     An offset of None means that the copy starts at the file's position, and advances it.
+
+    ``call`` is "os.sendfile" or "os.copy_file_range", whose errors differ.
     """
     if target < FIRST_DESCRIPTOR:
         refuse_real(call, target)
@@ -247,6 +256,7 @@ def _copy(
     if is_range and destination.file_type:  # only ``sendfile`` writes to pipes and sockets
         raise os_error(errno.EINVAL)
 
+    # Both calls may copy less than requested, so the limit is allowed, and bounds the memory used here.
     count = min(count, _COPY_BYTES_MAX)
     start = source_offset
     if start is None:
@@ -259,6 +269,7 @@ def _copy(
         copied = _write(call, destination, data)
     else:
         copied = destination.write_at(data, target_offset)
+    # Advance the source only by what was written, which can be less than what was read.
     if source_offset is None:
         if is_source_real:
             os.lseek(source, start + copied, os.SEEK_SET)
@@ -285,6 +296,7 @@ def copy_file_range(
 def close(fd: int) -> None:
     """Stand in for ``os.close``."""
     if index(fd) < FIRST_DESCRIPTOR:
+        # The only real descriptor that a program may close is a duplicate of standard output or error.
         require_standard_stream("os.close", fd)
         if fd <= _STDERR:
             refuse(f"os.close({fd})", "all hosts and the test share the standard streams")
@@ -300,13 +312,17 @@ def release(kernel: Kernel, owner: Process, descriptor: int) -> None:
 
     That is a system call if the live owner makes it. Finalizers also close objects on behalf of no process,
     and after the run.
+
+    ``kernel`` and ``owner`` are those of the run and the process that opened the object.
     """
     try:
         if kernel is Kernel.current and is_guarded_thread() and owner.alive:
+            # The caller is a simulated thread if one is running, and otherwise a Trio task.
             caller = CURRENT_PROCESS.get(None) if kernel.thread is None else kernel.thread.process
             if caller is owner:
                 find(descriptor)  # begins the system call
     finally:
+        # The descriptor is closed even if the system call raises, as it does when a fault kills the caller.
         kernel.close(descriptor, owner)
 
 
@@ -327,6 +343,7 @@ def dup(descriptor: int) -> int:
 def dup2(fd: int, fd2: int, inheritable: bool = True) -> int:
     """Stand in for ``os.dup2``."""
     kernel = current_kernel()
+    # A process that runs a command line has simulated descriptors in place of 0, 1 and 2.
     fd2 = resolve_standard(fd2)
     if min(fd, fd2) < 0:
         raise os_error(errno.EBADF)
@@ -338,9 +355,12 @@ def dup2(fd: int, fd2: int, inheritable: bool = True) -> int:
     if description is None or not kernel.was_issued(fd2):
         refuse(f"os.dup2({fd}, {fd2})", "both numbers must be of descriptors that the simulation has opened")
     if fd == fd2:
+        # Python then calls dup3(2), which rejects equal descriptors.
         if not inheritable:
             raise os_error(errno.EINVAL)
         return fd2
+    # All processes share one table of descriptors, in which a child has the same number as its parent.
+    # Replacing the entry would thus redirect the other process too.
     only_caller = [current_process()]
     if kernel.holders.get(fd2, only_caller) != only_caller:
         refuse(f"os.dup2({fd}, {fd2})", "another process has the second descriptor too")
@@ -405,7 +425,10 @@ def no_terminal(descriptor: int, *_: object) -> None:
 
 
 def control(descriptor: Any, command: int, argument: Any = 0) -> Any:
-    """Stand in for ``fcntl.fcntl``."""
+    """Stand in for ``fcntl.fcntl``.
+
+    Each supported case returns. All others reach the refusal at the end.
+    """
     number = number_of(descriptor)
     kernel = current_kernel()
     description = find(number)
@@ -440,12 +463,17 @@ def control(descriptor: Any, command: int, argument: Any = 0) -> Any:
 
 
 def control_device(descriptor: Any, request: int, argument: Any = 0, mutate_flag: bool = True) -> Any:
-    """Stand in for ``fcntl.ioctl``."""
+    """Stand in for ``fcntl.ioctl``.
+
+    FIONBIO sets or clears non-blocking mode, and FIONREAD returns the number of unread bytes.
+    """
     description = find(number_of(descriptor))
+    # These ask for the settings and size of a terminal, and no simulated descriptor is one.
     if request in (_TCGETS, _TIOCGWINSZ):
         raise os_error(errno.ENOTTY)
     if request not in (_FIONBIO, _FIONREAD) or not hasattr(description, "available"):
         refuse(f"fcntl.ioctl({request:#x})", "only FIONREAD and FIONBIO of pipes and sockets are simulated")
+    # Linux would take an integer as the address of the buffer.
     if isinstance(argument, int):
         raise os_error(errno.EFAULT)
     # Both requests take a buffer that starts with a C int.

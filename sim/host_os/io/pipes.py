@@ -30,7 +30,11 @@ class Pipe:
         return len(self.pages) * _PAGE >= self.capacity
 
     def resize(self, size: int) -> int:
-        """Perform F_SETPIPE_SZ, and return the new capacity in bytes."""
+        """Perform F_SETPIPE_SZ, and return the new capacity in bytes.
+
+        The errors are those of Linux: EPERM above the limit for ordinary users, and EBUSY if the buffered
+        data would not fit.
+        """
         capacity = 1 << (max(size, _PAGE) - 1).bit_length()  # rounded up to a power of 2
         if size < 0:
             raise os_error(errno.EINVAL)
@@ -39,6 +43,7 @@ class Pipe:
         if capacity < len(self.pages) * _PAGE:
             raise os_error(errno.EBUSY)
         self.capacity = capacity
+        # A writer that waits for space may now have some.
         self.writer.changed.fire()
         return capacity
 
@@ -84,6 +89,7 @@ class _Reader(PipeEnd):
         return events
 
     def read(self, size: int) -> bytes:
+        """Remove and return at most ``size`` bytes from the start of the buffer."""
         pipe = self.pipe
         data = bytearray()
         while pipe.pages and len(data) < size:
@@ -93,6 +99,7 @@ class _Reader(PipeEnd):
             data += part
             pipe.consumed += len(part)
             if pipe.consumed == len(page):
+                # Only a page that is completely read frees space, so only now can a waiting writer continue.
                 pipe.pages.popleft()
                 pipe.consumed = 0
                 pipe.writer.changed.fire()
@@ -104,7 +111,7 @@ class _Writer(PipeEnd):
         return not self.pipe.is_full() or self.pipe.reader.is_closed
 
     def accepts(self, size: int) -> bool:
-        return not size or self.writable() or self._merged(size) > 0
+        return not size or self.writable() or self._bytes_for_last_page(size) > 0
 
     def events(self) -> int:
         events = 0
@@ -114,7 +121,7 @@ class _Writer(PipeEnd):
             events |= POLLERR
         return events
 
-    def _merged(self, size: int) -> int:
+    def _bytes_for_last_page(self, size: int) -> int:
         """Return how many bytes of a write are appended to the last page, instead of going to new pages.
 
         As on Linux, that is the remainder beyond whole pages if all of it fits, and otherwise 0.
@@ -126,10 +133,12 @@ class _Writer(PipeEnd):
         return 0
 
     def write(self, data: bytes) -> int:
+        """Buffer as much of ``data`` as fits, and return the number of bytes."""
         pipe = self.pipe
         if data and pipe.reader.is_closed:
             raise os_error(errno.EPIPE)
-        written = self._merged(len(data))
+        # As on Linux, the first bytes may be appended to the last page. The rest goes to new pages.
+        written = self._bytes_for_last_page(len(data))
         if written:
             pipe.pages[-1] += data[:written]
         while written < len(data) and not pipe.is_full():

@@ -2,6 +2,10 @@
 
 ``select`` and ``poll`` report descriptors in the caller's order. That of ``epoll`` depends on the order in
 which the kernel has handled packets, so the seed chooses it.
+
+A descriptor refers to a ``Description``, such as a socket or one end of a pipe. ``block(name, condition,
+timeout, *queues)`` suspends the calling thread until the condition is true, and tests it again whenever one
+of the queues fires. Each description has such a queue, ``changed``.
 """
 
 from __future__ import annotations
@@ -74,10 +78,15 @@ class _StandardStream(Description):
 
 
 def _lookup(call: str, number: int) -> Description | None:
-    """Return what a descriptor refers to, or None if it is closed. Refuse most real descriptors."""
+    """Return what a descriptor refers to, or None if it is closed. Refuse most real descriptors.
+
+    Real descriptors are those below ``FIRST_DESCRIPTOR``. Only standard output and error are accepted.
+    ``call`` names the program's function for the error message.
+    """
     if number >= FIRST_DESCRIPTOR:
         description = current_kernel().lookup(number)
         if description is not None:
+            # This fails the test if the descriptor belongs to an unrelated process.
             description.check_owner()
         return description
     try:
@@ -98,6 +107,7 @@ def _seconds(timeout: Any, per_second: int = 1) -> float | None:
         raise TypeError("timeout must be an integer or None")
     if math.isnan(timeout):
         raise ValueError("Invalid value NaN (not a number)")
+    # The real calls take the timeout as a C int of milliseconds, and Python checks that it fits.
     milliseconds = timeout * 1000 / per_second
     if not -_C_INT_LIMIT <= milliseconds < _C_INT_LIMIT:
         raise OverflowError("timeout is too large")
@@ -160,6 +170,7 @@ class _Poll:
         self._wanted[number_of(fd)] = eventmask
 
     def modify(self, fd: Any, eventmask: int, /) -> None:
+        # An invalid mask takes precedence over an unregistered descriptor. ``register`` raises that error.
         if 0 <= index(eventmask) <= _EVENTS_MAX and number_of(fd) not in self._wanted:
             raise os_error(errno.ENOENT)
         self.register(fd, eventmask)
@@ -168,6 +179,7 @@ class _Poll:
         del self._wanted[number_of(fd)]
 
     def poll(self, timeout: float | None = None, /) -> list[tuple[int, int]]:
+        """Wait at most ``timeout`` ms, and return each descriptor that has events, with their mask."""
         seconds = _seconds(timeout, per_second=1000)
         system_call()
         if self._is_polling:
@@ -184,6 +196,7 @@ class _Poll:
             """Add the descriptors that have events to ``results``. Return whether the wait is over."""
             for number, events in wanted.items():
                 description = _lookup("poll", number)
+                # ``poll`` reports a closed descriptor as an event, not as an error.
                 mask = POLLNVAL if description is None else _occurred(description, events)
                 if mask:
                     results.append((number, mask))
@@ -220,7 +233,10 @@ class _Interests(Description):
         raise os_error(errno.EINVAL)
 
     def wait(self, seconds: float | None) -> list[tuple[_Entry, int]]:
-        """Wait at most ``seconds`` for events, and return each entry that has some, with their mask."""
+        """Wait at most ``seconds`` for events, and return each entry that has some, with their mask.
+
+        An entry is a registered descriptor with its description. None means no time limit.
+        """
         results: list[tuple[_Entry, int]] = []
         clock = machine_of(self.process).clock
 
@@ -267,6 +283,7 @@ class Epoll:
         return super().__new__(cls)
 
     def __init__(self, sizehint: int = -1, flags: int = 0) -> None:
+        # Both arguments are obsolete. Like CPython, check them and otherwise ignore them.
         if index(sizehint) <= 0 and sizehint != -1:
             raise ValueError("negative sizehint")
         if index(flags) not in (0, _EPOLL_CLOEXEC):
@@ -278,8 +295,10 @@ class Epoll:
 
     @classmethod
     def fromfd(cls, fd: int, /) -> Any:
+        """Return an epoll object for an existing descriptor. A real descriptor gets a real object."""
         if fd < FIRST_DESCRIPTOR:
             return _RealEpoll.fromfd(fd)
+        # Bypass ``__init__``, which would create a new epoll instance.
         epoll = object.__new__(cls)
         epoll._process = system_call()
         epoll._kernel = current_kernel()
@@ -324,12 +343,16 @@ class Epoll:
         return interests
 
     def _control(self, fd: Any, eventmask: int | None, *, must_exist: bool) -> None:
-        """Perform ``epoll_ctl``. A mask of None removes the entry."""
+        """Perform ``epoll_ctl``. A mask of None removes the entry.
+
+        ``must_exist`` is true for modifying or removing an entry, and false for adding one.
+        """
         number = number_of(fd)
         interests = self._interests()
         if (description := _lookup("epoll", number)) is None:
             raise os_error(errno.EBADF)
-        if not (description.file_type or isinstance(description, _Interests)):  # a file is always ready
+        # Only pipes, sockets and epoll instances can be watched. Linux rejects files, which are always ready.
+        if not (description.file_type or isinstance(description, _Interests)):
             raise os_error(errno.EPERM)
         entry = (number, description)
         exists = entry in interests.wanted
@@ -343,6 +366,7 @@ class Epoll:
         if eventmask & _EPOLLET:
             refuse("select.epoll", "EPOLLET is not simulated; use level-triggered events")
         interests.wanted[entry] = eventmask
+        # A thread that is waiting in ``poll`` must wake up and watch this entry too.
         interests.version += 1
         interests.changed.fire()
 
@@ -356,15 +380,18 @@ class Epoll:
         self._control(fd, None, must_exist=True)
 
     def poll(self, timeout: float | None = None, maxevents: int = -1) -> list[tuple[int, int]]:
+        """Wait at most ``timeout`` seconds, and return each descriptor that has events, with their mask."""
         if index(maxevents) < 1 and maxevents != -1:
             raise ValueError(f"maxevents must be greater than 0, got {maxevents}")
         seconds = _seconds(timeout)
         interests = self._interests()
         results = interests.wait(seconds)
         if len(results) > 1:
+            # Linux promises no order, so the seed chooses one, and thereby which events ``maxevents`` omits.
             self._kernel.io_choices.shuffle(results)
             if maxevents > 0:
                 del results[maxevents:]
+        # An entry with EPOLLONESHOT is reported once. None disables it until the program modifies it.
         for entry, _ in results:
             wanted = interests.wanted.get(entry)
             if wanted is not None and wanted & _EPOLLONESHOT:
