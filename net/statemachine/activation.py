@@ -1,4 +1,14 @@
-"""Make a class the active one. This changes metadata: ``rewrite`` converts the stored values afterward."""
+"""Make a class the active one. This changes metadata: ``rewrite`` converts the stored values afterward.
+
+Terms:
+
+- The *active schema* has the types that the class declares, and in ``stored`` how each field is stored.
+- A *step* is what one deployment does to older values: it runs conversions and adds defaults. A *rewrite*
+  applies the steps to all stored values in the background.
+- The ``Plan`` tells what becomes of each stored field. ``before`` and ``after`` describe how it is stored. A
+  *moved* field changes between a dict and a table. An *unreadable* one was removed or does not fit its new
+  type, so only ``upgrade`` can carry its data over.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +45,8 @@ class Activation(Transaction):
         """Run the activation, and propagate its exception."""
         definition = self.scope.definition
         name = definition.name
+        # The stored shapes include today's defaults, so that old values get those even if a later class has
+        # others.
         schema_with_defaults = replace(definition.schema, fields=definition.shapes(defaults=True))
         plan = Plan(schema_with_defaults, self.stored)
         self.plan = plan
@@ -46,6 +58,7 @@ class Activation(Transaction):
         # From here on, this transaction reads and writes the fields as the new schema stores them.
         definition = definition.bind(schema)
         writes_max = self.scope.writes_max
+        # The items of a dict take more space as the rows of a table, so the limit is raised.
         if plan.moved:
             writes_max *= _MOVE_FACTOR
         self.scope = replace(self.scope, definition=definition, writes_max=writes_max)
@@ -56,6 +69,7 @@ class Activation(Transaction):
             writes.append((name, row.encode(), None))  # if it was an ordinary field
             writes.append((f"{name}.{row}", None, None))  # if it was a table
         outcome = self._upgrade(definition, plan)
+        # The deletions come first, because ``upgrade`` may write the same rows again.
         return replace(outcome, writes=[*writes, *outcome.writes])
 
     def _new_active_schema(self, plan: Plan) -> Schema:
@@ -64,6 +78,7 @@ class Activation(Transaction):
         old = self.stored
         stored = dict(plan.after)
         if old is None:
+            # A new state machine has no history: only the declared events and commands can be stored.
             return replace(
                 declared,
                 stored=stored,
@@ -72,6 +87,8 @@ class Activation(Transaction):
                 stored_commands=declared.commands,
             )
 
+        # If events or timers need conversions, they get an entry in ``stored`` as a field does. Only its
+        # steps matter, so its shape is "any". Their stamp is the version of the class that wrote them.
         contents = contents_of(self.scope.rows, self.scope.definition.name, old)
         retained_events = {name: shape for name, shape in declared.events.items() if name in contents.events}
         for target, shapes in ((EVENTS, retained_events), (TIMERS, declared.commands)):
@@ -96,6 +113,7 @@ class Activation(Transaction):
         group = self.scope.definition.name + REWRITES
         writes: list[Write] = []
         for row_key, _ in self.scope.rows[group].scan():
+            # A row is named after what is being rewritten: a field, the events or the timers.
             target = row_key.decode()
             before = self.stored.stored.get(target)
             after = schema.stored.get(target)
@@ -106,6 +124,8 @@ class Activation(Transaction):
     def _upgrade(self, definition: Definition, plan: Plan) -> Outcome:
         """Run ``upgrade`` for each new version, and return the writes of all new and changed fields."""
         machine = self._instance()
+        # An instance keeps the fields that it has used in its ``__dict__``, and ``finish`` writes those. So
+        # an entry here is both what ``upgrade`` sees and what is stored.
         fields = vars(machine)
         for name, steps in plan.moved.items():
             fields[name] = self._moved(name, plan.before[name], steps)
@@ -123,15 +143,20 @@ class Activation(Transaction):
                 self._check_not_renamed(name, plan)
                 # Store the initial value, so that a later class with another one does not change the state.
                 fields[name] = self.load(name)
+        # An activation has no result. The rows of the unreadable fields are replaced, not compared.
         return self.finish(b"", fields, plan.unreadable)
 
     def _check_not_renamed(self, added: str, plan: Plan) -> None:
         """Raise ``TypeError`` if ``upgrade`` has ignored both a new field and a similar removed one.
 
         An ``upgrade`` that remains from an earlier version must not turn a rename into a deletion.
+
+        Args:
+            added: A new field that ``upgrade`` has neither read nor assigned.
         """
         for name in plan.unreadable:
             kinds = {plan.before[name].shape.kind, plan.after[added].shape.kind}
+            # The two fields have the same kind of type, or one is a dict and the other a table.
             is_similar = len(kinds) == 1 or kinds == {"dict", TABLE}
             if is_similar and name not in self.read_fields:
                 raise TypeError(
@@ -141,6 +166,10 @@ class Activation(Transaction):
 
     def _moved(self, name: str, stored: Stored, steps: Sequence[Step]) -> Any:
         """Return the items of a dict that becomes a table, or the reverse.
+
+        Args:
+            stored: How the field is stored so far.
+            steps: The conversions that its items may need.
 
         Raises:
             ValueError: No command could write the dict. A far larger table is not even read.
@@ -153,10 +182,12 @@ class Activation(Transaction):
 
         data = encode(self._read_plain(stored, steps))
         becomes_dict = name not in definition.tables
+        # Later commands must write the whole dict within the ordinary limit, so undo the factor.
         if becomes_dict and len(data) > moved_bytes_max / _MOVE_FACTOR:
             raise ValueError(too_large)
 
         decode = Codec(definition.dict_type(name), name).decode
+        # The items are stored values, so the validators of their Pydantic models must not reject them now.
         self.stored_models.add(decode, data)
         return decode(data)
 
@@ -166,6 +197,7 @@ class Activation(Transaction):
         if name not in self.plan.before:
             available = ", ".join(self.plan.before) or "none"
             raise KeyError(f"no field {name!r} is stored; available: {available}")
+        # ``_check_not_renamed`` allows a field to be deleted if ``upgrade`` has looked at it.
         self.read_fields += (name,)
         stored = self.plan.before[name]
         return self._read_plain(stored, stored.steps)
@@ -177,6 +209,7 @@ class Activation(Transaction):
         converter = Converter(steps, self.scope.definition.conversions)
 
         def read(row: bytes) -> Any:
+            # The stamp at the start of a row tells which of the steps it has already had.
             stamp, data = split_stamp(row)
             return converter.apply(stamp, as_plain(data))
 
@@ -203,4 +236,5 @@ def _steps_after_activation(
             to_convert[name] = shape.after(old.version)
     if not to_convert:
         return steps
+    # The step applies to what a lower version wrote. Its shape has one part per class of event or command.
     return (*steps, Step(version, Shape("record", to_convert)))

@@ -27,16 +27,20 @@ def arguments_to_stable_json(arguments: Any) -> bytes:
 
 def _with_sorted_sets(value: Any) -> Any:
     """Return a copy that has the same JSON, except for the order of sets. Dicts keep their order."""
+    # An enum member may also be a tuple or a dataclass, but it must stay a member.
     if isinstance(value, Enum):
         return value
     if isinstance(value, set | frozenset):
+        # The elements need not be comparable, so sort them by their JSON.
         return sorted(map(_with_sorted_sets, value), key=arguments_to_json)
     if isinstance(value, list | tuple):
         return [_with_sorted_sets(item) for item in value]
     if isinstance(value, dict):
         return {key: _with_sorted_sets(item) for key, item in value.items()}
+    # A Pydantic model is encoded as a dict of the fields that the caller has given.
     if is_model(type(value)) and not is_dataclass(value):
         return _with_sorted_sets(model_as_given(value))
+    # What remains is either a record, such as a dataclass, or a single value without parts.
     names = field_names(value)
     if not names:
         return value
@@ -71,6 +75,7 @@ def encode_arguments(
     A built-in value is converted to the declared type of its parameter, such as a tuple to ``list[int]``.
 
     Args:
+        args, named: The positional and the keyword arguments of the call, without ``self``.
         is_stored: Include the unset fields of models, because a later class may have other defaults, and
             leave their validation to the caller.
         is_stable: Return the same text in every process, as the retry of an idempotency key needs.
@@ -89,6 +94,7 @@ def encode_arguments(
     if named:
         by_name = _bind(function, args, named)
     else:
+        # The member reports a wrong number of arguments, so the lengths may differ here.
         by_name = dict(zip(_parameters(function), args, strict=False))
 
     # Check that the method would receive each value unchanged.

@@ -14,6 +14,8 @@ Equal calls of one user share a row, so that a caller which repeats a harmful ca
 But all calls of a method without arguments are equal. An attempt whose member does not respond therefore
 delays and fails only its own request. The next request with an equal call gets an attempt. If the member of
 that one does not respond either, all equal calls wait.
+
+A *token* is a hash that names one attempt, so that the leader can ask a member about it.
 """
 
 from __future__ import annotations
@@ -153,6 +155,8 @@ class Attempts:
             return self._try_again(suspected, now, count=0, failures=unlogged_failures)
 
         token = self.token(suspected)
+        # The last attempt is unproven if no member can confirm that it was harmful: the row of a suspect that
+        # was given up names no member, or the member does not respond.
         is_unproven = last.is_given_up or token in self.unanswered
         if is_unproven and last.request not in (_ALL_REQUESTS, suspected.request):
             # A leader has crashed for good during another request, which may have been harmless. This
@@ -160,8 +164,10 @@ class Attempts:
             for_all_requests = replace(suspected, request=_ALL_REQUESTS)
             return self._try_again(for_all_requests, now, last.count, unlogged_failures)
         if last.is_given_up:
+            # The suspect was given up earlier, and that rejection has not expired yet.
             return Decision.GIVE_UP
         if token not in self.answers:
+            # Whether the last attempt counts as a failure depends on its member, so have the leader ask it.
             self.questions[token] = last.member
             return Decision.AWAIT_MEMBER
 
@@ -169,6 +175,7 @@ class Attempts:
         has_stopped_member = self.answers[token]
         if has_stopped_member:
             failures += 1
+        # Without proof, a rejection affects only the request of the last attempt, and not all equal calls.
         blamed = last.request if is_unproven else _ALL_REQUESTS
         return self._try_again(suspected, now, last.count, failures, blamed)
 
@@ -182,13 +189,16 @@ class Attempts:
             blamed: The request that is rejected if the suspect is given up.
         """
         if failures >= FAILURES_MAX or count >= ATTEMPTS_MAX:
+            # The row of a suspect that is given up names no member. It makes retries get the same rejection.
             self._store(suspected, Attempt(count, failures, _NO_MEMBER, now, suspected.is_upgrade, blamed))
             return Decision.GIVE_UP
         if self.replicating:
+            # Only one attempt is replicated at a time; see the module's docstring.
             return Decision.AWAIT_TURN
         attempt = Attempt(count + 1, failures, self._member, now, suspected.is_upgrade, suspected.request)
         self._store(suspected, attempt)
         self._own.add((suspected.group, suspected.key))
+        # The suspect must not run before this attempt is in the log, or a crash in it would go uncounted.
         self.replicating = self.token(suspected)
         self._has_written = True
         return Decision.AWAIT_ENTRY

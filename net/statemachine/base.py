@@ -108,12 +108,15 @@ class StateMachine(metaclass=_MachineClass):
         super().__init_subclass__(**rest)
         cls.machine_name = name or _snake_case(cls.__name__)
         cls.machine_version = version
+        # Calls may run in another thread, which has its own ``decimal`` context. Capture the one in which the
+        # class is defined, without the flags that earlier arithmetic has set.
         cls.__decimal_context__ = getcontext().copy()
         cls.__decimal_context__.clear_flags()
         if not MACHINE_NAME.fullmatch(cls.machine_name):
             raise ValueError(f"{cls.machine_name!r} is not a valid state machine name: use a-z, 0-9, - and _")
         if not 1 <= version <= VERSION_MAX:
             raise ValueError(f"{cls.__name__}: version must be a positive integer, got {version!r}")
+        # A client that is given ``Counter.add`` must know which state machine to call.
         for value in vars(cls).values():
             if isinstance(value, Method):
                 value.machine = cls.machine_name
@@ -225,12 +228,14 @@ def _declare_fields(cls: type) -> None:
             annotations |= _annotations(base)
     members = members_of(cls)
     for field, kind in annotations.items():
+        # Skip a ``ClassVar``, and a field that a base class has already declared.
         if _CLASS_VARIABLE.match(str(kind)) or isinstance(members.get(field), Field):
             continue
         if field in vars(StateMachine) or field in _annotations(StateMachine):
             raise TypeError(
                 f"{cls.__name__}.{field} would hide an attribute of StateMachine: rename the field"
             )
+        # The class attribute is the initial value or the result of ``tercet.field``. ``...`` stands for none.
         declared = members.get(field, ...)
         options = declared if isinstance(declared, FieldOptions) else FieldOptions("", default=declared)
         default = options.default

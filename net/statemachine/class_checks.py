@@ -61,8 +61,11 @@ def check_class(machine: type) -> None:
             where = f"{base.__name__}.{name}"
             for function in _functions_of(value):
                 _check_function(function, where)
+                # Only an instance method has a ``self`` whose attributes it could assign.
                 if not isinstance(value, staticmethod | classmethod):
                     _check_body(function, where, members)
+            # Python keeps its own data in special attributes. A name that ends up as a field is replicated,
+            # even if a base class has a plain value for it.
             is_special = name == _ABC_CACHES or (name.startswith("__") and name.endswith("__"))
             if not is_special and not isinstance(members[name], Field):
                 _check_attribute(value, where)
@@ -87,6 +90,7 @@ def _check_attribute(value: Any, where: str) -> None:
     """Raise ``TypeError`` if a class attribute that is not a field could hold state."""
     if isinstance(value, cached_property):
         raise TypeError(f"{where} is a cached_property, whose value would not be replicated: use @property")
+    # Methods and properties are descriptors, and are not data.
     is_descriptor = hasattr(type(value), "__get__")
     if not is_descriptor and not _is_constant(value):
         _, _, name = where.partition(".")
@@ -151,6 +155,7 @@ def _check_function(function: Any, where: str) -> None:
             f"{where} has a cache, which would not be replicated and would outlive changes of the state: "
             "remove it, or cache a function outside the class that does not take self"
         )
+    # Only a Python function has defaults to check.
     if not isinstance(function, FunctionType):
         return
     for parameter in signature(function).parameters.values():
@@ -171,6 +176,7 @@ def _uses_of_self(function: Any) -> Iterator[Sequence[dis.Instruction]]:
 
 def _uses_of(variable: str, code: CodeType) -> Iterator[Sequence[dis.Instruction]]:
     """Yield the next 2 or more instructions after each one that loads ``variable``, also in nested code."""
+    # Drop the bookkeeping instructions that may stand between a variable and its use.
     instructions = [
         instruction
         for instruction in dis.get_instructions(code)
@@ -207,6 +213,7 @@ def _check_body(function: Any, where: str, members: Mapping[str, Any]) -> None:
 def _check_assignment(name: str, where: str, members: Mapping[str, Any]) -> None:
     """Raise ``TypeError`` if a method assigns a private attribute or a class variable of ``self``."""
     is_descriptor = hasattr(type(members.get(name)), "__get__")  # such as a field or a property
+    # An unknown public name is allowed here, because a subclass may declare it as a field.
     if not is_descriptor and (name.startswith("_") or name in members):
         raise TypeError(
             f"{where} assigns self.{name}, which is not a field and would not be replicated: declare it in "
@@ -241,6 +248,7 @@ def event_classes(machine: type) -> dict[str, type]:
                 f"{machine.__name__} has two events with the name {kind.__name__}, from the modules "
                 f"{other.__module__} and {kind.__module__}: events are stored by name, so rename one of them"
             )
+        # Creating a decoder checks that the class has only supported types.
         try:
             reader(msgspec.json.Decoder, kind)
         except TypeError as problem:
@@ -255,6 +263,8 @@ def _emitted_classes(members: Mapping[str, Any]) -> Iterator[type]:
         if isinstance(value, staticmethod | classmethod):
             continue
         for function in _functions_of(value):
+            # In the bytecode, ``self`` is followed by the access to ``emit``, and then by the instructions
+            # that compute its argument. Those start by loading the class.
             for attribute, *argument in _uses_of_self(function):
                 if attribute.argval != "emit":
                     continue
@@ -267,6 +277,7 @@ def _loaded_value(function: FunctionType, instructions: Sequence[dis.Instruction
     """Return the value of the name, or of ``module.name``, that the instructions start with; else None."""
     first, *following = instructions
     value = None
+    # The name is either a global, or a variable of an enclosing function, which is held in a closure cell.
     if first.opname == "LOAD_GLOBAL":
         value = function.__globals__.get(first.argval)
     elif first.opname == "LOAD_DEREF" and first.argval in function.__code__.co_freevars:

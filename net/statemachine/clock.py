@@ -47,10 +47,16 @@ class LeaderClock:
         self._floor = max(self._floor, elapsed - _SLEW_RATE * monotonic)
 
     def after(self, last: Time, monotonic: float) -> Time:
-        """Return the time of an entry that follows one with the time ``last``."""
+        """Return the time of an entry that follows one with the time ``last``.
+
+        The result is the latest of three times, so it never decreases, and it advances even while the wall
+        clocks are behind it.
+        """
         by_monotonic_clock = self._floor + _SLEW_RATE * monotonic
         if self.offset is None:
             by_wall_clock = -inf
         else:
+            # ``Time.elapsed`` is ahead of Unix time by ``shift``, the seconds by which operators have set the
+            # time back.
             by_wall_clock = self.offset + monotonic + last.shift
         return Time(max(last.elapsed, by_wall_clock, by_monotonic_clock), last.shift)

@@ -3,6 +3,9 @@
 msgspec converts silently: a tuple under ``Any`` becomes a list, an instance of a subclass loses its class,
 NaN becomes ``null`` in JSON. Comparing the decoded value with the original, types included, finds all of
 these. An ``int`` where a ``float`` is declared is allowed, as in Python's typing rules.
+
+A *record* is an instance of a dataclass, a Struct, an attrs class or a Pydantic model (*model* for short).
+The *parts* of a value are the elements of a collection or the field values of a record.
 """
 
 from __future__ import annotations
@@ -70,10 +73,12 @@ def _content(value: Any, models: set[Hashable]) -> Hashable:
     """Return a key that equal values of equal types share, and add the key of each model to ``models``."""
     parts = _parts(value)
     if parts is None:
+        # Unlike the values themselves, the ``repr`` of 1, 1.0 and True differ.
         return repr(value)
     keys = [_content(part, models) for part in parts]
     kind: Any = type(value)
     content: Hashable
+    # Equal sets may iterate in different orders, so their key must not depend on the order.
     if isinstance(value, set | frozenset):
         content = (kind, frozenset(keys))
     else:
@@ -118,6 +123,7 @@ class Codec:
         except _ERRORS as problem:
             raise TypeError(f"{self.name} cannot be stored: {problem}") from None
         if needs_check:
+            # This raises if such an attribute would be missing or different after decoding.
             self._check_round_trip(value, data)
         return data
 
@@ -159,12 +165,15 @@ def check_models(
         data: The encoding of ``value``.
         validate: A ``reader`` that validates.
         stored: The models that are not validated; None: all are.
+        what: Names the value in messages.
     """
     if stored:
         # Try without exemptions first, because a lookup in ``stored`` decodes all stored values again.
         with suppress(Exception):  # a validator may raise anything for a value of an earlier release
             if _difference(value, validate(data), convert=False, levels=NESTING_MAX) is None:
                 return
+    # Validate again, this time to report the problem. Models that the call has merely read from the state are
+    # exempt, because their validators may have become stricter since they were stored.
     exempt = stored if stored else None
     try:
         validated = validate(data, exempt)
@@ -195,6 +204,7 @@ def check_round_trip(value: Any, decoded: Any, what: str, *, convert: bool = Fal
         return
     kind = type(difference.original)
     decoded_kind = type(difference.decoded)
+    # A record that has kept its class may have lost an attribute, which has a more specific remedy.
     if kind is decoded_kind:
         lost = _lost_attribute(difference.original, difference.decoded)
         if lost:
@@ -229,6 +239,7 @@ def _difference(value: Any, decoded: Any, convert: bool, levels: int) -> _Differ
     """
     kind = type(value)
     if kind is not type(decoded):
+        # Python's typing rules allow an int where a float is declared.
         is_widened = kind is int and type(decoded) is float and value == decoded
         is_converted = convert and kind in _CONVERTIBLE
         return None if is_widened or is_converted else _Difference(value, decoded)
@@ -242,6 +253,7 @@ def _difference(value: Any, decoded: Any, convert: bool, levels: int) -> _Differ
             return _Difference(value, decoded)  # the same instant in another time zone
         if value == decoded:
             return None
+        # NaN is the only value that differs from itself.
         are_both_nan = value != value and decoded != decoded
         return None if are_both_nan else _Difference(value, decoded)
 
@@ -250,12 +262,14 @@ def _difference(value: Any, decoded: Any, convert: bool, levels: int) -> _Differ
         raise RecursionError
     if len(parts) != len(decoded_parts):
         return _Difference(value, decoded)
+    # The built-in collections have no attributes to lose.
     if kind not in _CONVERTIBLE and _lost_attribute(value, decoded):
         return _Difference(value, decoded)
     if isinstance(value, set | frozenset):
         # Two equal sets may iterate in different orders, so look up the counterpart of each element.
         counterparts = dict(zip(decoded_parts, decoded_parts, strict=True))
         if not counterparts.keys() >= value:
+            # Some element has no equal counterpart. That is expected if elements may change their type.
             return None if convert else _Difference(value, decoded)
         decoded_parts = [counterparts[element] for element in parts]
     for part, decoded_part in zip(parts, decoded_parts, strict=True):
@@ -272,9 +286,11 @@ def _other_attributes(value: Any) -> list[str]:
         return []
     declared = field_names(value)
     if declared is None or tuple(attributes) == declared:
+        # Either this is not a record, or it has exactly its fields, which is the usual case.
         return []
     others = []
     for name in attributes:
+        # Special attributes, such as ``__orig_class__``, belong to Python or to a library.
         if name in declared or name.startswith("__"):
             continue
         if not isinstance(getattr(type(value), name, None), cached_property):
@@ -366,6 +382,7 @@ def fill_defaults(value: Any) -> None:
     if is_dataclass(value):
         attributes = getattr(value, "__dict__", None)  # None for a class with slots, which lacks nothing
         if attributes is not None and len(attributes) < len(parts):
+            # The instance has fewer attributes than fields. ``_parts`` has found the others in the class.
             names = field_names(value) or ()
             for name, part in zip(names, parts, strict=True):
                 object.__setattr__(value, name, part)  # also works on a frozen class

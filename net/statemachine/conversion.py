@@ -2,6 +2,18 @@
 
 Each value of a field starts with a stamp, which tells which of the field's steps (``schema.Step``) it still
 needs. The stamp 0 takes no bytes, so a field whose type has never changed is plain msgpack.
+
+Terms:
+
+- A *step* is what one deployment does to older values: it runs the user's conversions, and then adds the
+  defaults of new attributes. A value needs each step whose stamp is above its own.
+- *Plain data* is a value that was decoded without its type: a record (a dataclass, a Struct and so on) is a
+  dict or a list, and a set or a tuple is a list.
+- A *shape* is the structure of a type (``shape``). Functions that walk plain data along a shape pass on
+  ``outer``, the shapes of the enclosing records. ``resolve`` needs them to follow a recursive type, and also
+  picks the matching alternative of a union.
+- A *hidden* attribute is stored, but the active class lacks it, as after a rollback.
+- A *tag* is the extra attribute that tells the records of a union apart.
 """
 
 from __future__ import annotations
@@ -73,6 +85,9 @@ class Converter:
             if stamp < step.stamp:
                 for version in versions:
                     data = self._convert(step.shape, data, version, ())
+                # A stored field also gets the defaults of that deployment, so that a later change of a
+                # default does not change it. The shapes of events and timers, which are JSON, have no
+                # defaults.
                 if not self._is_json:
                     _complete(step.shape, data, ())
         return data
@@ -99,6 +114,7 @@ class Converter:
             converted = self._decode(self._encode(result))
         except Exception as problem:
             text = f"{what} raised {type(problem).__name__}: {problem}"
+            # Events and timers are not given the defaults of attributes that were added later.
             if self._is_json and isinstance(problem, KeyError):
                 text += f". If it was added after this was written, use old.get({problem}, DEFAULT)"
             raise TypeError(text) from problem
@@ -107,6 +123,7 @@ class Converter:
         loss = _lost_data(shape, before, converted, version)
         if loss:
             raise TypeError(f"{what} {loss}")
+        # The user's function need not return the tag, but decoding the union requires it.
         if shape.tag and isinstance(converted, dict):
             tag_attribute, tag_value = shape.tag
             converted.setdefault(tag_attribute, tag_value)
@@ -119,6 +136,7 @@ def _lost_data(shape: Shape, old: dict[str, Any], new: Any, version: int) -> str
     An attribute that ``new`` lacks would silently get its default. That is a loss if ``old`` had another
     value for it, or if the conversion seems to have misspelled its name.
     """
+    # Only a record that is stored as a dict has names by which a loss can be detected.
     if not shape.is_record or shape.is_array or not isinstance(new, dict):
         return ""
     missing = [name for name in shape.parts if name not in new]
@@ -126,6 +144,7 @@ def _lost_data(shape: Shape, old: dict[str, Any], new: Any, version: int) -> str
         if name in old and encode(old[name]) != shape.parts[name].default:
             return f"does not return the attribute {name}, whose value would be lost"
     if missing and version == max(shape.conversions):  # an earlier version may have had other attributes
+        # The conversion has invented a name that the class lacks, and omitted one that it has.
         for name in _unknown_attributes(shape, new):
             if name not in old:
                 return f"returns the unknown attribute {name}, but not {missing[0]}"
@@ -168,6 +187,7 @@ def _complete_dict_record(shape: Shape, record: dict[str, Any]) -> None:
             )
         del record[name]
     for name, part in shape.parts.items():
+        # ``default`` is encoded, so None means that the attribute has no default.
         if part.default is not None and name not in record:
             record[name] = as_plain(part.default)
 
@@ -180,6 +200,7 @@ def _complete_array_record(shape: Shape, record: list[Any]) -> None:
     missing = list(shape.parts.values())[present:]
     for part in missing:
         if part.default is None:
+            # This attribute has no default. Appending the later ones would put them at the wrong positions.
             break
         record.append(as_plain(part.default))
 
@@ -213,7 +234,16 @@ class StampedCodec(Codec):
     __slots__ = ("_base", "_converter", "_has_hidden", "_origins", "_prefix", "_shape")
 
     def __init__(self, base: Codec, stored: Stored, functions: Functions, origins: Origins) -> None:
+        """Wrap the codec of a field, so that it can read the values of earlier classes.
+
+        Args:
+            base: The codec of the type that the class declares.
+            stored: The stored shape of the field, its current stamp, and the steps that old values may need.
+            functions: The user's conversions, by name.
+            origins: Where to remember the stored form of each record that the running call reads.
+        """
         self.name = base.name
+        # ``Codec.__init__`` is not called, because ``base`` does the encoding and the checks.
         self.plain = None
         self.decode = self._decode
         self.has_models = base.has_models
@@ -237,9 +267,13 @@ class StampedCodec(Codec):
     def _decode(self, data: bytes) -> Any:
         """Return a stored value as the declared type, and remember its hidden attributes for ``encode``."""
         if not self._has_hidden:
+            # A value with the current stamp is decoded directly. An older one is converted as plain data, and
+            # encoded again, because the base codec reads only bytes.
             if data.startswith(self._prefix):
                 return self._base.decode(data[len(self._prefix) :])
             return self._base.decode(encode(self._plain(data)))
+        # The class may forbid unknown attributes, so decode a copy without the hidden ones. The complete form
+        # is kept until the call writes the value back.
         complete = self._plain(data)
         visible = as_plain(encode(complete))  # a deep copy
         _strip(self._shape, visible, ())
@@ -252,6 +286,7 @@ class StampedCodec(Codec):
         data = self._base.encode(value)
         if not self._has_hidden:
             return self._prefix + data
+        # The class knows nothing of the hidden attributes, so add them to the plain form of its encoding.
         plain = as_plain(data)
         replaced = None
         if previous is not None:
@@ -296,6 +331,7 @@ class StampedCodec(Codec):
             replaced: The plain data that is stored in this position; None if there is none.
         """
         shape, outer = resolve(shape, data, outer)
+        # A stored value of another kind, such as None in place of a record, has nothing to pass on.
         if type(replaced) is not type(data):
             replaced = None
         if shape.is_record:
@@ -308,6 +344,7 @@ class StampedCodec(Codec):
         if isinstance(replaced, list):
             # An index identifies an element only if none was added, removed or moved.
             is_aligned = len(replaced) == len(data) and not self._has_moved(typed_children, replaced)
+            # A dict by index lets the loop below treat lists and dicts alike.
             replaced = dict(enumerate(replaced)) if is_aligned else None
         for child in typed_children:
             replaced_child = replaced.get(child.key) if replaced else None
@@ -317,6 +354,7 @@ class StampedCodec(Codec):
         """Return whether a record that the call has read is now at another index than in ``stored_list``."""
         for element in elements:
             stored_here = stored_list[element.key]
+            # A record that the call has created has no origin. The default makes it count as not moved.
             if self._origin_of(element.value, default=stored_here) != stored_here:
                 return True
         return False
@@ -342,8 +380,13 @@ class _Child(NamedTuple):
 
 
 def _typed_children(shape: Shape, data: Any, value: Any) -> list[_Child]:
-    """Return the visible ``children`` of plain ``data``, each with its counterpart in ``value``."""
+    """Return the visible ``children`` of plain ``data``, each with its counterpart in ``value``.
+
+    Args:
+        data, value: The same value twice: as plain data, and decoded as its declared type.
+    """
     visible = [(key, part) for key, part in children(shape, data) if not part.is_hidden]
+    # The elements of a set have no position by which the two forms could be matched.
     if not visible or isinstance(value, set | frozenset):
         return []
 
@@ -359,6 +402,7 @@ def _typed_children(shape: Shape, data: Any, value: Any) -> list[_Child]:
             typed_children.append(_Child(key, part, getattr(value, attribute, None)))
         return typed_children
 
+    # What remains is a list, a tuple or a dict.
     elements = value
     if isinstance(value, dict):
         # Keys such as dates differ between the two forms of a dict, but their order does not.

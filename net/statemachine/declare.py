@@ -72,6 +72,8 @@ class Method(Generic[P, R]):
         self.machine = ""  # the name of the state machine; its class sets this
         self.__doc__ = function.__doc__
 
+        # In a unit test, a call goes through ``Standalone``, which encodes the arguments and rolls back after
+        # an exception, as a cluster does.
         @wraps(function)
         def alone(machine: Any, /, *args: Any, **named: Any) -> Any:
             return machine._standalone().call(machine, self, args, named)
@@ -88,6 +90,7 @@ class Method(Generic[P, R]):
     def __get__(self, instance: Any, owner: type[Any]) -> Any:
         """Return a bound method for an instance, and for a class a ``Method`` that names that class."""
         if instance is not None:
+            # An instance with a transaction is already inside a call, so one method calls another directly.
             is_in_cluster = instance._transaction is not None
             return MethodType(self.function if is_in_cluster else self._alone, instance)
         if owner.machine_name == self.machine:
@@ -241,6 +244,7 @@ class Field:
     def __get__(self, machine: Any, owner: type) -> Any:
         """Decode the value on first access and cache it in the instance."""
         if machine is None:
+            # The field is accessed on the class, as in ``Counter.value``.
             if is_in_call():
                 raise TypeError(
                     f"{owner.__name__}.{self.name} is only the initial value: use self.{self.name}"
@@ -250,8 +254,11 @@ class Field:
         if transaction is not None:
             value = transaction.load(self.name)
         elif self.default is None:  # also a ``Table``
+            # The instance is outside a cluster, in a unit test.
             value = machine._standalone().load(self.name)
         else:
             value = deepcopy(self.default)
+        # This descriptor has no ``__set__``, so later accesses find the entry first. The fields in
+        # ``__dict__`` are also the ones that are stored when the call ends.
         machine.__dict__[self.name] = value
         return value

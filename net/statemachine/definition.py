@@ -1,4 +1,12 @@
-"""Introspect a state machine class: the types of its fields and the calling convention of its methods."""
+"""Introspect a state machine class: the types of its fields and the calling convention of its methods.
+
+Terms:
+
+- A *scalar*, or ordinary field, is stored whole in one row. A *table* has a row for each item.
+- A *shape* is the structure of a type, without any reference to a Python class (``shape``).
+- A *model* is a Pydantic model. Its validators run on new values, but not on stored ones (``models``).
+- A *conversion* is a method with ``@tercet.convert``, which turns a stored value into a later version's form.
+"""
 
 from __future__ import annotations
 
@@ -107,12 +115,18 @@ class Function:
         self._has_defaults = any(_is_dataclass_with_default(part) for part in type_parts(result_type))
 
     def call(self, machine: Any, arguments: msgspec.Struct, stored: StoredModels) -> bytes:
-        """Call the method with decoded arguments, and return its result as JSON. It may raise anything."""
+        """Call the method with decoded arguments, and return its result as JSON. It may raise anything.
+
+        Args:
+            stored: The models that the call has read from the state. They are not validated again in the
+                result.
+        """
         function = self.function
         if self._by_position:
             result = function(machine, *astuple(arguments))
         else:
             result = function(machine, **asdict(arguments))
+        # A None, bool, int or str of the declared type survives JSON unchanged, so it needs no check.
         if type(result) in self._exact:
             data = to_json(result)
         else:
@@ -127,6 +141,7 @@ class Function:
         """Return a result as JSON. Raises ``TypeError`` if the caller would decode another value."""
         if type(result) is Table:
             result = dict(result.items())
+        # msgspec would omit an attribute that a decoded dataclass only inherits from its class.
         if self._has_defaults:
             fill_defaults(result)
         data = to_json(result)
@@ -137,6 +152,7 @@ class Function:
             raise TypeError(f"{what} does not have its declared type as JSON: {problem}") from None
         if not data.isascii():
             data.decode()  # a ``msgspec.Raw`` can hold any bytes, but a response needs UTF-8
+        # Unequal values are not always an error, as with NaN. The slower comparison decides, and explains.
         if decoded != result:
             check_round_trip(result, decoded, what)
         if self._validate_result is not None:
@@ -169,10 +185,12 @@ class Function:
         """Decode a JSON array or object with the matching reader. Raises ``InvalidCall``."""
         is_by_name = _is_object(arguments)
         read = read_object if is_by_name else read_list
+        # An empty text means that there are no arguments.
         arguments = arguments or "[]"
         try:
             decoded: msgspec.Struct = read(arguments)
         except (msgspec.DecodeError, RecursionError) as problem:
+            # msgspec's message names the parameter for an object, but only an index for an array.
             reason = "" if is_by_name else self._describe_error(arguments, read_object)
             if not reason:
                 reason = str(problem)
@@ -194,6 +212,7 @@ class Function:
         except msgspec.ValidationError as problem:
             return str(problem)
         except (msgspec.DecodeError, RecursionError):
+            # The text cannot be decoded at all, so the caller falls back to msgspec's own message.
             pass
         return ""
 
@@ -217,6 +236,7 @@ def _arguments_struct(parameters: list[Parameter], kinds: dict[str, Any], *, is_
             fields.append((parameter.name, kinds[parameter.name]))
         else:
             fields.append((parameter.name, kinds[parameter.name], parameter.default))
+    # ``kw_only`` lets a required field follow an optional one, as keyword-only parameters can.
     return msgspec.defstruct(
         "Arguments", fields, array_like=is_array, forbid_unknown_fields=True, kw_only=True
     )
@@ -295,6 +315,8 @@ class Definition:
                 if value.formerly:
                     former_names[name] = value.formerly
             elif isinstance(value, staticmethod | classmethod | FunctionType):
+                # ``@tercet.convert`` records each class and version in an attribute of the underlying
+                # function.
                 function = getattr(value, "__func__", value)
                 for kind, version in getattr(function, CONVERTS, ()):
                     self._add_conversion(name, value, kind, version)
@@ -321,16 +343,23 @@ class Definition:
         )
 
     def _add_conversion(self, name: str, method: Any, kind: Any, version: int) -> None:
-        """Register ``method`` as the conversion of ``kind`` to ``version``. Raises ``TypeError``."""
+        """Register ``method`` as the conversion of ``kind`` to ``version``. Raises ``TypeError``.
+
+        Args:
+            name: The name of the method in the state machine class.
+            kind: The class whose stored values it converts.
+        """
         where = f"{self.machine.__name__}.{name}"
         latest = self.machine.machine_version
         if not isinstance(method, staticmethod):
             raise TypeError(f"{where} receives only the old value: write @staticmethod below @tercet.convert")
+        # Version 1 has no predecessor to convert from.
         if type(version) is not int or not 2 <= version <= latest:
             raise TypeError(
                 f"{where} has to_version={version!r}, but the class has version {latest}: a conversion needs "
                 f"a new version, as in class {self.machine.__name__}(tercet.StateMachine, version=2)"
             )
+        # Only a record, whose description has ``fields``, or an enum can have a conversion.
         info: Any = type_info(kind) if isinstance(kind, type) else None
         if not (hasattr(info, "fields") or isinstance(info, types.EnumType)):
             raise TypeError(
@@ -389,10 +418,13 @@ class Definition:
         def stamped(name: str, codec: Codec) -> Codec:
             """Wrap the codec of a field if its type has ever changed."""
             stored = active.stored[name]
+            # A stamp above 0 means that older values may need conversions or new defaults. A hidden attribute
+            # is stored, but this class lacks it, and it must survive when a value is written.
             if stored.stamp or any(part.is_hidden for part in stored.shape.nested()):
                 return StampedCodec(codec, stored, self.conversions, bound.origins)
             return codec
 
+        # A renamed field keeps its rows, so the name in the rows may differ from the name in the class.
         bound.scalars = {}
         for name, field in self.scalars.items():
             row = active.stored[name].row.encode()
@@ -457,6 +489,7 @@ def _overrides_upgrade(machine: type) -> bool:
 def _reject_omitted_defaults(kind: Any) -> None:
     """Raise ``TypeError`` if a type contains a Struct with ``omit_defaults=True``."""
     for part in type_parts(kind):
+        # Only the parts that are classes have ``cls``, and only Structs have a ``__struct_config__``.
         cls = getattr(part, "cls", None)
         cls = get_origin(cls) or cls  # ``Box`` for ``Box[int]``
         config = getattr(cls, "__struct_config__", None)

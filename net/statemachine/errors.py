@@ -139,6 +139,7 @@ def describe(problem: BaseException, function: Callable[..., Any]) -> tuple[Fail
     This runs user code, such as ``__str__``, and may raise anything. The result holds only built-in values.
     """
     if type(problem) is InvalidCall and not _has_passed_user_code(problem):
+        # Tercet itself has rejected the call, for example for its arguments. That is not a bug to log.
         return Failure(int(problem.code), _sanitized(problem.message)), ""
     kind = type(problem).__name__
     try:
@@ -151,19 +152,28 @@ def describe(problem: BaseException, function: Callable[..., Any]) -> tuple[Fail
                 Status.FAILED_PRECONDITION, _sanitized(text), exception=_encode_declared(problem)
             ), ""
         except (TypeError, ValueError, RecursionError) as reason:
+            # A deliberate rejection that cannot be sent to the caller is reported below as a bug.
             text += f" (its arguments and attributes must be JSON values: {reason})"
 
     # The exception is a bug in the method.
     location = _location_in_file_of(function, problem)
     cause = f"{function.__qualname__}: {kind}"
+    # The summary omits the text, which may quote stored values that the caller must not read.
     failure = unexpected(f"{cause}: {text}{location}", summary=cause + location)
     return failure, _format_traceback(problem, last_line=f"{kind}: {text}")
 
 
 def _location_in_file_of(function: Callable[..., Any], problem: BaseException) -> str:
-    """Return " (shop.py, line 7)" for the innermost frame in the file of ``function``, or ""."""
-    path = getattr(function, "__code__", describe.__code__).co_filename
+    """Return " (shop.py, line 7)" for the innermost frame in the file of ``function``, or "".
+
+    That frame is the user's own line, even if the exception was raised deeper, inside a library.
+    """
+    # A callable that is not a plain function has no code object. This module's file then stands in for its
+    # own, and normally matches no frame.
+    code = getattr(function, "__code__", describe.__code__)
+    path = code.co_filename
     _, _, file_name = path.rpartition("/")
+    # A traceback runs from the outermost frame to the innermost, so the last match wins.
     location = ""
     for frame, line in walk_tb(problem.__traceback__):
         if frame.f_code.co_filename == path:
@@ -198,8 +208,10 @@ def _sanitized(text: str) -> str:
 
 def _encode_declared(problem: Rejected) -> str:
     """Return the JSON form of a declared error; "" for ``Rejected`` itself."""
+    # A plain ``Rejected`` needs no more than the message that the failure already has.
     if type(problem) is Rejected:
         return ""
+    # Send the base classes too, so that a client which lacks the exact class can raise the closest one.
     classes = [base for base in type(problem).__mro__ if issubclass(base, Rejected) and base is not Rejected]
     names = [(base.__module__, base.__qualname__) for base in classes]
     data = to_json(_Exception(names, list(problem.args), vars(problem)))
@@ -218,6 +230,7 @@ def error_of(failure: rpc.CallFailure, module: str) -> Rejected | None:
     """
     if failure.cause == rpc.CallFailure.UNEXPECTED:
         return StateMachineError(Status.FAILED_PRECONDITION, failure.message)
+    # Only a subclass of ``Rejected`` that the method has raised is sent with its class and attributes.
     if not failure.exception:
         return None
     sent = msgspec.json.decode(failure.exception, type=_Exception)
@@ -253,6 +266,8 @@ def _rebuilt(kind: type[Rejected], sent: _Exception) -> Rejected:
     """Restore an exception without calling ``__init__``, whose parameters need not match ``args``."""
     error = kind.__new__(kind)
     error.args = tuple(sent.args)
+    # JSON has lost the types of the attributes. Recover each from the annotation of the class, or of the
+    # parameter with the same name. If an annotation cannot be resolved, they all stay plain JSON values.
     hints: dict[str, Any] = {}
     with suppress(NameError):
         hints = get_type_hints(kind.__init__) | get_type_hints(kind)

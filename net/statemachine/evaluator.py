@@ -3,6 +3,16 @@
 ``Evaluator.evaluate`` is a job for ``World.user_code``: it yields each ``Transaction`` and receives its
 outcome. The job may run in another thread while the member goes on, so it touches only the evaluator and its
 ``Batch``. It is never interrupted: it is suspended while user code runs.
+
+Terms:
+
+- An *entry* is the Raft log entry with the writes of one ``Batch``. A *closed* batch takes no further call.
+- A request consists of *groups*, each of which has consecutive calls of one method (``Calls``).
+- To *activate* a class is to make it the one that serves its state machine.
+- A *rewrite* converts, in the background, the values that an earlier class has stored.
+- A *suspect* is a call that may have crashed or blocked an earlier leader. It runs only after the log has
+  recorded the attempt, and is given up after too many (``attempts``). A ``Decision`` in place of an outcome
+  tells why it has not run.
 """
 
 from __future__ import annotations
@@ -150,6 +160,7 @@ class Evaluator:
         self._served: dict[str, Definition] = {}
         self._rewriters: dict[str, Rewriter] = {}
         for name, definition in definitions.items():
+            # A class with another schema cannot read the rows until it has been activated.
             if definition.schema == self.schemas.get(name):
                 self._start_serving(definition)
         #: When a timer or a rewrite is due, as ``Time.elapsed``; None: there is none. 0: not known yet.
@@ -181,6 +192,8 @@ class Evaluator:
             yield from self._activate(batch, definition)
 
         is_timer_due = self.next_timer is not None and self.next_timer <= now
+        # ``waiting_timers`` has the state machines whose timer or rewrite had to wait for an attempt to be
+        # replicated. Try them again; one that must still wait adds itself back.
         if is_timer_due or self.waiting_timers:
             self.waiting_timers = set()
             self._have_timers_changed = True
@@ -188,8 +201,10 @@ class Evaluator:
                 yield from self._fire_timers(batch, name)
                 yield from self._rewrite(batch, name)
         if self.lifecycle.has_work:
+            # An unfinished deletion, import or renaming may have rows to delete or move.
             self.lifecycle.advance()
 
+        # The first request is served even if the timers have filled the entry, so they cannot starve it.
         for progress in batch.requests:
             batch.started += 1
             yield from self._serve(batch, progress, sessions)
@@ -207,6 +222,7 @@ class Evaluator:
             if name in self.waiting_timers:
                 continue  # it waits for an entry, not for a time
             if timer_due is not None:
+                # A due timer may be blocked for a while, for example because the database is full.
                 due_times.append(max(timer_due, self._blocked_until.get(name, 0.0)))
             if rewrite_due is not None:
                 due_times.append(rewrite_due)
@@ -252,8 +268,10 @@ class Evaluator:
         decision = self.attempts.decide(suspected, self.time.elapsed)
         if decision is not Decision.RUN:
             return decision
+        # If the process ends inside the call, this token lets the member report that to the next leader.
         call.attempt = self.attempts.token(suspected)
         outcome = yield call
+        # The call has an outcome, so the same entry deletes the record of its attempt.
         self.attempts.forget(suspected)
         return outcome
 
@@ -262,6 +280,7 @@ class Evaluator:
         name = definition.name
         stored = self.schemas.get(name)
         suspected = None
+        # ``stored`` is None for a new state machine, which has no state to check or to upgrade.
         if stored is not None:
             # The vote was on the applied rows. A command may have set a timer or emitted an event since.
             contents = contents_of(self._rows, name, stored)
@@ -279,6 +298,7 @@ class Evaluator:
             batch.problems[name] = f"{call.name} {GIVEN_UP}: change it, or raise the version"
             return
         if isinstance(outcome, Decision):
+            # The upgrade must wait, for an attempt to be replicated or for a member's report on the last one.
             batch.postponed.append(name)
             return
 
@@ -287,8 +307,10 @@ class Evaluator:
         if failure is not None:
             batch.problems[name] = failure.message
             return
+        # The activation has computed the new active schema, which also tells how each field is stored.
         self.schemas[name] = call.scope.definition.active
         self._start_serving(definition)
+        # An import or a renaming may overwrite a state machine that still has only its initial rows.
         if stored is None:
             self.lifecycle.record_initial_state(name)
         self.next_timer = 0.0  # the new class may have timers or values to rewrite
@@ -309,9 +331,11 @@ class Evaluator:
             batch.log.log(call.name, error)
             return
         if outcome is Decision.AWAIT_MEMBER:
+            # A member must first report on its earlier attempt of this batch, so look again shortly.
             rewriter.paused_until = now + _ANSWER_POLL_SECONDS
             return
         if isinstance(outcome, Decision):
+            # An attempt is being replicated. A later evaluation tries again.
             self.waiting_timers.add(machine)
             return
 
@@ -322,6 +346,8 @@ class Evaluator:
             outcome = call.skip(failure.message)
         failure = self._commit(batch, call, outcome)
         if failure is not None:
+            # The batch as a whole has failed. Continue later with single values, which isolates a harmful
+            # one.
             rewriter.slow_down(now + _BLOCKED_SECONDS)
             return
         assert isinstance(outcome, Outcome)
@@ -333,6 +359,7 @@ class Evaluator:
         """Run each due timer as a command. The same entry removes the timer, so it fires exactly once."""
         now = self.time.elapsed
         if machine not in self._overdue:
+            # This is the first time that this evaluator fires timers of this state machine.
             self._suspect_timers(machine)
         if self._blocked_until.get(machine, 0.0) > now:
             return
@@ -347,6 +374,8 @@ class Evaluator:
             if not is_handled:
                 return
             if suspected is not None:
+                # An earlier leader can have run only a bounded number of timers in lost entries, so count
+                # this one off. Once none remain, timers run without the cost of recording their attempts.
                 overdue = self._overdue[machine]
                 self._overdue[machine] = _OverdueTimers(overdue.latest_due, overdue.remaining - 1)
             if batch.is_closed:
@@ -374,12 +403,16 @@ class Evaluator:
             self._handle_failed_timer(batch, machine, timer, given_up, is_given_up=True)
             return True
         if outcome is Decision.AWAIT_MEMBER:
+            # A member must first report on its earlier attempt of this timer, so look again shortly.
             self._blocked_until[machine] = self.time.elapsed + _ANSWER_POLL_SECONDS
             return False
         if isinstance(outcome, Decision):
+            # An attempt is being replicated. A later evaluation tries again.
             self.waiting_timers.add(machine)
             return False
 
+        # Remove the timer before the command's writes are added, because the command may set a new timer with
+        # the same name. After a failure, the code below puts it back if it is to be retried.
         timers = TimerQueue(self._rows, machine)
         freed = timers.remove(timer)
         failure = self._commit(batch, call, outcome, freed)
@@ -404,6 +437,8 @@ class Evaluator:
 
     def _as_suspect(self, machine: str, timer: Timer) -> Suspect | None:
         """Return the suspect for a due timer; None if no earlier leader can have run it."""
+        # A timer is a suspect if it was due when an earlier leader may have run it (``_suspect_timers``), or
+        # if the log has an attempt of it without an outcome.
         overdue = self._overdue[machine]
         is_overdue = overdue.remaining > 0 and timer.due <= overdue.latest_due
         if not is_overdue and not self._rows[machine + ATTEMPTS]:
@@ -416,7 +451,11 @@ class Evaluator:
     def _handle_failed_timer(
         self, batch: Batch, machine: str, timer: Timer, failure: Failure, *, is_given_up: bool = False
     ) -> None:
-        """Log the failure of a timer. Unless it raised ``Rejected``, store it for a retry or as suspended."""
+        """Log the failure of a timer. Unless it raised ``Rejected``, store it for a retry or as suspended.
+
+        Args:
+            is_given_up: The timer may have stopped members, so it is suspended without further retries.
+        """
         if failure.is_declared:
             consequence = "has ended"
         else:
@@ -424,18 +463,21 @@ class Evaluator:
             timers = TimerQueue(self._rows, machine)
             failed = timers.put_failed(timer, now, failure.message, suspend=is_given_up)
             consequence = "is suspended" if failed.is_suspended else f"is retried in {failed.due - now:.1f} s"
+            # The timer's row is written again, which takes space in the entry.
             batch.add_bytes(len(timer.name) + len(timer.arguments))
         text = f"the timer {timer.name!r} failed and {consequence}: {failure.message}"
         batch.log.log(f"{machine}.{timer.method}", text)
 
     def _change_timers(self, batch: Batch, progress: Progress) -> None:
         """Retry or cancel timers for an operator until the entry is full, and update ``progress``."""
+        # Such a request has a single group, whose "arguments" are the names of the timers.
         calls = progress.request.groups[0]
         names = calls.arguments
         if not progress.outcomes:
             progress.outcomes.append([])
         outcomes = progress.outcomes[0]
         self._have_timers_changed = True
+        # Earlier entries may have handled some of the names, so continue after them.
         for name in names[len(outcomes) :]:
             outcome = self._change_timer(batch, progress.request.action, calls.machine, name)
             outcomes.append(outcome)
@@ -454,10 +496,12 @@ class Evaluator:
             timers.remove(timer)
         elif timer.failures:
             timers.retry(timer, self.time.elapsed)
+            # The timer's row is written again, which takes space in the entry.
             batch.size += len(timer.name) + len(timer.arguments)
         else:
             text = f"the timer {name[:100]!r} has not failed, and must not fire early"
             return Failure(Status.FAILED_PRECONDITION, text)
+        # A successful outcome is a result in JSON, and this action has none.
         return b"null"
 
     def _serve(self, batch: Batch, progress: Progress, sessions: Sessions) -> Job:
@@ -471,9 +515,12 @@ class Evaluator:
         elif request.options is not None and request.options.subscription is not None:
             outcomes.append([self._change_subscription(batch, progress, request.options)])
         elif request.action == Action.RESET_TIME:
+            # ``elapsed`` must never decrease, because timers depend on it. Commands see ``elapsed - shift``,
+            # so this shift sets their time back to the wall clock.
             ahead_of_wall_clock = max(0.0, self.time.elapsed - batch.wall)
             self.time = Time(self.time.elapsed, shift=ahead_of_wall_clock)
         elif request.action in _TIMER_ACTIONS:
+            # This may take several entries, so it sets ``is_complete`` itself.
             self._change_timers(batch, progress)
             return
         else:
@@ -504,6 +551,7 @@ class Evaluator:
             response = self.lifecycle.serve(message, request.user.name, batch.room, self.time.shift)
         except RpcRejected as error:
             if error is NO_SPACE:
+                # This makes the leader raise the NOSPACE alarm.
                 batch.exceeds_quota = True
             return Failure(error.code, error.message)
         return response.SerializeToString()
@@ -524,6 +572,7 @@ class Evaluator:
         for position in range(first, len(calls.arguments)):
             result: bytes | Failure
             if progress.is_full or progress.result_bytes > RESULT_BYTES_MAX:
+                # The response cannot hold more results, so the remaining calls fail without running.
                 # The session does not store this failure, so the call can be sent again unchanged.
                 result = _RESPONSE_FULL
                 skipped[position] = result
@@ -532,6 +581,7 @@ class Evaluator:
             elif request.options is not None or request.is_retry:  # such a request has only one call
                 single_result = yield from self._run_single(batch, progress, scope, function)
                 if single_result is None:
+                    # The call is a suspect that must wait, and ``progress.waits`` tells why.
                     return
                 result = single_result
                 if type(result) is Failure:
@@ -593,6 +643,7 @@ class Evaluator:
             return NOT_HELD
 
         call = Transaction(scope, function, calls.arguments[0])
+        # A client retries when it got no response, which may be because this call stopped the leader.
         suspected = _call_suspect(request) if request.is_retry else None
         outcome = yield from self._attempt(call, suspected)
         if outcome is Decision.GIVE_UP:
@@ -606,6 +657,7 @@ class Evaluator:
             self._suspect_timers(calls.machine)
         failure = self._commit(batch, call, outcome)
         result = outcome.result if failure is None else failure  # type: ignore[union-attr]
+        # Store the outcome in the same entry as the writes, so that a repetition of the key gets it.
         if keyed is not None:
             written_bytes = keys.record(keyed, result, self.time.elapsed)
             batch.add_bytes(written_bytes)
@@ -626,6 +678,8 @@ class Evaluator:
         """Make the entry depend on the lock of a request, if it has one. Return False if that was lost."""
         if progress.has_lost_lock:
             return False
+        # Each member checks the entry's fences when it applies it. If a lock was lost by then, the entry has
+        # no effect.
         if options.held is not None:
             self._fences.append(options.held)
             batch.add_bytes(len(options.held.key))
@@ -639,14 +693,19 @@ class Evaluator:
         Args:
             freed: Bytes that were deleted for this call besides its writes, such as the row of its timer.
         """
+        # There are three cases: the call was interrupted or has raised an exception, its writes do not fit
+        # into the quota, or it has succeeded.
         if type(outcome) is not Outcome or outcome.failure is not None:
             failure = batch.log.failure_in(call, outcome)
             assert failure is not None
             batch.size += len(failure.message) + len(failure.exception)
         elif outcome.size > batch.room and self._needs_space(outcome.writes, batch.room, freed):
+            # ``batch.room`` is the free quota. Computing the net growth is slower, so only do it for writes
+            # whose full size does not fit.
             batch.exceeds_quota = True
             failure = _NO_SPACE
         else:
+            # Update the index of due times first, while the rows still have the timers that are replaced.
             if outcome.timers:
                 TimerQueue(self._rows, call.scope.definition.name).reorder(outcome.timers)
                 self._have_timers_changed = True
@@ -674,13 +733,18 @@ class Evaluator:
         """Return whether the writes would grow the database by more than ``room`` bytes.
 
         A call that shrinks the state is always allowed, even if its events take more space than it frees.
+
+        Args:
+            freed: Bytes that were deleted for this call besides its writes.
         """
         state_growth = -freed
         event_growth = 0
+        # A write with the key None deletes all rows of its group.
         cleared_groups = {group for group, key, _ in writes if key is None}
         for group in cleared_groups:
             state_growth -= self._rows[group].size
 
+        # If a row is written several times, only its last value takes space.
         last_values = {(group, key): value for group, key, value in writes if key is not None}
         for (group, key), value in last_values.items():
             old_value = None if group in cleared_groups else self._rows[group].get(key)
@@ -719,6 +783,7 @@ def _stored_outcome(
         batch.add_bytes(size_of(known))
         return known
     outcome, decoded_bytes = sessions.outcome(known, calls.sequences[position])
+    # Nothing is written, but counting the decoded bytes bounds the work of one evaluation.
     batch.add_bytes(max(decoded_bytes, size_of(outcome)))
     return outcome
 
@@ -735,6 +800,7 @@ def _without_skipped(
 def _call_suspect(request: Request) -> Suspect:
     """Identify a retried call by its arguments, and note which request has sent them."""
     calls = request.groups[0]
+    # All retries of one request share its session and sequence number, or its idempotency key.
     request_id: object = (calls.session, calls.sequences)
     if request.options is not None and request.options.idempotency_key:
         request_id = request.options.idempotency_key

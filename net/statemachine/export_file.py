@@ -7,6 +7,8 @@
 ``value`` shows the stored msgpack as JSON (``preview``). Where encoding that JSON would not give the same
 bytes, the line also has ``raw``, in base64, which an import prefers. Likewise, ``raw_key`` accompanies a
 ``key`` that is not a plain string or integer. The checksum covers all bytes before its line.
+
+A *stamp* is an optional prefix of a stored value, which tells which conversions it has had (``conversion``).
 """
 
 from __future__ import annotations
@@ -83,6 +85,8 @@ def _value_fields(stored: bytes) -> dict[str, Any]:
     if stamp_prefix(stamp) + data != stored:  # a row that is not a field's value can start like a stamp
         stamp = 0
         data = stored
+    # Try whether the value survives the trip to JSON and back. If it does not, or cannot be encoded at all,
+    # ``value`` is only for human readers, and ``raw`` has the bytes.
     with suppress(*_UNENCODABLE):
         text = json.encode(msgpack.decode(data))
         is_lossless = msgpack.encode(json.decode(text)) == data
@@ -101,6 +105,7 @@ def _row_line(row: rpc.MachineRow) -> bytes:
         key = int.from_bytes(stored_key)
     else:
         key = stored_key.decode(errors="replace")
+    # If an import could not derive the stored key from the readable one, the line has both.
     is_lossless = _stored_key(group, key) == stored_key
     raw_key = UNSET if is_lossless else stored_key
     return json.encode(_Row(group, key, raw_key, **_value_fields(row.value)))
@@ -109,6 +114,7 @@ def _row_line(row: rpc.MachineRow) -> bytes:
 def _stored_key(group: str, key: Any) -> bytes | None:
     """Return the key of the row that a line without ``raw_key`` stands for; None if it needs that field."""
     if group.startswith("."):  # a table
+        # Only str and int keys keep their type in JSON.
         codec = _TABLE_KEYS.get(type(key))
         if codec is None:
             return None
@@ -175,6 +181,7 @@ class ExportReader:
         count = 0
         while True:
             line = self._read_line()
+            # The trailer is the last line, which has the checksum of all earlier ones.
             trailer = _TRAILER.fullmatch(line)
             if trailer is not None:
                 break

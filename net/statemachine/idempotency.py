@@ -107,9 +107,11 @@ class IdempotencyKeys:
         usage = self._usage(call.user)
         record = _Record(call.index, now, call.method, call.arguments, outcome=None)
         outcome_bytes = size_of(outcome)
+        # An outcome that is too large is not stored. The key still keeps the command from running again.
         if outcome_bytes <= ROW_BYTES_MAX:
             record.outcome = outcome
             usage.outcome_bytes += outcome_bytes
+        # ``usage.end`` is the next unused number among this user's keys.
         row = _row(call.user, usage.end)
         usage.end += 1
         data = msgspec.msgpack.encode(record)
@@ -135,11 +137,13 @@ class IdempotencyKeys:
         for user in list(self._rows[self._users]):
             usage = self._usage(user)
             first_before = usage.first
+            # One step, which is one call of this method, deletes a limited number of keys and bytes.
             is_step_full = False
             while not is_step_full and self._has_expired_key(user, usage, now):
                 deleted_bytes += self._delete_oldest(user, usage)
                 deleted_keys += 1
                 is_step_full = deleted_keys >= _STEP_KEYS or deleted_bytes >= ROW_BYTES_MAX
+            # Write the user's row only if a key was deleted, so that an idle check causes no write.
             if usage.first != first_before:
                 self._store(user, usage)
             if is_step_full:
@@ -174,6 +178,7 @@ class IdempotencyKeys:
         self._rows.write(self._index, record.index, None)
         size = 0 if record.outcome is None else size_of(record.outcome)
         usage.first += 1
+        # ``first_outcome`` is where ``_drop_outcomes`` continues, so it must not name a deleted key.
         usage.first_outcome = max(usage.first_outcome, usage.first)
         usage.outcome_bytes -= size
         return size
@@ -210,13 +215,17 @@ def _row(user: bytes, number: int) -> bytes:
 
 
 def _canonical(arguments: str) -> bytes:
-    """Return JSON arguments without whitespace, and with sorted objects."""
+    """Return JSON arguments without whitespace, and with sorted objects.
+
+    A retry may come from another program, which formats equal arguments differently.
+    """
     try:
         decoded = msgspec.json.decode(arguments or "[]")
         if decoded == {}:
             decoded = []  # both mean that there are no arguments
         return msgspec.json.encode(decoded, order="sorted")
     except (msgspec.MsgspecError, RecursionError):
+        # Text that cannot be decoded is compared as it is. The call itself reports the error.
         return arguments.encode()
 
 

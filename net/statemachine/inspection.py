@@ -2,6 +2,9 @@
 
 A page token names the last element of a page, not an offset, so concurrent commands do not make a reader skip
 or repeat an element that they do not move.
+
+A *step* is the work between two yields to the event loop. ``Pace.add`` counts work, and returns True when the
+current step has done enough.
 """
 
 from __future__ import annotations
@@ -61,6 +64,7 @@ def summarize(backend_rows: Iterable[tuple[bytes, bytes]]) -> list[Summary]:
     sizes = Counter[str]()  # by group
     schemas = {}
     for backend_key, value in backend_rows:
+        # A backend key is the name of a group of rows, a zero byte, and the key within that group.
         prefix, _, key = backend_key.partition(b"\0")
         group = prefix.decode()
         row_counts[group] += 1
@@ -109,10 +113,12 @@ def inspect(groups: _Groups, request: rpc.InspectRequest) -> Steps[rpc.InspectRe
         page = response.events
         elements = _events(events, request.after)
     elif not request.field:
+        # No field is named, so list all fields, together with the overview of the state machine.
         _add_overview(response, groups, machine, schema)
         page = response.fields
         elements = _fields(groups, machine, schema, fields, request.after)
     elif schema.stored[request.field].shape.kind == TABLE:
+        # A table is named, so describe it and list its items.
         response.fields.append(_field(groups, machine, schema, request.field))
         table_group, _ = rows_of(machine, schema, request.field)
         page = response.items
@@ -156,9 +162,11 @@ def _fill(page: Any, elements: _Elements, limit: int) -> Steps[str]:
     last_token = ""
     for element in elements:
         if element is None:
+            # The listing has done a step's worth of work, and asks to let the event loop run.
             yield
             continue
         if len(page) == limit or page_bytes > RESPONSE_BYTES:
+            # The page is full and another element exists, so there is a next page.
             return last_token
         last_token, message = element
         page.append(message)
@@ -180,22 +188,30 @@ def _field(groups: _Groups, machine: str, schema: Schema, name: str) -> rpc.Insp
     """Describe a table by its number of items, and an ordinary field by a preview of its value."""
     group, row_key = rows_of(machine, schema, name)
     rows = groups.get(group, _EMPTY)
+    # A hidden field is stored, but the active class lacks it, as after a rollback.
     is_hidden = name not in schema.fields
     if row_key is None:
+        # A table has a whole group of rows, and not a single row.
         return rpc.InspectedField(name=name, is_table=True, item_count=len(rows), is_hidden=is_hidden)
+    # Skip the prefix that tells which conversions the value has had.
     _stamp, data = split_stamp(rows.get(row_key, b""))
     value, is_cut = preview(data)
     return rpc.InspectedField(name=name, value=value, is_cut=is_cut, is_hidden=is_hidden)
 
 
 def _rewrites(groups: _Groups, machine: str, schema: Schema) -> Iterator[rpc.InspectedRewrite]:
-    """Yield the progress of each unfinished rewrite of a state machine."""
+    """Yield the progress of each unfinished rewrite of a state machine.
+
+    A rewrite converts, in the background, the values that an earlier class has stored.
+    """
     for name, stored in sorted(schema.stored.items()):
         if not stored.steps:
+            # No stored value needs a conversion.
             continue
         group, row_key = rows_of(machine, schema, name)
         total = 1 if row_key else len(groups.get(group, ()))  # an ordinary field has one row
         position = position_of(groups, machine, name)
+        # Commands may have deleted rows that the rewrite has visited, so ``visited`` can exceed the total.
         yield rpc.InspectedRewrite(
             name=name,
             visited=min(position.visited, total),
@@ -213,12 +229,15 @@ def _items(rows: Group, after: str) -> _Elements:
         raise _invalid_token(after) from None
     pace = Pace()
     for row_key, row in rows.scan(last_key + b"\0"):  # the smallest key above ``last_key``
+        # ``preview`` reads msgpack, but row keys have their own encoding.
         key, is_key_cut = preview(encode(decode_key(row_key)))
+        # Skip the prefix that tells which conversions the value has had.
         _stamp, data = split_stamp(row)
         value, is_value_cut = preview(data)
         yield row_key.hex(), rpc.InspectedItem(key=key, value=value, is_cut=is_value_cut or is_key_cut)
         is_step_over = pace.add(size=len(row))
         if is_step_over:
+            # None is no item. It asks the reader to let the event loop run.
             yield None
 
 
@@ -226,6 +245,9 @@ def _timers(rows: Group, shift: float, after: str, count: int) -> _Elements:
     """Yield the ``count`` earliest timers that follow the page token, which has the form ``DUE/ROW_KEY``.
 
     This scans all timers, because the index of due times omits the suspended ones.
+
+    Args:
+        shift: The seconds by which stored due times are ahead of Unix time (``Time.shift``).
     """
     previous = _parse_timer_token(after) if after else None
     earliest: list[tuple[float, bytes]] = []  # due time and row key
@@ -237,6 +259,7 @@ def _timers(rows: Group, shift: float, after: str, count: int) -> _Elements:
         is_step_over = pace.add(size=len(row))
         if is_step_over:
             earliest = sorted(earliest)[:count]  # bounds the work of the final sort
+            # None is no timer. It asks the reader to let the event loop run.
             yield None
     for _, row_key in sorted(earliest)[:count]:
         timer = _decode_timer(rows[row_key])
@@ -257,6 +280,8 @@ def _describe_timer(timer: Timer, shift: float) -> rpc.InspectedTimer:
     """Describe a timer, with its name and arguments shortened. ``shift`` is ``Time.shift``."""
     name = shorten(timer.name)
     arguments, are_arguments_cut = preview_json(timer.arguments)
+    # Due times are ahead of Unix time by ``shift``. A delay may be arbitrarily long, so the result is capped
+    # at the last date that can be displayed.
     due_unix_ms = (timer.due - shift) * 1000
     return rpc.InspectedTimer(
         name=name,

@@ -173,6 +173,7 @@ class EventLog:
                 break
             data = self._rows.get(event_key(next_number))
             if not data:
+                # The event has expired. Continuing with a later one would hide the gap from the reader.
                 break
             events.append(msgspec.msgpack.decode(data, type=Event))
             size += len(data)
@@ -198,6 +199,7 @@ class PendingRows(dict[str, Group]):
         The value None deletes the row, and the key None deletes all rows of the group ``name``.
         """
         if key is None:
+            # Clearing the group makes its earlier writes for this entry irrelevant, so they are replaced.
             self[name] = Group()
             self._writes[name] = GroupWrites(clear=True)
             return
@@ -207,10 +209,13 @@ class PendingRows(dict[str, Group]):
             self._writes[name] = writes
         if value is not None:
             self[name].put(key, value)
+            # An earlier deletion of this key may stay recorded, because members apply deletions before puts.
             writes.put[key] = value
             return
         has_existed = self[name].discard(key)
         if has_existed:
+            # An earlier put must go, because members would apply it after the deletion. ``delete`` is a dict
+            # that serves as an ordered set.
             writes.put.pop(key, None)
             writes.delete[key] = None
 

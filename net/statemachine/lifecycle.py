@@ -4,6 +4,10 @@ The first entry replaces the active schema with an ``Operation``, and the last e
 entries between them delete, move or add rows. All progress is in the rows, so any leader continues, with or
 without the class. The leader drives renaming and deleting by itself. An import advances as the client sends
 rows. A client repeats its request until the operation is done, and its ID makes that safe.
+
+Rows are stored in *groups*, which are named, ordered sets (``layout``). The groups of a state machine all
+start with its name. Its *active schema* describes the class that may serve it, so it is unavailable without
+one. An operation first deletes the rows that its name already has (``Operation.is_deleting``).
 """
 
 from __future__ import annotations
@@ -94,27 +98,33 @@ class Lifecycle:
 
     # ---- requests
 
-    def serve(self, request: rpc.ManageRequest, user: str, room: float, shift: float) -> rpc.ManageResponse:
+    def serve(
+        self, request: rpc.ManageRequest, user: str, free_bytes: float, time_shift: float
+    ) -> rpc.ManageResponse:
         """Start or continue an operation, and return its progress.
 
         Args:
-            room: The bytes by which the database may grow.
-            shift: ``Time.shift`` of this cluster.
+            free_bytes: The bytes by which the database may grow.
+            time_shift: The seconds by which operators have set the time of this cluster back
+                (``Time.shift``). Imported timers are adjusted to it.
 
         Raises:
             RpcRejected: With the reason and the remedy. Nothing was written.
         """
         _validate(request)
+        # The client repeats its request until the operation is done. If there is nothing to start and no rows
+        # to import, the request only asks for the progress.
         if request.id not in self._completed():
             operation = self.operations.get(request.machine)
             if operation is None or operation.id != request.id:
-                self._start(request, user, room)
+                self._start(request, user, free_bytes)
             elif operation.kind == "import" and not operation.is_deleting:
-                self._import(request, operation, room, shift)
+                self._import(request, operation, free_bytes, time_shift)
         return self._progress(request)
 
     def _progress(self, request: rpc.ManageRequest) -> rpc.ManageResponse:
         """Return the response that tells the client how far its operation has come."""
+        # The response lists the IDs of the members that have a class for this name.
         members_with_class = list(self.deployed.get(request.machine, ()))
         response = rpc.ManageResponse(members=members_with_class)
         if request.id in self._completed():
@@ -126,13 +136,16 @@ class Lifecycle:
             response.rows_left = self._count_rows(request.machine)
         else:
             response.rows_stored = self._count_rows(request.machine)
+            # The rows that are still under the former name have yet to be moved.
             if operation.kind == "rename":
                 response.rows_left = self._count_rows(operation.other)
         return response
 
-    def _start(self, request: rpc.ManageRequest, user: str, room: float) -> None:
+    def _start(self, request: rpc.ManageRequest, user: str, free_bytes: float) -> None:
         """Start the operation of a request with a new ID, or let it take over an equal, unfinished one."""
         if request.has_started:
+            # The client has seen this ID succeed before, but the name no longer has that operation. The error
+            # is a shared instance, so clear the traceback of its last use.
             raise SUPERSEDED.with_traceback(None)
         name = request.machine
         current = self.operations.get(name)
@@ -144,23 +157,28 @@ class Lifecycle:
 
         if request.kind == request.DELETE:
             if current is None:
+                # Reject a name that has neither an operation nor a state machine, because there is nothing to
+                # delete.
                 require_stored(self._rows, name)
             self._take_name(name, Operation("delete", request.id, user))
         elif request.kind == request.IMPORT:
-            self._start_import(request, user, room)
+            self._start_import(request, user, free_bytes)
         else:
             self._start_rename(request, user)
 
-    def _start_import(self, request: rpc.ManageRequest, user: str, room: float) -> None:
+    def _start_import(self, request: rpc.ManageRequest, user: str, free_bytes: float) -> None:
         """Check the schema and the size of an export, and reserve the name for its rows."""
+        # ``exported`` summarizes the rows in the file, so the classes can be checked before any row has
+        # arrived.
         imported = _decode_schema(request.schema)
         self._check_target(request, imported, imported.exported or Contents())
-        if _quota_cost(request.machine, request.row_count, request.size) > room:
+        if _quota_cost(request.machine, request.row_count, request.size) > free_bytes:
             raise RpcRejected(
                 Status.RESOURCE_EXHAUSTED,
                 f"the file has {request.size:,} bytes of rows, which exceed the free database space: "
                 "free some and disarm any NOSPACE alarm, or raise --quota-backend-bytes",
             )
+        # The summary describes only the file, and must not become part of the active schema.
         schema = _encode(replace(imported, exported=None))
         operation = Operation("import", request.id, user, schema=schema, checksum=request.checksum)
         self._take_name(request.machine, operation)
@@ -174,6 +192,8 @@ class Lifecycle:
         schema = require_stored(self._rows, old_name)
         active = _decode_schema(schema)
         self._check_target(request, active, contents_of(self._rows, old_name, active))
+        # The "renamed" operation makes the former name unavailable, and stays to tell callers the new name.
+        # The "rename" operation moves the rows, and then makes the schema active under the new name.
         self._take_name(old_name, Operation("renamed", request.id, user, other=new_name))
         self._take_name(new_name, Operation("rename", request.id, user, other=old_name, schema=schema))
 
@@ -186,13 +206,20 @@ class Lifecycle:
             return
         if current.kind != "renamed":
             raise current.rejection(name)
+        # The state machine was renamed. Its former name is free once the operation under the new name has
+        # ended.
         new_name = current.other
         renaming = self.operations.get(new_name)
         if renaming is not None and renaming.kind == "rename" and renaming.other == name:
             raise renaming.rejection(new_name)  # rows are still being moved
 
     def _check_target(self, request: rpc.ManageRequest, stored: Schema, contents: Contents) -> None:
-        """Reject a state that a deployed class cannot read, or that overwrites data without ``replace``."""
+        """Reject a state that a deployed class cannot read, or that overwrites data without ``replace``.
+
+        Args:
+            stored: The schema of the state that would be imported or renamed to ``request.machine``.
+            contents: The summary of the rows of that state.
+        """
         name = request.machine
         for member, candidate in self.deployed.get(name, {}).items():
             reason = why_unreadable(candidate, name, stored, contents)
@@ -214,6 +241,8 @@ class Lifecycle:
         count = sum(len(self._rows[group]) for group in self._data_groups(name))
         if name.encode() not in self._rows[SCHEMAS] or count == 0:
             return False
+        # ``record_initial_state`` stores this digest when a class creates the state machine. One that was
+        # imported or renamed has none, so all its rows count as data.
         initial = self._rows[INITIAL].get(name.encode())
         if initial is None:
             return True
@@ -237,19 +266,30 @@ class Lifecycle:
         # any command has run.
         return [group for group in self._groups(name) if not group.endswith((SUBSCRIPTIONS, *NOT_EXPORTED))]
 
-    def _import(self, request: rpc.ManageRequest, operation: Operation, room: float, shift: float) -> None:
-        """Store the rows of one request of an import, and finish the import after the last."""
+    def _import(
+        self, request: rpc.ManageRequest, operation: Operation, free_bytes: float, time_shift: float
+    ) -> None:
+        """Store the rows of one request of an import, and finish the import after the last.
+
+        Args:
+            free_bytes: The bytes by which the database may grow before it exceeds its quota.
+            time_shift: The seconds by which operators have set the time of this cluster back
+                (``Time.shift``).
+        """
         name = request.machine
+        # ``offset`` is the number of rows that precede those of this request in the file.
         if request.offset != self._count_rows(name):
             return  # a repeated request; the response tells the client where to continue
-        groups = self._validated_rows(request, shift)
+        groups = self._validated_rows(request, time_shift)
         size = sum(len(row.key) + len(row.value) for row in request.rows)
-        if request.rows and _quota_cost(name, len(request.rows), size) > room:
+        if request.rows and _quota_cost(name, len(request.rows), size) > free_bytes:
+            # The error is a shared instance, so clear the traceback of its last use.
             raise NO_SPACE.with_traceback(None)
 
         for group, writes in groups.items():
             for key, value in writes.put.items():
-                # An export omits the indexes of timers and events, so rebuild them.
+                # An export omits the indexes of timers and events, so rebuild them. That must precede the
+                # write, because ``reorder`` would take the new row for an older timer that it replaces.
                 if group == name + TIMERS:
                     timer = msgspec.msgpack.decode(value, type=Timer)
                     TimerQueue(self._rows, name).reorder({timer.name: timer})
@@ -261,12 +301,18 @@ class Lifecycle:
         if has_all_rows and request.is_last:
             self._finish(name, operation)
 
-    def _validated_rows(self, request: rpc.ManageRequest, shift: float) -> dict[str, GroupWrites]:
-        """Return the rows of an import request by group. Raises ``RpcRejected`` if one is invalid."""
+    def _validated_rows(self, request: rpc.ManageRequest, time_shift: float) -> dict[str, GroupWrites]:
+        """Return the rows of an import request by group. Raises ``RpcRejected`` if one is invalid.
+
+        Args:
+            time_shift: The seconds by which operators have set the time of this cluster back
+                (``Time.shift``).
+        """
         if len(request.rows) > ROWS_MAX:
             raise _invalid(f"a request can have at most {ROWS_MAX} rows")
         groups: dict[str, GroupWrites] = {}
         for row in request.rows:
+            # In a request, the name of a group lacks the name of the state machine, as in ".orders".
             if not _SUFFIX.fullmatch(row.group) or row.group in NOT_EXPORTED:
                 raise _invalid(f"{row.group[:100]!r} is not a valid group")
             group = request.machine + row.group
@@ -275,10 +321,12 @@ class Lifecycle:
             puts = groups[group].put
             if row.key in puts or row.key in self._rows[group]:
                 raise _invalid(f"the key {row.key[:100]!r} occurs twice in the group {row.group[:100]!r}")
-            puts[row.key] = _imported_value(row, shift - request.time_shift)
+            # ``request.time_shift`` is that of the cluster that has exported the rows.
+            puts[row.key] = _imported_value(row, time_shift - request.time_shift)
 
         # Decode a trial entry as the members will. An entry that they reject would also fail the calls of
         # other state machines in it.
+        # Only the groups matter here, so the entry's position, predecessor and auth revision are zeros.
         trial_entry = Writes((0, 0), (0, 0), 0, groups)
         try:
             decode_writes(_encode(trial_entry))
@@ -311,6 +359,7 @@ class Lifecycle:
             else:  # the name is now free for the imported or renamed rows
                 self._store_operation(name, replace(operation, is_deleting=False))
         elif self._groups(operation.other):
+            # Otherwise this is a renaming, and ``other`` is the former name.
             self._move_rows(operation.other, target=name)
         else:
             self._finish(name, operation)
@@ -348,6 +397,8 @@ class Lifecycle:
             is_deleting = False  # the operation of the new name moves these rows
         else:
             is_deleting = bool(self._groups(name))  # existing rows must first make way
+        # Calls, timers and readers all require the active schema, so deleting it locks them out. The digest
+        # of the initial rows is deleted too, because it describes the state that is going away.
         self._rows.write(SCHEMAS, name.encode(), None)
         self._rows.write(INITIAL, name.encode(), None)
         self._store_operation(name, replace(operation, is_deleting=is_deleting))
@@ -420,13 +471,14 @@ def _quota_cost(name: str, rows: int, size: int) -> int:
     return size + rows * (len(name) + _ROW_COST)
 
 
-def _imported_value(row: rpc.MachineRow, shift: float) -> bytes:
+def _imported_value(row: rpc.MachineRow, shift_difference: float) -> bytes:
     """Return the value to store for an imported row.
 
     Raises ``RpcRejected`` if the row is malformed and Tercet itself would decode it, outside any call.
 
     Args:
-        shift: By how many seconds ``Time.shift`` of this cluster exceeds that of the exporting one.
+        shift_difference: By how many more seconds operators have set the time back in this cluster than in
+            the exporting one (``Time.shift``).
     """
     try:
         if row.group == EVENTS:
@@ -441,15 +493,19 @@ def _imported_value(row: rpc.MachineRow, shift: float) -> bytes:
         elif row.group.startswith("."):  # a table
             encode(decode_key(row.key))  # as ``contents_of`` does; it fails for an integer beyond 64 bits
         elif row.group == REWRITES:
+            # This only checks that the progress of a background conversion can be decoded.
             msgspec.msgpack.decode(row.value, type=Position)
         elif row.group == TIMERS:
             timer = msgspec.msgpack.decode(row.value, type=Timer)
             if short_key(timer.name.encode()) != row.key:
                 raise ValueError("its key is not its name")
-            if not isfinite(timer.due + shift):
+            # The due time is a value of ``Time.elapsed``. It is moved by the difference of the shifts, so
+            # that the timer fires at the same Unix time as in the exporting cluster.
+            if not isfinite(timer.due + shift_difference):
                 raise ValueError("its due time is not finite")
-            if shift or timer.due <= 0:  # the index of due times cannot sort negative numbers, or -0.0
-                return _encode(replace(timer, due=max(0.0, timer.due + shift)))
+            # The index of due times cannot sort negative numbers, or -0.0, so those become 0.0.
+            if shift_difference or timer.due <= 0:
+                return _encode(replace(timer, due=max(0.0, timer.due + shift_difference)))
     except (msgspec.MsgspecError, ValueError, LookupError, OverflowError, RecursionError) as problem:
         raise _invalid(f"the row {row.key[:100]!r} of {row.group} is not valid: {problem}") from None
     return row.value

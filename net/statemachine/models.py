@@ -9,6 +9,9 @@ a validator that has changed, or that looks at the clock, would make acknowledge
 same reason, they do not reject a stored model that a call passes on unchanged (``codec.StoredModels``).
 
 This module never imports Pydantic. A program that has not imported it has no models.
+
+A *record* is a model, a dataclass or a Struct. A *discriminator*, or *tag*, is a field with a single allowed
+value, which tells the models of a union apart.
 """
 
 from __future__ import annotations
@@ -95,6 +98,7 @@ def reader(decoder: Any, kind: Any, *, validate: bool = False) -> Callable[..., 
     _reject_unsupported_parts(kind)
     if not has_models(kind):
         return decoder(kind).decode  # type: ignore[no-any-return]
+    # msgspec decodes into generated Structs, and ``restore`` replaces those with the user's models.
     wire = _WireTypes(validate)
     decode_structs = decoder(wire.of(kind)).decode
 
@@ -121,6 +125,7 @@ def type_info(kind: Any) -> types.Type:
         return types.type_info(kind)
     wire = _WireTypes(validate=False)
     info = types.type_info(wire.of(kind))
+    # The description refers to the generated Structs. Put the user's classes back in their place.
     for part in walk(info):
         if isinstance(part, types.StructType) and part.cls in wire.originals:
             part.cls = wire.originals[part.cls].cls
@@ -177,6 +182,7 @@ def _annotations_in(kind: Any, seen: dict[int, Any]) -> Iterator[Any]:
     """
     if id(kind) in seen:
         return
+    # A type may be recursive. Storing the annotation itself keeps its ``id`` from being reused.
     seen[id(kind)] = kind
     yield kind
     aliased = _aliased(kind)
@@ -215,6 +221,7 @@ def _attributes(cls: Any) -> list[_Attribute]:
             _Attribute(field.name, field.type, field.default, field.default_factory, field.encode_name)
             for field in msgspec.structs.fields(cls)
         ]
+    # This is a dataclass. It marks a missing default with ``MISSING``, and msgspec with ``NODEFAULT``.
     hints = get_type_hints(cls, include_extras=True)
     attributes = []
     for field in fields(cls):
@@ -238,6 +245,8 @@ def _model_fields(cls: Any) -> dict[str, Any]:
     """Return the ``FieldInfo`` of each field. Raises ``TypeError`` if the model has other state."""
     name = cls.__name__
     if not cls.__pydantic_complete__:  # it refers to a class that follows it
+        # Have Pydantic resolve the reference now. The depth 0 keeps it from looking for names among the local
+        # variables of this function.
         if is_dataclass(cls):
             sys.modules["pydantic.dataclasses"].rebuild_dataclass(cls, _parent_namespace_depth=0)
         else:
@@ -285,14 +294,17 @@ class _WireTypes:
         """
         origin = get_origin(kind)
         arguments = get_args(kind)
+        # ``JsonValue`` is a recursive alias for any JSON data, which msgspec decodes without a type.
         if kind is sys.modules["pydantic"].JsonValue:
             return Any
         if origin is Literal and model is not None and isinstance(arguments[0], Enum):
             return type(arguments[0])  # msgspec has no such literals; the model checks the value
+        # Look through a ``NewType`` or a ``type`` statement.
         if origin is None and _aliased(kind):
             return self.of(_aliased(kind), model)
         if origin is Annotated:
             annotated_type, *metadata = arguments
+            # Outside a model, nothing would enforce a constraint that only Pydantic understands.
             if model is None:
                 _reject_constraints(metadata)
             return Annotated[(self.of(annotated_type, model), *metadata)]
@@ -325,9 +337,11 @@ class _WireTypes:
         """
         if (cls, tag_field) in self._structs:
             return self._structs[cls, tag_field]
+        # msgspec stores the discriminator as the tag of the Struct, so it must not also be a field.
         attributes = [attribute for attribute in _attributes(cls) if attribute.name != tag_field]
         tag = {} if tag_field is None else {tag_field: _tags(cls)[tag_field]}
         options = _struct_options(cls, tag)
+        # For validation, Pydantic must see which fields were given, and apply its own defaults.
         if self._validate and is_model(cls):
             options["forbid_unknown_fields"] = _forbids_unknown_fields(cls)
             attributes = [_without_default(attribute, cls) for attribute in attributes]
@@ -356,6 +370,8 @@ class _WireTypes:
             return value
 
         cls, tag = self.originals[kind]
+        # The Struct has the discriminator as its tag, but the model needs it as a field. A field that is
+        # ``UNSET`` was not given, so it is left to the model's default.
         values = dict(tag)
         for name, field_value in msgspec.structs.asdict(value).items():
             if field_value is not msgspec.UNSET:
@@ -381,16 +397,19 @@ def _wire_class_in_model(kind: type, model: Any) -> Any:
             f"{model.__name__} has a {kind.__name__}, but the log would hold it in clear text: "
             "declare str or bytes, and store a hash or an encrypted value"
         )
+    # A class such as ``EmailStr`` is stored as the type that it constrains. The model checks the constraint.
     return _CONSTRAINED.get(kind.__name__, kind)
 
 
 def _struct_options(cls: Any, tag: dict[str, Any]) -> dict[str, Any]:
     """Return the options of the Struct that stands for ``cls``. ``tag`` is as in ``_Original``."""
+    # A user's Struct that contains a model must keep its own encoding.
     if issubclass(cls, msgspec.Struct):
         names = ("tag", "tag_field", "array_like", "forbid_unknown_fields")
         return {name: getattr(cls.__struct_config__, name) for name in names}
     if not tag:
         return {}
+    # ``tag`` has exactly one item. msgspec accepts only a str or an int as its value.
     [(tag_field, tag_value)] = tag.items()
     if isinstance(tag_value, Enum):
         tag_value = tag_value.value
@@ -437,6 +456,7 @@ def _discriminator(models: list[Any]) -> str | None:
     if len(models) < 2:
         return None
     tags_of_models = [_tags(model) for model in models]
+    # Look for a field that every model has, each with a different single allowed value.
     for name in tags_of_models[0]:
         distinct_values = {tags[name] for tags in tags_of_models if name in tags}
         if len(distinct_values) == len(models):
@@ -452,11 +472,13 @@ def _discriminator(models: list[Any]) -> str | None:
 def _validated(cls: Any, values: dict[str, Any]) -> Any:
     """Return a validated instance of a model. Raises ``msgspec.ValidationError`` with Pydantic's reasons."""
     validate = cls.__pydantic_validator__.validate_python
+    # The values are keyed by the names of the fields, never by their aliases.
     try:
         if is_dataclass(cls):  # a strict dataclass accepts no dict
             return validate(values, strict=False, by_alias=False, by_name=True)
         return validate(values, by_alias=False, by_name=True)
     except sys.modules["pydantic_core"].ValidationError as problem:
+        # This module never imports Pydantic, but a program that has a model has done so.
         reasons = []
         for error in problem.errors():
             path = ".".join(str(part) for part in (cls.__name__, *error["loc"]))

@@ -87,6 +87,7 @@ def require_stored(groups: Mapping[str, Group], machine: str) -> bytes:
     row = schemas.get(machine.encode())
     if row is not None:
         return row
+    # An import, a renaming or a deletion removes the schema, and has a more helpful error.
     rejection = unavailable(groups, machine)
     if rejection is not None:
         raise rejection
@@ -105,6 +106,8 @@ def logged_changes(payload: bytes) -> Iterator[tuple[str, dict[str, object]]]:
     writes = decode_writes(payload).groups.get(OPERATIONS)
     if writes is None:
         return
+    # An operation's row is written when it starts, changes its phase or is taken over. A "renamed" row is not
+    # logged, because the "rename" row of the new name covers it.
     for name, data in writes.put.items():
         operation = _decode(data)
         fields: dict[str, object] = {"machine": name.decode()}
@@ -117,5 +120,6 @@ def logged_changes(payload: bytes) -> Iterator[tuple[str, dict[str, object]]]:
         elif operation.kind == "rename":
             yield "renaming a state machine", {**fields, "former-name": operation.other}
     for name in writes.delete:
+        # If the entry also puts the row, a new operation has followed, which was logged above.
         if name not in writes.put:
             yield "finished deleting, importing or renaming a state machine", {"machine": name.decode()}

@@ -75,12 +75,17 @@ _FORMATS: Final = _formats()
 
 
 def preview(data: bytes | msgspec.Raw, budget: int = PREVIEW_BYTES) -> tuple[str, bool]:
-    """Return valid JSON for any input, and whether a part is omitted. Malformed input is omitted entirely."""
+    """Return valid JSON for any input, and whether a part is omitted. Malformed input is omitted entirely.
+
+    Args:
+        budget: About how many stored bytes to show. ``CUT`` stands for the rest.
+    """
     reader = _Reader(memoryview(data), budget)
     try:
         value = reader.read(_DEPTH_MAX)
         return msgspec.json.encode(value).decode(), reader.is_cut
     except (LookupError, msgspec.DecodeError):
+        # A ``LookupError`` means that the data ends early or has an invalid first byte.
         return json.dumps(CUT), True
 
 
@@ -119,6 +124,7 @@ class _Reader:
             return CUT
         self._budget -= _ELEMENT_BYTES
 
+        # The header is the first byte, which tells the format, and up to four bytes with the length.
         header_start = self._offset
         kind, length_bytes, fixed_length = _FORMATS[self._data[header_start]]
         body_start = header_start + 1 + length_bytes
@@ -144,6 +150,7 @@ class _Reader:
             return body.decode(errors="ignore" if self.is_cut else "replace") + suffix
         if kind == "bytes":
             return b64encode(body).decode() + suffix
+        # What remains is an extension, whose first byte is its type. msgspec can decode a timestamp.
         if body[0] == _TIMESTAMP_TYPE and not self.is_cut:
             return msgspec.msgpack.decode(encoded)
         extension_type = int.from_bytes(body[:1], signed=True)

@@ -3,6 +3,15 @@
 A batch is user code, like a call, and its entry also holds the position after it. The next leader continues
 there. A value is never converted twice, because its new stamp is in the same row. When a pass has left no old
 value, the steps are removed from the active schema, and a class may then drop their conversions.
+
+Terms:
+
+- A *target* is what is being rewritten: one field, the events or the timers. It is a key of
+  ``Schema.stored``. A *pass* visits all rows of a target once.
+- A *step* is what one deployment does to older values: it runs conversions and adds defaults. The *stamp* of
+  a value tells which steps it has had. A value is *current* if it needs none.
+- A *suspect* is a batch that may have crashed or blocked an earlier leader. The log records its attempts, so
+  that it can be given up (``attempts``).
 """
 
 from __future__ import annotations
@@ -97,6 +106,7 @@ def converted_events(
     """
     schemas = groups.get(SCHEMAS) or Group()
     schema_row = schemas.get(machine.encode())
+    # These are the conversions that old events may still need. There are none without an active schema.
     pending = _EventSteps(0, ()) if schema_row is None else _event_steps(schema_row)
     position = position_of(groups, machine, EVENTS)
     has_completed_pass = position.is_retry or position.next_key is None
@@ -166,6 +176,9 @@ class Rewriter:
             failed_key, rows_before = position.first_failed
             position = Position(failed_key, visited=rows_before, error=position.error, is_retry=True)
 
+        # Only a leader's first batches can repeat what an earlier leader has run, and only a user's
+        # conversion can stop a member. The code is part of the identity, so a corrected release gets new
+        # attempts. ``is_upgrade`` makes a rejection last until then.
         suspected = None
         if self._suspect_batches_left > 0 and scope.definition.conversions:
             code = [code_identity(function) for function in scope.definition.conversions.values()]
@@ -181,6 +194,7 @@ class Rewriter:
         """Stop rewriting a target until a release changes the conversions. Return the error."""
         del self._due[batch.target]
         error = f"the next batch of {batch.target.lstrip('/')} {GIVEN_UP}: correct the conversions"
+        # ``is_retry`` tells subscribers not to wait for this rewrite any longer.
         position = replace(batch.position, error=error, is_retry=True)
         self._rows.write(self._name + REWRITES, batch.target.encode(), encode(position))
         return error
@@ -209,6 +223,7 @@ class Rewriter:
         self._rows.write(self._name + REWRITES, target.encode(), outcome.result)
         if not has_pass_ended:
             return ""
+        # The pass has left values that could not be converted, so another one tries them later.
         self._due[target] = now + RETRY_SECONDS
         return f"{position.failed:,} stored values cannot be converted; the first is {position.error}"
 
@@ -224,6 +239,7 @@ class Rewriter:
         del self._due[target]
         schema = self._schemas[self._name]
         stored = dict(schema.stored)
+        # A field always has an entry in ``stored``. Events and timers have one only while they have steps.
         if is_field(target):
             stored[target] = replace(stored[target], steps=())
         else:
@@ -248,6 +264,7 @@ class Rewrite(Transaction):
 
     def execute(self) -> Outcome:
         """Convert the next values. One that fails stays as it is."""
+        # ``origins`` remembers the records that the previous call has read.
         self.scope.definition.origins.clear()
         return self._visit(self._converter())
 
@@ -257,6 +274,7 @@ class Rewrite(Transaction):
         The leader calls it after the conversion of that value was interrupted, so that the rewrite moves on.
         """
 
+        # This takes the place of the conversion. The batch allows one value, so only the first old row fails.
         def fail(data: bytes) -> bytes | None:
             if self._is_current(data):
                 return None
@@ -276,12 +294,14 @@ class Rewrite(Transaction):
         if only_key is None:
             rows = self.scope.rows[group].scan(position.next_key)
         else:
+            # An ordinary field is a single row, and this range contains only its key.
             rows = self.scope.rows[group].scan(only_key, only_key + b"\0")
 
         writes: list[Write] = []
         written_bytes = 0
         old_values = 0  # converted or failed
         scanned = 0
+        # Rows that are already current are cheap, but skipping them must be bounded too.
         scanned_max = VALUES_MAX * _SKIPPED_PER_VALUE
         next_key = None  # stays None if the batch reaches the last row
         for key, data in rows:
@@ -293,6 +313,8 @@ class Rewrite(Transaction):
                 if converted is not None and 0 < self.scope.writes_max < len(converted):
                     raise TypeError(f"it would have {len(converted):,} bytes, more than --max-request-bytes")
             except Exception as problem:
+                # The row stays as it is. The position records the first failure, where the next pass will
+                # start.
                 old_values += 1
                 if position.failed == 0:
                     first_failed = (key, position.visited + scanned)

@@ -2,6 +2,14 @@
 
 A class can read a value if it has the value's attributes with the same types, or a conversion for it. A class
 of the same version may also lack fields and attributes, as after a rollback. They stay stored, but hidden.
+
+Terms:
+
+- A *shape* is the structure of a type. Its ``kind`` is a name such as "int" or "record", and its ``parts``
+  are its attributes, elements or alternatives (``shape``).
+- A *conversion* is a user's function that turns a stored value into the form of a later version.
+- A *step* is what one deployment does to older values. Each stored value has a *stamp*, a number that tells
+  which steps it has had.
 """
 
 from __future__ import annotations
@@ -83,7 +91,10 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
         return not self == other
 
     def is_complete(self) -> bool:
-        """Return whether ``stored`` fits the fields, as it does after every activation."""
+        """Return whether ``stored`` fits the fields, as it does after every activation.
+
+        An imported schema comes from a file, so this cannot be taken for granted.
+        """
         if self._depth() > _DEPTH_MAX:
             return False  # comparing it with a class would exceed the recursion limit on every member
         for name, stored in self.stored.items():
@@ -116,9 +127,11 @@ def _is_valid_entry(name: str, stored: Stored) -> bool:
         return False
     if not is_field(name) and name not in (EVENTS, TIMERS):
         return False
+    # Each step raises the stamp, so an entry with steps cannot have the stamp 0.
     lowest_stamp = 1 if stored.steps else 0
     if not lowest_stamp <= stored.stamp <= _STAMP_MAX:
         return False
+    # The shape of a table must describe its values.
     return stored.shape.kind != TABLE or "value" in stored.shape.parts
 
 
@@ -150,6 +163,7 @@ class Plan:
             self._plan_stored_fields(schema, active)
         for name, shape in schema.fields.items():
             if name not in self.after:
+                # The field is new, or unreadable. Either way it starts without stored values.
                 self.after[name] = Stored(self._unused_row(name), shape)
 
     def _plan_stored_fields(self, schema: Schema, active: Schema) -> None:
@@ -158,10 +172,14 @@ class Plan:
         for name, stored in self.before.items():
             try:
                 if name in schema.fields:
+                    # A conversion excuses a difference from the stored type only if it is new. So ``after``
+                    # keeps just the conversions to versions above the active one.
                     declared = schema.fields[name].after(active.version)
                     self.after[name] = self._carry_over(name, stored, declared)
                 else:
-                    # A field that the active class already lacks cannot be the subject of a rename.
+                    # The class lacks this field, so it stays stored, but hidden. ``check_hidden`` raises if
+                    # the version has changed, or if an added field suggests a rename. A field that the
+                    # active class already lacks cannot be the subject of a rename.
                     was_hidden = name not in active.fields
                     self._merger.check_hidden(name, [] if was_hidden else added)
                     self.after[name] = stored
@@ -186,6 +204,7 @@ class Plan:
     def _carry_over(self, name: str, stored: Stored, new: Shape) -> Stored:
         """Return how a field is stored once it has the shape ``new``. Raises ``Mismatch``."""
         next_stamp = stored.stamp + 1
+        # ``merge`` sets this flag, and the same merger serves all fields.
         self._merger.has_new_attribute = False
         if {stored.shape.kind, new.kind} == {"dict", TABLE}:
             # The activation moves all items and converts them on the way, so the field starts afresh.
@@ -195,9 +214,11 @@ class Plan:
             return Stored(stored.row, new)
 
         shape = self._merger.merge(name, stored.shape, new)
+        # Old values need a step if they must be converted, or must get the default of a new attribute.
         needs_step = self._merger.has_new_attribute or shape.conversion_versions()
         if not needs_step:
             return replace(stored, shape=shape)
+        # A step applies to one row, which is a whole ordinary field or the value of one item of a table.
         row_shape = shape.parts["value"] if shape.kind == TABLE else shape
         return Stored(stored.row, shape, next_stamp, (*stored.steps, Step(next_stamp, row_shape)))
 
@@ -243,6 +264,7 @@ class Merger:
             for alternative in old.parts.values():  # each of them must be readable
                 new = self.merge(path, alternative, new, can_hide=can_hide)
             return new
+        # This precedes the test for conversions, because none can turn a table's many rows into one value.
         if old.kind == TABLE and new.kind != TABLE:
             raise Mismatch(f"{path} is stored as {TABLE}, but the class declares {new.kind}")
         if new.kind == UNION:
@@ -252,6 +274,7 @@ class Merger:
             return new
 
         is_kind_readable = old.kind == new.kind or (old.kind, new.kind) in _WIDENINGS
+        # ``levels`` differs if a recursive type now refers to another enclosing record.
         if not is_kind_readable or old.levels != new.levels:
             raise Mismatch(f"{path} is stored as {old.kind}, but the class declares {new.kind}")
         if new.kind.startswith(("set", "frozenset")):
@@ -264,8 +287,11 @@ class Merger:
             if name in new.parts:
                 parts[name] = self.merge(part_path, old_part, new.parts[name], can_hide=can_hide)
             elif can_hide and new.is_record and not new.is_array and old_part.is_optional:
+                # Only an optional attribute of a record that is stored by name can be hidden. Values that
+                # this class creates may lack it, and in an array the other attributes would move.
                 # An attribute that is already hidden cannot be the subject of a rename.
                 self.check_hidden(part_path, [] if old_part.is_hidden else added)
+                # No conversion has a version this high, so ``after`` removes them all.
                 without_conversions = old_part.after(VERSION_MAX + 1)
                 parts[name] = replace(without_conversions, is_hidden=True)
             else:
@@ -279,6 +305,7 @@ class Merger:
             may_be_absent = name in added or old.parts[name].is_optional
             if may_be_absent and not part.is_optional:
                 raise Mismatch(f"{path}.{name} is required, but stored values may lack it")
+        # This tells ``Plan`` that old values must get the default of the new attribute.
         if added and new.is_record:
             self.has_new_attribute = True
         return added
@@ -322,6 +349,7 @@ def _check_order(path: str, old: Shape, new: Shape) -> None:
     outer_version = max(new.conversions)
     for name, part in new.parts.items():
         inner_versions = part.conversion_versions()
+        # Only an attribute that has conversions inside it, and that stored values lack, can be affected.
         if name in old.parts or not inner_versions:
             continue
         first = inner_versions[0]

@@ -7,6 +7,10 @@ session or a result can therefore fail a retry, but never applies it twice.
 
 The rows include the leader's pending writes. A retry of a pending command therefore finds its result, and
 gets it only when a later entry is applied. A session belongs to its user, and all limits are per user.
+
+The *floor* of a session is the lowest sequence number that may still run. The results below it may have been
+deleted. The key of a session's own row is its ID in hexadecimal digits, and the keys of its rows of results
+add "/" and a sequence number.
 """
 
 from __future__ import annotations
@@ -105,6 +109,7 @@ class Sessions:
         sessions: dict[int, _Session] = {}  # by ID
         results: dict[bytes, _Results] = {}  # by key
         for key, data in rows.items():
+            # The key is "SESSION/LAST_SEQUENCE" for a row of results, and "SESSION" for the session itself.
             if b"/" in key:
                 results[key] = msgspec.msgpack.decode(data, type=_Results)
             else:
@@ -140,15 +145,18 @@ class Sessions:
             return  # a retry
         user.sessions[number] = session
         self._rows.write(SESSIONS, session.key, encode((name, now)))
+        # The new session may exceed the user's limit, which closes the least recently used one.
         self._enforce_limits(user)
 
     def expire(self, now: float) -> None:
         """Close a bounded number of the sessions that have been idle for too long."""
+        # This is called for every entry, but it looks at the sessions at most once per interval.
         if now < self._expired_at + _EXPIRY_INTERVAL_SECONDS:
             return
         self._expired_at = now
         for user in self._users.values():
             for _ in range(min(len(user.sessions), _EXPIRED_MAX)):
+                # The sessions are ordered by their last use, so none after a recently used one is idle.
                 oldest = next(iter(user.sessions.values()))
                 if oldest.used + IDLE_SECONDS > now:
                     break
@@ -175,11 +183,15 @@ class Sessions:
             if sequence in session.row_of:
                 by_position[position] = session.row_of[sequence]
             elif sequence < session.floor:
+                # The command may have run, but its result has been deleted, so it must not run again.
                 by_position[position] = _EXPIRED
         return by_position
 
     def outcome(self, key: bytes, sequence: int) -> tuple[bytes | Failure, int]:
-        """Return the outcome of a command from the row ``key``, and how many bytes were decoded for it."""
+        """Return the outcome of a command from the row ``key``, and how many bytes were decoded for it.
+
+        The caller counts those bytes toward the size of the entry, which bounds the work that retries cause.
+        """
         data = self._rows[SESSIONS][key]
         if data is self._cached_row:  # the retry of a batch reads one row many times
             return self._cached_outcomes[sequence], 0
@@ -187,6 +199,7 @@ class Sessions:
         if row.outcomes:
             self._cached_outcomes = dict(zip(row.sequences, row.outcomes, strict=True))
         else:
+            # The outcomes were dropped to save space. The row still proves that these commands have run.
             self._cached_outcomes = dict.fromkeys(row.sequences, DROPPED)
         self._cached_row = data
         return self._cached_outcomes[sequence], len(data)
@@ -204,6 +217,7 @@ class Sessions:
         session = user.sessions[calls.session]
         user.sessions.move_to_end(calls.session)
         session.used = now
+        # The client promises never to retry a command with a number below ``first_pending``.
         session.floor = max(session.floor, calls.first_pending)
 
         # Forget the results that the client will not ask for again, and those beyond the limit.
@@ -217,6 +231,8 @@ class Sessions:
         row = _Results(now, session.floor, sequences, outcomes)
         data = encode(row)
         if len(data) > ROW_BYTES_MAX:
+            # If the outcomes are too large, store only the numbers. A retry then fails instead of running
+            # again.
             row.outcomes = None
             data = encode(row)
         self._rows.write(SESSIONS, key, data)
@@ -239,11 +255,13 @@ class Sessions:
     def _forget_oldest(self, session: _Session) -> None:
         """Delete the oldest row of results, and raise the floor so that its commands cannot run again."""
         last_sequence, key, sequences = heappop(session.rows)
+        # The floor is stored in msgpack, whose integers have at most 64 bits.
         above_row = min(last_sequence + 1, _SEQUENCE_MAX)
         session.floor = max(session.floor, above_row)
         for sequence in sequences:
             del session.row_of[sequence]
         session.user.commands -= len(sequences)
+        # A row whose outcomes were dropped is no longer in ``sizes``.
         session.user.bytes -= session.user.sizes.pop(key, 0)
         self._rows.write(SESSIONS, key, None)
 
@@ -261,6 +279,7 @@ class Sessions:
         while user.bytes > RESULT_BYTES_MAX:
             key, size = user.sizes.popitem(last=False)
             user.bytes -= size
+            # Keep the row with its sequence numbers, so that a retry fails instead of running again.
             row = self._load(key)
             row.outcomes = None
             self._rows.write(SESSIONS, key, encode(row))

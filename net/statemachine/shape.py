@@ -2,6 +2,10 @@
 
 A shape contains nothing that depends on the Python version. Plain data is what msgspec decodes without a
 type: a record is a dict, and a set or a tuple is a list.
+
+A *record* is a class with attributes, such as a dataclass. If it is stored as an array, the keys of its
+``parts`` have the form "POSITION:NAME". A *tag* is the extra attribute that tells the records of a union
+apart. A *conversion* is a user's function that turns a stored value into the form of a later version.
 """
 
 from __future__ import annotations
@@ -174,8 +178,10 @@ class _Builder(msgspec.Struct):
 
     def shape(self, info: Any, records: tuple[object, ...]) -> Shape:
         """Return the shape of any type."""
+        # ``Metadata`` only wraps a type with documentation, which does not affect how it is stored.
         if isinstance(info, types.Metadata):
             return self.shape(info.type, records)
+        # A record that contains itself would expand forever, so refer to it by how many records out it is.
         for levels, enclosing in enumerate(reversed(records), start=1):
             if enclosing is info:
                 return Shape("recursive", levels=levels)
@@ -193,6 +199,7 @@ class _Builder(msgspec.Struct):
         else:
             shape = self._scalar_or_collection(info, records)
 
+        # Only a class, such as a record or an enum, can have conversions.
         cls = getattr(info, "cls", None)
         if cls is None:
             return shape
@@ -221,6 +228,8 @@ class _Builder(msgspec.Struct):
         parts = {}
         for position, field in enumerate(info.fields):
             key = f"{position}:{field.encode_name}" if is_array else field.encode_name
+            # ``encode_name`` is the name in the stored data. ``attribute`` keeps the Python name if it
+            # differs.
             parts[key] = replace(
                 self.shape(field.type, records),
                 is_optional=not field.required,
@@ -229,6 +238,7 @@ class _Builder(msgspec.Struct):
             )
         if getattr(info, "tag", None) is None:
             return Shape("record", parts, is_array=is_array)
+        # The tag is part of the kind, so that a record with another tag counts as another type.
         kind = f"record({info.tag_field}={info.tag!r})"
         return Shape(kind, parts, tag=(info.tag_field, info.tag), is_array=is_array)
 
@@ -240,6 +250,8 @@ class _Builder(msgspec.Struct):
         """Return a shape such as "int(ge=0)" for ``IntType(ge=0)``, or "list" with the part "item"."""
         parts = {}
         constraints = []
+        # Each attribute of the description is either a nested type, such as ``item_type``, or a constraint,
+        # such as ``max_length``. ``cls`` is skipped, because a shape must not refer to a class.
         for attribute, value in asdict(info).items():
             name = attribute.removesuffix("_type")
             if isinstance(value, types.Type):
@@ -295,6 +307,8 @@ def as_plain(data: bytes) -> Any:
         is_map = data[0] in _FIXMAPS or data[0] in (_MAP_16, _MAP_32)
         if not is_array and not is_map:
             raise
+    # Split the container into its encoded elements, and decode each on its own. For a map, these are its keys
+    # and values in turn.
     if is_map:
         data = _map_as_array(data)
     elements = [as_plain(bytes(element)) for element in _split_array(data)]
@@ -311,6 +325,7 @@ def _map_as_array(data: bytes) -> bytes:
         pair_count = data[0] - _FIXMAPS.start
         header_bytes = 1
     else:
+        # The first byte is followed by the number of pairs, in 2 or 4 bytes.
         header_bytes = 3 if data[0] == _MAP_16 else 5
         pair_count = int.from_bytes(data[1:header_bytes])
     array_header = bytes([_ARRAY_32]) + (2 * pair_count).to_bytes(4)
@@ -331,7 +346,11 @@ def resolve(shape: Shape, data: Any, outer: Outer) -> tuple[Shape, Outer]:
 
     A recursive type resolves to the enclosing record that it refers to, and a union to the alternative that
     ``data`` has. Any other shape resolves to itself.
+
+    Args:
+        outer: The shapes of the records that enclose ``data``, outermost first.
     """
+    # ``levels`` is set only for a recursive reference, and counts the records outward to its target.
     if shape.levels:
         return outer[-shape.levels], outer[: -shape.levels]
     if shape.kind != UNION:
@@ -346,6 +365,7 @@ def resolve(shape: Shape, data: Any, outer: Outer) -> tuple[Shape, Outer]:
     # No alternative matches, so the value has an earlier form of one that has a conversion.
     if len(convertible) == 1:
         return convertible[0]
+    # The alternative is unknown. This shape has no parts, so a traversal leaves the value as it is.
     return Shape("any"), outer
 
 
@@ -353,8 +373,12 @@ def _matches(shape: Shape, data: Any) -> bool:
     """Return whether ``data`` belongs to an alternative of a union.
 
     msgspec allows only one alternative per form, except for records, which then have tags.
+
+    The *form* of plain data is its basic type: "dict", "list", "number", "bool", "none", or "text" for all
+    others.
     """
     kind, _, _constraints = shape.kind.partition("(")
+    # The parts of an enum are named by the ``repr`` of its values.
     if kind == "enum":
         return repr(data) in shape.parts
     form = _FORM_OF_TYPE.get(type(data), "text")
@@ -366,6 +390,7 @@ def _matches(shape: Shape, data: Any) -> bool:
     if shape.tag is None:
         return True
     tag_attribute, tag_value = shape.tag
+    # A record that is stored as an array has its tag as the first element.
     if shape.is_array:
         return bool(data[:1] == [tag_value])
     return bool(data.get(tag_attribute) == tag_value)
@@ -376,7 +401,9 @@ def children(shape: Shape, data: Any) -> list[tuple[Any, Shape]]:
 
     Parts such as numbers and strings are omitted: they have neither parts nor conversions.
     """
+    # A part matters if it has parts or conversions, or refers to an enclosing record (``levels``).
     parts = {key: part for key, part in shape.parts.items() if part.parts or part.conversions or part.levels}
+    # The parts of an enum are its allowed values, not components of ``data``.
     if not parts or shape.kind == "enum":
         return []
     if isinstance(data, dict):
@@ -391,6 +418,7 @@ def _children_of_dict(shape: Shape, parts: dict[str, Shape], data: dict[Any, Any
     if shape.is_record:
         by_name = [(shape.part_name(key), part) for key, part in parts.items()]
         return [(name, part) for name, part in by_name if name in data]
+    # All values of a dict share one shape. Its keys are never converted, so they are not visited.
     if "value" in parts:
         return [(key, parts["value"]) for key in data]
     return []
@@ -402,11 +430,14 @@ def _children_of_list(shape: Shape, parts: dict[str, Shape], data: list[Any]) ->
         first_index = 1 if shape.tag else 0  # a tag precedes the attributes
         by_index = []
         for key, part in parts.items():
+            # The key is "POSITION:NAME" in a record, and only "POSITION" in a tuple.
             position, _, _name = key.partition(":")
             index = first_index + int(position)
+            # An older value may lack the last attributes.
             if index < len(data):
                 by_index.append((index, part))
         return by_index
+    # All elements of a list or a set share one shape.
     if "item" in parts:
         return [(index, parts["item"]) for index in range(len(data))]
     return []

@@ -78,10 +78,12 @@ class Standalone:
         """Advance the time, and fire each timer at its due time."""
         if not seconds >= 0:  # also true for NaN
             raise ValueError(f"time cannot go back: seconds must be >= 0, got {seconds}")
+        # The test may have changed fields or set timers directly since the last call.
         self._store_fields(machine)
         end = self._time + seconds
         fired_at_this_instant = 0
         while (timer := self._timers.first_due(end)) is not None:
+            # A timer that sets itself again without a delay would keep this loop from ever ending.
             if timer.due == self._time:
                 fired_at_this_instant += 1
             else:
@@ -93,6 +95,7 @@ class Standalone:
             try:
                 self._call(machine, timer.method, timer.arguments, timer)
             except BaseException as problem:
+                # As in a cluster, ``Rejected`` ends a timer, and any other error schedules a retry.
                 if not is_declared(problem):
                     self._timers.put_failed(timer, self._time, type(problem).__name__)
                 raise
@@ -100,6 +103,7 @@ class Standalone:
 
     def emitted(self, machine: Any, types: Sequence[type]) -> list[Any]:
         """Return the retained events of these types."""
+        # This also stores the events of code that the test has called directly, such as ``upgrade``.
         self._store_fields(machine)
         decoders = {kind.__name__: reader(msgspec.json.Decoder, kind) for kind in types}
         events = []
@@ -112,6 +116,7 @@ class Standalone:
 
     def _call(self, machine: Any, name: str, arguments: str, timer: Timer | None = None) -> bytes:
         """Run a method in a transaction, show the new state in ``machine``, and return the result as JSON."""
+        # The call reads the rows, so they must first get what the test has assigned to the instance.
         self._store_fields(machine)
         function = self._definition.methods[name]
         if timer is None:
@@ -122,9 +127,11 @@ class Standalone:
             with localcontext(self._definition.machine.__decimal_context__):
                 outcome = transaction.execute()
         finally:
+            # This also counts for a call that has raised an exception.
             if transaction.has_read_time or transaction.timers:
                 self.uses_time = True
         self._commit(outcome)
+        # The call has run on an instance of its own, so reload the fields of the test's instance.
         vars(machine).update({field: self.load(field) for field in self._definition.scalars})
         self._reopen_tables(machine)
         return outcome.result

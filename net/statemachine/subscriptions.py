@@ -2,6 +2,8 @@
 
 The group ``NAME/subscriptions`` has one row for each. It names the lock of the consumer that has opened the
 subscription last. Only that consumer can move the position, and only while it holds the lock.
+
+The *position* of a subscription is the number of the last event that its consumer has acknowledged.
 """
 
 from __future__ import annotations
@@ -86,6 +88,7 @@ def change_subscription(
     group = machine + SUBSCRIPTIONS
     key = change.name.encode()
     log = EventLog(rows[machine + EVENTS])
+    # Without a position, a new subscription starts just before the oldest retained event.
     position = log.first - 1 if change.position is None else change.position
     if key not in rows[group]:
         failure = _why_not_created(rows[group], machine, change, position, log)
@@ -99,12 +102,14 @@ def change_subscription(
         if change.action == rpc.SubscriptionRequest.OPEN:
             position = stored.position  # the new consumer continues where the last one stopped
         else:  # an acknowledgment
+            # Another consumer may have opened the subscription since, and only the last one may acknowledge.
             if held is None or stored.consumer != held:
                 return NOT_HELD
             if position > log.last:
                 text = f"cannot acknowledge event {position}: the last event of {machine} is {log.last}"
                 return Failure(Status.OUT_OF_RANGE, text)
             position = max(position, stored.position)  # a delayed retry must not move it back
+    # Only a removal comes without a lock, and that has returned above.
     assert held is not None
     rows.write(group, key, msgspec.msgpack.encode(_Subscription(position, held)))
     return position
@@ -121,6 +126,7 @@ def _why_not_created(
     if len(subscriptions) >= SUBSCRIPTIONS_MAX:
         text = f"{machine} already has {SUBSCRIPTIONS_MAX} named subscriptions: remove one"
         return Failure(Status.RESOURCE_EXHAUSTED, text)
+    # The first event to deliver is ``position + 1``. It must be retained, or be the next to be emitted.
     if not log.first - 1 <= position <= log.last:
         text = f"a subscription of {machine} can start after event {log.first - 1} to {log.last}"
         return Failure(Status.OUT_OF_RANGE, f"{text}, not after {position}")

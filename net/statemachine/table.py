@@ -1,6 +1,11 @@
 """``tercet.Table``: a field whose items are separate rows, which are decoded on access.
 
 A table never changes the rows. It keeps the changes of one call, and ``ItemCodec.writes`` returns them.
+
+A *row key* is the encoding of an item's key, which sorts as the key does (``table_keys``). A table lays the
+changes of its call over the stored rows: ``_values`` has the assigned values and the mutable ones that were
+read, and ``_deleted`` the deleted rows. ``_order`` has the row keys for iteration, and ``_unordered`` the
+insertions and deletions that it still lacks.
 """
 
 from __future__ import annotations
@@ -115,6 +120,8 @@ class Table(MutableMapping[K, V]):
         value: V = self._codec.read(row_key, data)
         if type(value) not in _IMMUTABLE:
             self._values[row_key] = value
+            # Remember the Pydantic models that were read, so that they are not validated again if they are
+            # written back unchanged.
             if self._codec.value.has_models and self._stored_models is not None:
                 self._stored_models.add(self._codec.value.decode, data)
         return value
@@ -140,9 +147,11 @@ class Table(MutableMapping[K, V]):
         row_key = self._codec.key.find(key)
         if not self._has(row_key):
             raise KeyError(key)
+        # An item that this call has inserted has no stored row to delete.
         if row_key in self._rows:
             self._deleted[row_key] = None
         self._values.pop(row_key, None)
+        # The next scan removes the key from the order of iteration.
         self._unordered[row_key] = False
         self._size -= 1
 
@@ -169,10 +178,12 @@ class Table(MutableMapping[K, V]):
         Args:
             with_values: If false, stored values are not decoded, and ``_MISSING`` stands for them.
         """
+        # First bring the order up to date with the insertions and deletions since the last scan.
         if self._unordered:
             order = self._order.copy()  # an unfinished scan still reads the previous one
             for row_key, exists in self._unordered.items():
                 if exists:
+                    # Only the key matters here. The value of an inserted item is in ``_values``.
                     order[row_key] = b""
                 else:
                     order.discard(row_key)
@@ -188,6 +199,7 @@ class Table(MutableMapping[K, V]):
         Args:
             scanned: Rows of ``_order``.
             rows_at_start: What ``_rows`` was when the scan began.
+            with_values: If false, stored values need not be decoded, and ``_MISSING`` stands for them.
         """
         for row_key, data in scanned:
             if row_key in self._values:
@@ -197,6 +209,7 @@ class Table(MutableMapping[K, V]):
                 if self._has(row_key):
                     yield row_key, self._read(row_key)
             elif not data or row_key in self._deleted:
+                # Empty ``data`` marks an inserted item. If that still existed, it would be in ``_values``.
                 continue  # an inserted or a stored item that has been deleted since
             elif with_values:
                 yield row_key, self._decode(row_key, data)
@@ -258,6 +271,8 @@ class Table(MutableMapping[K, V]):
         raise TypeError(f"{self._codec.name} is a Table, which has no shallow copy: use dict(table)")
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
+        # ``__init__`` always raises, so bypass it. The copy has no owner, so assigning it to a field replaces
+        # all items, as any other mapping does.
         other = object.__new__(type(self))
         other._attach(self._codec, self._rows.copy(), owner=None)
         other._size = self._size
@@ -376,6 +391,7 @@ class ItemCodec:
         """
         table: Any = reused
         if reused is None or not self._is_open(reused, owner):
+            # ``Table.__init__`` always raises, so that users cannot create a table.
             table = object.__new__(Table)
         table._attach(self, rows, owner)
         table._stored_models = stored_models
@@ -406,10 +422,13 @@ class ItemCodec:
         group = self.group
         codec = self.value
         writes: list[Write] = []
+        # A write with the key None deletes all rows of the group, and one with the value None deletes one
+        # row.
         if table._is_cleared:
             writes.append((group, None, None))
         for row_key in table._deleted:
             writes.append((group, row_key, None))
+        # These include the mutable values that were only read, so write just those that are new or changed.
         for row_key, value in table._values.items():
             stored = table._rows.get(row_key)
             data = codec.encode(value, stored)
@@ -436,6 +455,7 @@ class ItemCodec:
         if type(value) in _IMMUTABLE:  # it was assigned
             return True
         try:
+            # Decoding and encoding the stored value gives the bytes that an untouched value would have now.
             unchanged = self.value.decode(stored)
             return self.value.encode(unchanged) != data
         except Exception:  # the call has replaced an item that cannot be read

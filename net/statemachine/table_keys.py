@@ -95,6 +95,7 @@ class KeyCodec:
             TypeError: The key does not have the declared type.
             ValueError: It is too long, out of range, or NaN.
         """
+        # ``bound`` encodes the key with helpful errors, but it allows None, which means "no bound".
         data = self.bound(key)
         if data is None:
             raise TypeError(f"None cannot be a key of {self._name}")
@@ -112,6 +113,7 @@ class KeyCodec:
         key, _end = _read(data, 0)
         if self._is_plain:
             return key
+        # The bytes hold only the value of an enum and the parts of a named tuple, so restore their classes.
         try:
             return msgspec.convert(key, self._kind)
         except msgspec.ValidationError as problem:
@@ -141,6 +143,7 @@ def _encoder(info: Any, outer: tuple[object, ...]) -> _Encoder:
         return _enum_encoder(info.cls)
     if isinstance(info, types.LiteralType):
         return _encoder_of_values(info.values)
+    # This is ``tuple[X, ...]``, which has any number of parts of one type.
     if isinstance(info, types.VarTupleType):
         return _tuple_encoder(repeat(_encoder(info.item_type, outer)), length=None)
     if isinstance(info, types.TupleType):
@@ -184,6 +187,7 @@ def _tuple_encoder(encoders: Iterable[_Encoder], length: int | None) -> _Encoder
         _require(key, tuple)
         if length is not None and len(key) > length:
             raise TypeError(f"expected {length} parts, got {len(key)}")
+        # A tuple with fewer parts is allowed, because it can be the bound of a range.
         parts = [encode_part(part) for encode_part, part in zip(encoders, key, strict=False)]
         return b"(%b\0" % b"".join(parts)
 
@@ -211,6 +215,7 @@ def _int(key: Any) -> bytes:
     elif isinstance(key, float) and key.is_integer():
         number = int(key)
     else:
+        # This raises ``TypeError`` for anything that is not an integer.
         number = index(key)
     if not _INT_MIN <= number <= _INT_MAX:
         raise ValueError("an integer must fit in 64 bits")
@@ -302,12 +307,14 @@ def _read(data: bytes, offset: int) -> tuple[Any, int]:
         raw = data[start:end].replace(_ESCAPED_ZERO, b"\0")
         value = raw.decode() if tag == b"s" else raw
         return value, end + 1
+    # The parts of a tuple follow each other up to a zero byte, which no tag equals.
     if tag == b"(":
         parts = []
         while data[start] != 0:
             part, start = _read(data, start)
             parts.append(part)
         return tuple(parts), start + 1
+    # All other types have a fixed size.
     end = start + _WIDTHS[tag]
     number = int.from_bytes(data[start:end])
     return _FROM_NUMBER[tag](number), end

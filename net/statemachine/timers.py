@@ -64,7 +64,9 @@ class TimerQueue:
 
     def first_due(self, now: float) -> Timer | None:
         """Return the earliest timer that is due; None if there is none. Equal times are ordered by key."""
-        index_key = next(iter(self._rows[self._due]), None)  # see ``_due_key``
+        # The first key of the index belongs to the earliest timer. It consists of the due time and the key of
+        # the timer's own row.
+        index_key = next(iter(self._rows[self._due]), None)
         if index_key is None:
             return None
         due = _DUE.unpack_from(index_key)[0]
@@ -80,6 +82,8 @@ class TimerQueue:
             timers: The new timer for each name; None: the timer is deleted.
         """
         for name, timer in timers.items():
+            # Take the stored timer with this name out of the index and the counts, and then add its
+            # replacement.
             old = self.get(name)
             if old is not None:
                 self._rows.write(self._due, _due_key(old), None)
@@ -91,6 +95,8 @@ class TimerQueue:
 
     def _adjust_count(self, timer: Timer, change: int) -> None:
         """Add ``change`` to the number of timers that have the command and the calling style of ``timer``."""
+        # Arguments by name are a JSON object, and arguments by position a JSON array. They are counted
+        # separately, because each style allows other changes of the command's parameters (``compatibility``).
         key = _count_key(timer.method, by_name=timer.arguments.startswith("{"))
         row = self._rows[self._counts].get(key)
         count = 0 if row is None else msgspec.msgpack.decode(row)
@@ -115,8 +121,15 @@ class TimerQueue:
         self._rows.write(self._timers, short_key(timer.name.encode()), msgspec.msgpack.encode(timer))
 
     def put_failed(self, timer: Timer, now: float, error: str, *, suspend: bool = False) -> Timer:
-        """Store a timer whose command has failed, with a later due time or as suspended, and return it."""
+        """Store a timer whose command has failed, with a later due time or as suspended, and return it.
+
+        A suspended timer does not fire again until an operator retries it.
+
+        Args:
+            suspend: Suspend the timer even if it has not yet failed ``TIMER_FAILURES_MAX`` times.
+        """
         is_suspended = suspend or timer.failures + 1 >= TIMER_FAILURES_MAX
+        # A suspended timer is never due, so its ``due`` records when it was suspended.
         delay = 0.0 if is_suspended else _BACKOFF_SECONDS * _BACKOFF_FACTOR**timer.failures
         failed = replace(
             timer,

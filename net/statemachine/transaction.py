@@ -3,6 +3,9 @@
 A call gets a new instance, which decodes the fields that it reads. When the method returns, they are encoded
 again, and the rows that differ are its writes. The call changes nothing itself, so it can fail, be
 interrupted or be abandoned at any point. ``Transaction.run`` returns only built-in values.
+
+An ordinary field (``Definition.scalars``) is stored whole in one row, and a table has a row for each item. A
+write is a group of rows, a key and a value; the value None deletes the row (``layout.Write``).
 """
 
 from __future__ import annotations
@@ -89,14 +92,18 @@ class Transaction(msgspec.Struct):
 
         This replaces the ``decimal`` context of the thread or task.
         """
+        # Each call starts with the context that its class was defined with, whatever earlier calls have
+        # changed.
         setcontext(self.scope.definition.machine.__decimal_context__.copy())
         try:
             return self.execute()
         except BaseException as problem:
             try:
+                # A transaction without a function is an activation, whose user code is ``upgrade``.
                 method = self.function.function if self.function else self.scope.definition.machine.upgrade
                 failure, trace = describe(problem, method)
             except BaseException:
+                # Describing an exception runs user code too, such as its ``__str__``.
                 trace = f"{self.name} raised an exception that cannot be formatted"
                 failure = unexpected(trace)
             return Outcome(failure=failure, trace=trace)
@@ -140,6 +147,8 @@ class Transaction(msgspec.Struct):
             value = field.codec.decode(field.default if data is None else data)
         except (TypeError, msgspec.ValidationError) as problem:
             raise TypeError(f"the stored field {field.codec.name} cannot be read: {problem}") from problem
+        # Remember the Pydantic models that were read, so that they are not validated again if they are
+        # written back unchanged.
         if field.codec.has_models and data is not None:
             self.stored_models.add(field.codec.decode, data)
         return value
@@ -172,6 +181,7 @@ class Transaction(msgspec.Struct):
                 field = definition.scalars[name]
                 stored = None if name in replaced else rows[definition.name].get(field.row)
                 data = field.codec.encode(value, stored)
+                # A field that the call has only read needs neither the slower check nor a write.
                 if data != stored:
                     field.codec.check(value, data, self.stored_models)
                     writes.append((definition.name, field.row, data))
@@ -195,6 +205,7 @@ class Transaction(msgspec.Struct):
         size = 0
         for _, key, row in writes:
             size += len(key or b"") + len(row or b"")
+        # A limit of 0 means that there is none.
         if 0 < self.scope.writes_max < size:
             raise self._too_large(writes, size)
         return Outcome(result, writes, size, timers)
@@ -205,6 +216,7 @@ class Transaction(msgspec.Struct):
         sizes = Counter[str]()  # by field, as in ``shop.orders``
         for group, key, row in writes:
             key = key or b""
+            # All ordinary fields are rows of one group, with the state machine's name. A table has its own.
             is_ordinary_field = group == machine
             field = f"{machine}.{key.decode()}" if is_ordinary_field else group
             sizes[field] += len(key) + len(row or b"")
@@ -235,6 +247,7 @@ class Transaction(msgspec.Struct):
         """Implement ``StateMachine.set_timer``."""
         self._require_command("set_timer")
         _timer_key(name)  # raises if the name is invalid
+        # NaN becomes infinity here, so that one check rejects both.
         seconds = float(delay) if isfinite(delay) else inf  # ``isfinite`` also raises for a str
         if not 0 <= seconds < inf:
             raise ValueError(f"the delay of the timer {name!r} must be >= 0 seconds and finite, got {delay}")
@@ -250,11 +263,13 @@ class Transaction(msgspec.Struct):
                 "method with @tercet.command and pass it without calling it, as in self.retry"
             )
         arguments = encode_arguments(command.function, args, named, is_stored=True)
+        # Check the arguments now, while the command that has passed them can still fail.
         try:
             command.check_timer(name, arguments, self.stored_models)
         except InvalidCall as problem:
             raise TypeError(f"the timer {name!r} has invalid arguments: {problem}") from None
         due = self.scope.time.elapsed + seconds
+        # The version tells a later class which conversions the arguments need.
         self.timers[name] = Timer(name, due, command.name, arguments, version=definition.schema.version)
 
     def cancel_timer(self, name: str) -> bool:
@@ -282,6 +297,7 @@ class Transaction(msgspec.Struct):
         declared_class = get_origin(declared) or declared  # ``Box`` for ``Box[int]``
         if declared_class is not kind:
             raise TypeError(_undeclared_event(definition, kind))
+        # msgspec would omit an attribute that a decoded dataclass only inherits from its class.
         fill_defaults(event)
         data = to_json(event)
         if len(data) > EVENT_BYTES_MAX:
@@ -289,6 +305,7 @@ class Transaction(msgspec.Struct):
                 f"the event {name} has {len(data):,} bytes as JSON, more than {EVENT_BYTES_MAX:,}: "
                 "store the data in a field and emit its key"
             )
+        # Check that a subscriber will decode an equal event, and that its validators accept it.
         read, validate = event_readers(kind)
         check_round_trip(event, read(data), f"the event {name}")
         if validate is not None:
@@ -323,6 +340,8 @@ class Transaction(msgspec.Struct):
         if last + len(events) > EVENTS_MAX:
             for number in self._expired_events(last, len(events)):
                 writes.append((group, event_key(number), None))
+        # With the newest number of each class, a deployment can tell which classes have retained events
+        # without reading them.
         for class_name, number in newest_by_class.items():
             writes.append((definition.name + NEWEST_EVENTS, short_key(class_name.encode()), encode(number)))
         return writes
@@ -340,6 +359,7 @@ class Transaction(msgspec.Struct):
         first_to_keep = new_last - EVENTS_MAX + 1
         # After a subscription has caught up, its backlog is deleted over many commands.
         first_to_keep = min(first_to_keep, oldest + count + _BACKLOG_PER_CALL)
+        # The position of a subscription is the number of the last event that its consumer has acknowledged.
         slowest_subscription = slowest(rows, name)
         if slowest_subscription is not None:
             position, subscription = slowest_subscription

@@ -180,17 +180,17 @@ def test_import_rejects_a_schema_that_is_too_deep_to_compare() -> None:
     schema = msgspec.msgpack.encode(Schema(1, {}, stored_events={"Paid": shape}))
     request = ManageRequest(kind="IMPORT", id=1, machine="shop", schema=schema)
     with pytest.raises(tercet.Rejected, match="schema is not valid"):
-        Lifecycle(PendingRows({})).serve(request, "", room=1e9, shift=0)
+        Lifecycle(PendingRows({})).serve(request, "", free_bytes=1e9, time_shift=0)
 
 
 def test_import_rejects_a_table_key_whose_size_cannot_be_measured() -> None:
     lifecycle = Lifecycle(PendingRows({}))
     schema = msgspec.msgpack.encode(Schema(1, {}))
     request = ManageRequest(kind="IMPORT", id=1, machine="shop", schema=schema, row_count=1)
-    lifecycle.serve(request, "", room=1e9, shift=0)
+    lifecycle.serve(request, "", free_bytes=1e9, time_shift=0)
     request.rows.add(group=".data", key=b"i" + b"\xff" * 9, value=b"\x01")
     with pytest.raises(tercet.Rejected, match="is not valid"):
-        lifecycle.serve(request, "", room=1e9, shift=0)
+        lifecycle.serve(request, "", free_bytes=1e9, time_shift=0)
 
 
 def test_import_and_renaming_check_events_timers_and_moved_tables() -> None:
