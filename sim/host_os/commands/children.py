@@ -1,4 +1,10 @@
-"""Start a command as a child of the calling process, and run it to its end."""
+"""Start a command as a child of the calling process, and run it to its end.
+
+A *command* is a Python program that a simulated host starts from a command line. The parent is a command too,
+or a function that the test runs on a host. The host's *service manager* supervises its programs, and writes
+their events and output to the *timeline* that a failed test shows. ``Process.check`` raises ``ProcessDied``
+in a process that has been killed.
+"""
 
 from __future__ import annotations
 
@@ -48,8 +54,10 @@ def start_child(
         Escape: The caller is the test function.
     """
     kernel = current_kernel()
+    # Starting a child is a system call, at which the caller can be preempted or killed.
     parent = system_call()
     manager = parent.host.service_manager
+    # The test function runs in the main process of its host, whereas each program has its own.
     if manager is None or parent is parent.host.process:
         refuse("starting a process", "only a program on a host can have children; use host.run(command)")
     kernel.on_command()
@@ -60,18 +68,22 @@ def start_child(
     for number in inherited:
         kernel.find(number)  # raises if it is closed
 
+    # Build a unique name, such as "gunicorn:python#2" for the second child with the name "python".
     state.child_names[name] += 1
     if state.child_names[name] > 1:
         name = f"{name}#{state.child_names[name]}"
     name = f"{parent.name}:{name}"
-    has_own_errors = child_streams[_STDERR] != parent_streams[_STDERR]
-    child = _Child(command, target, child_streams, manager, has_own_errors)
+    is_stderr_redirected = child_streams[_STDERR] != parent_streams[_STDERR]
+    child = _Child(command, target, child_streams, manager, is_stderr_redirected)
+    # Let the programs' clocks advance by the time that the start of a process takes.
     kernel.durations.add_start(machine_of(parent))
     process = kernel.sim.spawn(parent.host.name, child.run, f"{parent.host.name}: {name}")
     process.name = name
+    # The key only identifies the callback. ``adopt`` records the parent, and passes on its descriptors,
+    # signal mask and process group.
     process.on_end[child] = partial(child.on_end, process)
     family.adopt(process, inherited)
-    manager.is_shared = True
+    manager.is_shared = True  # the host has now run several processes concurrently
     return process
 
 
@@ -92,7 +104,7 @@ class _Child:
         target: Target,
         streams: list[int],
         manager: ServiceManager,
-        has_own_errors: bool,
+        is_stderr_redirected: bool,
     ) -> None:
         self._command = command
         self._target = target
@@ -101,15 +113,17 @@ class _Child:
         #: The service manager of its host.
         self._manager = manager
         #: The parent has redirected standard error, and so expects that the child can fail.
-        self._has_own_errors = has_own_errors
+        self._is_stderr_redirected = is_stderr_redirected
         #: It has shut down in the normal way.
         self._has_exited = False
 
     async def run(self, process: Process) -> None:
         """Run the command in the process's main thread, and then end the process with its exit status."""
+        # A kill cancels ``process.scope`` or raises ``ProcessDied``. Either is a normal end of this task, and
+        # ``done`` is set in every case.
         with ExitStack() as stack, suppress(ProcessDied), process.scope:
             stack.callback(process.done.set)
-            process.check()
+            process.check()  # it may have been killed before its first step
             status = await run_in_thread(self._main, threading.Thread(name="MainThread", daemon=False))
             self._has_exited = True
             self._exit(status)
@@ -117,36 +131,47 @@ class _Child:
     def on_end(self, process: Process) -> None:
         """Clean up after the process has exited or has been killed."""
         kernel = current_kernel()
-        # An exit kills the daemon threads that still run.
+        # ``was_killed`` means that some of its code was stopped midway. That is also true after a normal
+        # exit if daemon threads were still running.
         process.was_killed = not self._has_exited or bool(kernel.state(process).threads)
+        # The next process then starts at a later time on the programs' clocks.
         kernel.durations.note_end()
         shutdown.clean_up(process)
         if process.fatal_signal:
             self._manager.log(f"{process.name} is killed by {process.fatal_signal}")
 
     def _exit(self, status: int) -> None:
+        """End the calling process immediately with an exit status, as ``os._exit`` does."""
         process = current_process()
         process.check()
         state = current_kernel().state(process)
-        state.exit_code = status & 0xFF
+        state.exit_code = status & 0xFF  # as on Linux, the parent sees only the lowest byte
         if state.exit_code:
             self._manager.log(f"{process.name} exits with status {state.exit_code}")
         current_kernel().sim.end_process(process)
 
     def _main(self) -> int:
         """Run the command and Python's shutdown, and return the exit status."""
+        # The stand-in for ``os._exit`` calls this.
         current_kernel().state().exit_now = self._exit
         status = self._run_command()
+        # Join the threads and run the exit handlers. The callback would announce a thread that the program
+        # has left running, which a child does not report.
         shutdown.shut_down(lambda: None)
         if status is None:
+            # After an unhandled ``KeyboardInterrupt``, Python kills itself with SIGINT. The process is then
+            # dead, so the returned status is never used.
             current_kernel().sim.end_process(current_process(), "SIGINT")
             return 0
         return status
 
     def _run_command(self) -> int | None:
-        """Return the exit status, or None after ``KeyboardInterrupt``, which Python turns into a signal."""
+        """Return the exit status, or None after ``KeyboardInterrupt``, which Python turns into a signal.
+
+        Errors are printed and converted to a status as the ``python`` program does it.
+        """
         try:
-            with reporting_errors(is_expected=self._has_own_errors):
+            with reporting_errors(is_expected=self._is_stderr_redirected):
                 run_command(self._command, self._target, self._open_streams)
         except SystemExit as request:
             if request.code is None or isinstance(request.code, int):
@@ -154,7 +179,7 @@ class _Child:
             _print_safely(print, request.code, file=sys.stderr)  # as in ``sys.exit("message")``
             return 1
         except BaseException as error:
-            current_process().check()
+            current_process().check()  # a killed process prints no traceback
             _print_safely(sys.excepthook, type(error), error, error.__traceback__)
             if isinstance(error, KeyboardInterrupt):
                 return None
@@ -196,13 +221,14 @@ def reporting_errors(is_expected: bool = False) -> Iterator[None]:
     except BaseException as error:
         kernel = current_kernel()
         process = current_process()
-        process.check()
-        leaf = only_leaf(error)
+        process.check()  # an error while a killed process unwinds could not happen in reality
+        leaf = only_leaf(error)  # unwraps exception groups that have a single member
         is_ordinary = isinstance(leaf, Exception) and not isinstance(leaf, AssertionError)
+        # ``explains_exit`` is true if an injected disk fault has caused the error.
         if (is_expected and is_ordinary) or kernel.explains_exit(process, leaf):
             log_event(f"{process.name} ends with {type(leaf).__name__}")
         else:
-            kernel.on_thread_error(f"{process.name} on {process.host.name}", error)
+            kernel.on_thread_error(f"{process.name} on {process.host.name}", error)  # fails the test
         raise
 
 
@@ -216,8 +242,10 @@ def log_event(text: str) -> None:
 def exit_now(status: int) -> NoReturn:
     """Stand in for ``os._exit``."""
     process = system_call()
+    # Only a process that runs a command has this function.
     exit_process = current_kernel().state().exit_now
     if exit_process is None:
         refuse("os._exit", "only a command can call it; use sys.exit")
     exit_process(status)
+    # The simulated process is dead now, but its real thread still has to unwind.
     raise ProcessDied(process.host.name)

@@ -87,6 +87,7 @@ def default_environment(host: str) -> dict[str, str]:
     # ``pip install --target`` puts its scripts below the directory that the test has on its path.
     candidates = [os.path.join(entry, "bin") for entry in sys.path if os.path.isabs(entry)]
     with harness():
+        # These are real directories, which ``harness`` gives access to.
         directories = [_SCRIPTS_DIRECTORY, *filter(os.path.isdir, candidates), "/usr/local/bin", "/usr/bin"]
     return {"PATH": os.pathsep.join(directories), "HOME": "/data", "HOSTNAME": host, "LANG": "C.UTF-8"}
 
@@ -96,11 +97,16 @@ def parse_command(line: str | Sequence[str], environment: Mapping[str, str], dir
 
     A line can have quotes, leading assignments, ``exec``, ``$NAME``, ``${NAME}`` and ``${NAME:-default}``.
 
+    Args:
+        environment: The variables that the process gets. Leading assignments in the line add to them.
+        directory: The absolute path of its working directory.
+
     Raises:
         ValueError: The line is empty, has an unset variable or an unclosed quote, or needs a real shell.
     """
     variables = dict(environment)
     if isinstance(line, str):
+        # Splitting removes the quotes. So ``_protect`` first hides the dollar signs that they make literal.
         words = shlex.split(_TOKEN.sub(_protect, line))
         words = [_expand(word, environment) for word in words]
         while words and (words[0] == "exec" or _ASSIGNMENT.match(words[0])):
@@ -115,8 +121,15 @@ def parse_command(line: str | Sequence[str], environment: Mapping[str, str], dir
 
 
 def _protect(token: re.Match[str]) -> str:
-    """Hide the dollar signs that the shell would not expand, and reject its operators."""
+    """Hide the dollar signs that the shell would not expand, and reject its operators.
+
+    A hidden dollar sign is replaced with ``_LITERAL_DOLLAR``, and ``_expand`` restores it later.
+
+    Args:
+        token: A quoted string, a character after a backslash, or an operator such as ``|``.
+    """
     text = token[0]
+    # In single quotes, every dollar sign is literal. Otherwise, only one after a backslash is.
     if text[0] == "'":
         return text.replace("$", _LITERAL_DOLLAR)
     if text[0] in '"\\':
@@ -128,11 +141,16 @@ def _protect(token: re.Match[str]) -> str:
 
 
 def _expand(word: str, environment: Mapping[str, str]) -> str:
-    """Replace the variables in a word with their values, and restore the dollar signs of ``_protect``."""
+    """Replace the variables in a word with their values, and restore the dollar signs of ``_protect``.
+
+    ``_protect`` has replaced each quoted or escaped dollar sign with ``_LITERAL_DOLLAR``.
+    """
 
     def value_of(variable: re.Match[str]) -> str:
+        # The group "bare" matches the name in ``$NAME``, and "name" that in ``${NAME}``.
         name = variable["bare"] or variable["name"]
         if variable["default"] is not None:
+            # As in the shell, ``${NAME:-default}`` also gives the default for an empty value.
             return environment.get(name) or variable["default"]
         if name not in environment:
             raise ValueError(f"the command uses ${name}, which is not set; pass it with world.host(env=...)")
@@ -162,6 +180,7 @@ def find_target(command: Command) -> Target:
     if program == sys.executable or _PYTHON.fullmatch(os.path.basename(program)):
         return _parse_python_arguments(arguments)
     with harness():
+        # Programs are installed on the real disk, which ``harness`` gives access to.
         path = _find_program(program, command)
         with open(path, "rb") as file:
             header = file.read(_HEADER_BYTES)
@@ -186,6 +205,7 @@ def _find_program(program: str, command: Command) -> str:
     else:
         directories = command.environment.get("PATH", os.defpath).split(os.pathsep)
     for directory in directories:
+        # A relative path starts at the working directory. ``join`` drops that before an absolute one.
         path = os.path.join(command.directory, directory, program)
         if os.path.isfile(path):
             return path

@@ -46,9 +46,12 @@ _ONLY_AS_CALLER: Final = ("gunicorn", "socketserver", "tornado", "twisted", "san
 def hint_for_caller() -> str | None:
     """Return the hint for the innermost known package on the stack, or None."""
     modules = [str(frame.f_globals.get("__name__")) for frame, _ in walk_stack(sys._getframe())]
+    # The simulator and these wrappers only pass the call on, so they do not count as its caller.
     callers = [name for name in modules if not name.startswith(("tercet.", "multiprocessing.", "contextlib"))]
     for depth, module in enumerate(callers):
         is_direct_caller = depth == 0
+        # A web server is also on the stack when a request handler forks. Advice about the options of the
+        # server would then be misleading.
         if not is_direct_caller and module.startswith(_ONLY_AS_CALLER):
             continue
         hint = _hint_for_module(module)

@@ -3,6 +3,9 @@
 Where the master would fork, it starts its own command again as a child that inherits the listening sockets.
 That child loads the configuration, skips the master's loop, and takes the worker's branch of
 ``Arbiter.spawn_worker``. Signals, timeouts and the replacement of workers are gunicorn's own code.
+
+``Arbiter`` is gunicorn's class for the master. A *heartbeat* is a timestamp that a worker updates regularly,
+so that the master can detect when it hangs.
 """
 
 from __future__ import annotations
@@ -57,15 +60,21 @@ class _Timestamp(Description):
 
 
 class _Heartbeat:
-    """Replaces ``WorkerTmp``, whose file would add a crash point to each round of a worker's loop."""
+    """Replaces ``WorkerTmp``, whose file would add a crash point to each round of a worker's loop.
+
+    gunicorn keeps the heartbeat in the metadata of a temporary file, and each update would be one more point
+    at which the simulator can crash the host. This class keeps it in memory that master and worker reach
+    through a descriptor.
+    """
 
     def __init__(self, _config: object) -> None:
         kernel = current_kernel()
         inherited = _inheritance()
+        # The master has inherited nothing, and creates the timestamp. The worker finds the same one.
         #: The descriptor through which master and worker share the timestamp; -1 once it is closed.
         self._descriptor = kernel.add(_Timestamp()) if inherited is None else inherited.heartbeat
         self._timestamp: Any = kernel.find(self._descriptor)
-        #: The clock with which the master compares it.
+        #: The clock with which the master compares it. gunicorn 22 has changed to the monotonic one.
         self._clock = time.monotonic if sys.modules["gunicorn"].version_info >= (22,) else time.time
 
     def notify(self) -> None:
@@ -83,39 +92,54 @@ class _Heartbeat:
 
 
 def _start_worker(arbiter: Any) -> int:
-    """Replaces ``Arbiter.spawn_worker`` in the master."""
+    """Start a worker as a child command, and return its PID. Replaces the master's ``spawn_worker``."""
+    # These steps are those of gunicorn before it forks. The "age" is the serial number of the worker.
     arbiter.worker_age += 1
     age = arbiter.worker_age
     worker = arbiter.worker_class(
         age, arbiter.pid, arbiter.LISTENERS, arbiter.app, arbiter.timeout / 2, arbiter.cfg, arbiter.log
     )
     arbiter.cfg.pre_fork(arbiter, worker)
+    # Instead of forking, start the master's own command again. Like a forked child, it gets the current
+    # environment, the listening sockets and the heartbeat.
     command = current_commands().started[current_process()]
     target = find_target(command)
     command = command._replace(environment=dict(os.environ))
     listeners = [listener.fileno() for listener in arbiter.LISTENERS]
     heartbeat = worker.tmp.fileno()
     child = start_child(command, target, f"worker-{age}", [*listeners, heartbeat])
+    # From this entry, the child will learn that it is a worker and not a master.
     workers = current_kernel().singleton(_Workers)
     workers[child] = _Inheritance(arbiter.pid, age, listeners, heartbeat)
+    # Register the worker, as gunicorn does after the fork.
     worker.pid = child.pid
     arbiter.WORKERS[child.pid] = worker
     return child.pid
 
 
 def _become_worker(module: Any, arbiter: Any, inherited: _Inheritance) -> None:
-    """Run a worker until it raises ``SystemExit``."""
+    """Run a worker until it raises ``SystemExit``.
+
+    Args:
+        module: The child's copy of ``gunicorn.arbiter``.
+        arbiter: The ``Arbiter`` that the child has created, because it runs the same command as the master.
+        inherited: The values that a forked child would have found in its copy of the master's memory.
+    """
     arbiter.pid = inherited.master_pid
     arbiter.worker_age = inherited.age - 1  # ``spawn_worker`` increments it
+    # Given descriptors, this wraps the master's sockets instead of binding new ones.
     arbiter.LISTENERS = module.sock.create_sockets(arbiter.cfg, arbiter.log, inherited.listeners)
     initialize = arbiter.worker_class.init_process
 
     def init_process(worker: Any) -> None:
-        with reporting_errors():  # gunicorn would only log the error
+        # This method runs the worker's whole loop. gunicorn would only log its error, which must fail
+        # the test.
+        with reporting_errors():
             initialize(worker)
 
     arbiter.worker_class.init_process = init_process
     # In this copy of gunicorn, ``os.fork`` returns 0, so ``spawn_worker`` takes the branch of the child.
+    # The real ``os`` module is shared with all other processes, so a copy of it is changed.
     module.os = SimpleNamespace(**vars(os))
     module.os.fork = lambda: 0
     arbiter.spawn_worker()
@@ -132,6 +156,7 @@ def _adapt_arbiter(module: Any) -> None:
             refuse(
                 f"gunicorn -k {worker_class}", "green threads are not simulated; use -k gthread --threads 8"
             )
+        # Turn off the features that are not simulated, if this version of gunicorn has them.
         for name in _SETTINGS.keys() & app.cfg.settings.keys():
             app.cfg.set(name, _SETTINGS[name])
         real_setup(arbiter, app)
@@ -139,6 +164,7 @@ def _adapt_arbiter(module: Any) -> None:
     def run(arbiter: Any) -> None:
         inherited = _inheritance()
         if inherited is None:
+            # This is the master. The summary of a search must note that its fork is only imitated.
             current_kernel().trusted.add(_TRUSTED)
             module.Arbiter.spawn_worker = _start_worker
             real_run(arbiter)

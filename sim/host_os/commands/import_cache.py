@@ -2,6 +2,10 @@
 
 The cache also keeps the hashes of passwords, which are slow by design. Nothing here has a simulated effect,
 so a run does not depend on what is in the cache.
+
+``harness()`` lets its body use the real disk during a run. Each run may happen in a forked process, whose
+cache is lost when it ends. So the cache also records its new entries in ``added``, and the parent repeats
+that work with ``preload`` before it forks again.
 """
 
 from __future__ import annotations
@@ -104,6 +108,7 @@ class ImportCache:
         location = self._locations[query]
         if location is None:
             return None
+        # The import system changes a spec, and a package may change its path, so each caller gets new ones.
         directories = location.package_directories
         return spec_from_file_location(
             name,
@@ -131,6 +136,7 @@ class ImportCache:
 
     def compile_pattern(self, pattern: Any, flags: int = 0) -> re.Pattern[Any]:
         """Compile a regular expression that is not in the cache of ``re``."""
+        # Bypass this cache if it is full, or if the pattern is not plain text and so may be no reliable key.
         if type(pattern) not in (str, bytes) or len(self._patterns) >= _PATTERNS_MAX:
             return _compile_pattern(pattern, flags)  # type: ignore[no-any-return]
         key = pattern, int(flags)
@@ -143,6 +149,7 @@ class ImportCache:
         """Call a key derivation function of ``hashlib``, unless the result is cached."""
         values = (*args, *options.values())
         is_immutable = all(type(value) in (str, bytes, int, type(None)) for value in values)
+        # An argument such as a ``bytearray`` cannot be part of a key of the cache.
         if not is_immutable:
             return function(*args, **options)
         call = function.__name__, args, tuple(options.items())
@@ -157,9 +164,13 @@ class ImportCache:
     def take_copy(self, file: str) -> str:
         """Return the name of a loaded copy of an extension module, which has its own static variables.
 
+        The linker loads a file only once, so all commands would share the state of its C code. The caller
+        therefore gets a copy that no other process has used.
+
         Raises:
             OSError: The copy cannot be written or loaded.
         """
+        # ``preload`` prepares this many spare copies, so that later runs need not wait for the copying.
         self.added.extensions[file] += 1
         if self._spare_copies[file]:
             return self._spare_copies[file].pop()
@@ -176,13 +187,16 @@ class ImportCache:
                 self.get_code(SourceFileLoader(name, file), name)
         for pattern, flags in warm_up.patterns:
             self.compile_pattern(pattern, flags)
+        # These are the modules that all commands share, such as those of the standard library.
         for name in warm_up.shared_modules:
             with suppress(Exception):  # the runs will import it themselves
                 importlib.import_module(name)
+        # Each process needs its own copy of an extension module. Load as many as that run has used.
         for file, count in warm_up.extensions.items():
             spare = self._spare_copies[file]
             missing = count - len(spare)
             spare += [_load_copy(file) for _ in range(missing)]
+        # The calls above have recorded their results as new. The next run must report only its own.
         self.added = _empty_warm_up()
 
 
@@ -193,11 +207,17 @@ def _location_of(spec: ModuleSpec) -> _Location:
 
 
 def _load_copy(file: str) -> str:
-    """Load a copy of a shared library, and return its name. The linker still knows the deleted file."""
+    """Load a temporary copy of a shared library, and return its path.
+
+    Under another name, the dynamic linker loads the library again, with separate static variables. The copy's
+    file is deleted at once. Importing it by the returned path still works, because the linker recognizes the
+    name of a loaded library.
+    """
     mode = sys.getdlopenflags()
-    # The original finds the libraries that its wheel bundles, by a path relative to its own location.
+    # Load the original first. It finds the libraries that its wheel bundles by a path relative to its own
+    # location, which would fail for the copy. The copy then uses the ones that are already loaded.
     ctypes.CDLL(file, mode)
-    # ``tempfile`` would use the generator of names that belongs to the run.
+    # ``tempfile`` would draw from the run's generator of names, so the run would depend on the cache.
     copy = os.path.join(_TEMPORARY_DIRECTORY, f"tercet-{os.urandom(8).hex()}-{os.path.basename(file)}")
     with open(file, "rb") as source, open(copy, "xb") as target:
         try:

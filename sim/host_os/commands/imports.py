@@ -2,6 +2,11 @@
 
 The top level of a private module is ordinary program code: it can wait, be preempted and be killed. A shared
 module is imported with the state of the test, so that it never refers to the modules of one process.
+
+A *command* is a Python program that a simulated host starts from a command line. A module is *private* if
+each command imports its own copy, and *shared* if all use the test's, as for most of the standard library. An
+``Interpreter`` holds the modules of one command, and the ``Switcher`` puts those of the running process in
+place. A global such as ``_find_spec`` is the original function that the method with the same name replaces.
 """
 
 from __future__ import annotations
@@ -60,7 +65,10 @@ class Importer:
 
         def get_code(loader: SourceFileLoader, name: str) -> CodeType | None:
             if self._switcher.is_in_command and type(loader) is SourceFileLoader:
+                # The module may patch the standard library. This makes the switcher look for such patches
+                # before another process runs.
                 self._switcher.active.has_imported = True
+                # The cache reads the real disk, where a relative path would start in the wrong directory.
                 if not loader.path.startswith("/"):
                     loader = SourceFileLoader(name, _absolute(loader.path))
                 return self._cache.get_code(loader, name)
@@ -82,9 +90,11 @@ class Importer:
             Attribute(vars(re)["_compiler"], "compile"): self._cache.compile_pattern,
             Attribute(time, "tzset"): self._switcher.update_zone,
         }
+        # Password hashes are slow by design, and every run would compute the same ones, so they are cached.
         for name in ("pbkdf2_hmac", "scrypt"):
             if hasattr(hashlib, name):  # it depends on the build of OpenSSL
                 stand_ins[Attribute(hashlib, name)] = partial(self._cache.derive_key, getattr(hashlib, name))
+        # A command's environment is only its ``os.environ``, and its fork handlers would outlast the run.
         for name in ("putenv", "unsetenv", "register_at_fork"):
             stand_ins[Attribute(os, name)] = self._unless_in_command(name)
         return stand_ins
@@ -102,11 +112,18 @@ class Importer:
     # -- modules ----------------------------------------------------------------------------------
 
     def _find_and_load(self, name: str, import_: Any) -> Any:
-        """Stand in for importlib's function that imports one module. It uses a simulated import lock."""
+        """Stand in for importlib's function that imports one module. It uses a simulated import lock.
+
+        Args:
+            name: The full name of the module.
+            import_: importlib's function for importing the parent package.
+        """
         if not self._switcher.is_in_command:
             return _find_and_load(name, import_)
         if name in self._switcher.shared:
             return self._import_shared(name, import_)
+        # The rest follows the original. Another thread may have imported the module while we waited for the
+        # lock, and an entry of None forbids the import.
         with _importing(self._switcher.active, name):
             module = sys.modules.get(name, MISSING)
             if module is MISSING:
@@ -119,13 +136,17 @@ class Importer:
         """Import a shared module for a command. A new one is loaded with the interpreter of the test."""
         if name in sys.modules:
             return _find_and_load(name, import_)
+        # The module's own imports must not find the private modules of this command, because it would keep
+        # them and hand them to other processes.
         command = self._switcher.active
         self._switcher.activate(self._switcher.test)
         try:
             module = _find_and_load(name, import_)
         finally:
             self._switcher.activate(command)
+        # Note the name, so that the module can be imported in advance for later runs.
         self._cache.added.shared_modules.append(name)
+        # So far, the module and those that it has imported are only in the test's ``sys.modules``.
         self._switcher.adopt_shared_modules()
         return module
 
@@ -137,6 +158,7 @@ class Importer:
             _lock_unlock_module(name)
 
     def _find_spec(self, name: str, path: Sequence[str] | None = None, target: Any = None) -> Any:
+        """Stand in for ``PathFinder.find_spec``. For a command, the cache searches the real directories."""
         if not self._switcher.is_in_command:
             return _find_spec(name, path, target)
         if path is None:  # a top-level module
@@ -147,7 +169,11 @@ class Importer:
     # -- extension modules ------------------------------------------------------------------------
 
     def _create_extension(self, spec: ModuleSpec, *args: Any) -> ModuleType:
-        """Initialize a copy of the shared library. The original may hold the objects of another process."""
+        """Stand in for ``_imp.create_dynamic``, which loads an extension module.
+
+        C code keeps its state in static variables, of which a loaded library has only one set. So each
+        command loads a copy of the file.
+        """
         if not self._switcher.is_in_command:
             return _create_dynamic(spec, *args)
         assert spec.origin is not None
@@ -158,6 +184,7 @@ class Importer:
             except OSError as error:
                 raise ImportError(str(error), name=spec.name, path=spec.origin) from None
             module = _create_dynamic(spec_of_copy)
+        # The file of the copy is already deleted, and packages find their data relative to this path.
         module.__file__ = spec.origin
         return module
 
@@ -189,12 +216,16 @@ def _advising_to_share(module: str) -> Iterator[None]:
 def _importing(interpreter: Interpreter, name: str) -> Iterator[None]:
     """Hold the import lock of a module. Python's own locks are real, and are shared by all processes."""
     _wait_for_importer(interpreter, name)
-    if name in interpreter.importers:  # a circular import
+    # The lock is still held if waiting would have been a deadlock, as in a circular import. Like Python,
+    # continue without it.
+    if name in interpreter.importers:
         yield
         return
     kernel = current_kernel()
     interpreter.importers[name] = kernel.thread
     try:
+        # The simulator traces only a limited amount of code per run to find places for preemption. An import
+        # would use that up, so it can be preempted only at simulated calls.
         with kernel.preemptor.ignoring_code(kernel.thread):
             yield
     finally:
@@ -205,8 +236,10 @@ def _importing(interpreter: Interpreter, name: str) -> Iterator[None]:
 def _wait_for_importer(interpreter: Interpreter, name: str) -> None:
     """Wait while another thread imports a module. Like Python, do not wait if that would be a deadlock."""
     caller = current_kernel().thread
+    # The caller is None in a Trio task, which cannot block.
     if name not in interpreter.importers or caller is None or _waits_for(interpreter, name, caller):
         return
+    # With this record, other threads can detect that their own wait would be a deadlock.
     interpreter.awaited_modules[caller] = name
     try:
         block("import", lambda: name not in interpreter.importers, None, interpreter.import_ended)
@@ -215,8 +248,13 @@ def _wait_for_importer(interpreter: Interpreter, name: str) -> None:
 
 
 def _waits_for(interpreter: Interpreter, name: str | None, thread: HostThread) -> bool:
-    """Return whether the import of a module can end only after ``thread`` has continued."""
-    for _ in interpreter.importers:  # a longer chain would be a cycle of other threads
+    """Return whether the import of a module can end only after ``thread`` has continued.
+
+    This follows a chain: from the module to the thread that imports it, from there to the module for which
+    that thread waits, and so on. The result is True if the chain reaches ``thread``.
+    """
+    # Take at most one step per import in progress. A longer chain would be a cycle of other threads.
+    for _ in interpreter.importers:
         if name not in interpreter.importers:
             break
         importer = interpreter.importers[name]

@@ -3,6 +3,10 @@
 All simulated processes run in one real interpreter. Whenever another process gets to run, ``Switcher``
 exchanges the contents of ``sys.modules`` and the other per-process state. Functions and Tercet's members use
 the state of the test.
+
+A *command* is a Python program that a simulated host starts from a command line. An ``Interpreter`` holds the
+saved state of one command, or that of the test. A *shared* module, such as most of the standard library,
+exists only once, and every process sees the same object.
 """
 
 from __future__ import annotations
@@ -109,12 +113,15 @@ class Switcher(trio.abc.Instrument):
 
     def add(self, process: Process, environment: Mapping[str, str]) -> None:
         """Give the calling process a new interpreter, and activate it. It has the test's ``sys.path``."""
+        # A process without an interpreter uses the test's, so ``sys.modules`` below is that of the test.
         assert self.active is self.test
         values = _initial_values(environment)
         modules = self._shared_modules(sys.modules)
         modules["__main__"] = ModuleType("__main__")
         interpreter = Interpreter(modules, values, environment.get("TZ", _UTC))
-        for name in ("process", "ProcessPoolExecutor"):  # the shared package imports them on demand
+        # ``concurrent.futures`` is shared, but each command needs its own process pool module, which builds
+        # on its own ``multiprocessing``. With these attributes absent, the package imports that on demand.
+        for name in ("process", "ProcessPoolExecutor"):
             interpreter.overrides[Attribute(concurrent.futures, name)] = MISSING
         self._interpreters[process] = interpreter
         self.activate(interpreter)
@@ -127,6 +134,7 @@ class Switcher(trio.abc.Instrument):
     def _shared_modules(self, modules: Mapping[str, Any]) -> dict[str, Any]:
         """Select the shared modules, and the entries of None, which make an import fail."""
         selected = {name: module for name, module in modules.items() if module is None or name in self.shared}
+        # Take a snapshot before a command can use them, so that its changes can be detected later.
         self._namespaces.watch(selected)
         return selected
 
@@ -143,34 +151,45 @@ class Switcher(trio.abc.Instrument):
     def activate(self, new: Interpreter) -> None:
         """Save the state of the active interpreter, and put that of ``new`` in its place."""
         old = self.active
+        # Save the old state. Comparing the whole standard library with its snapshot is slow, so that happens
+        # only after an import, which is when packages usually patch it.
         if old.has_imported:
             self._look_for_shared_state(old)
         old.modules = sys.modules.copy()
         old.values = list(map(dict.get, _NAMESPACES, _NAMES))  # reads each attribute of ``_PER_PROCESS``
         old.socket_timeout = socket.getdefaulttimeout()
+        # Take the old command's patches out of the standard library, and put the shared values back.
         _exchange(old.overrides)
 
         # ``map`` makes both calls in C. No other thread can run between them, so the watchdog's thread never
         # sees an empty ``sys.modules``.
         steps: list[Any] = [sys.modules.clear, partial(sys.modules.update, new.modules)]
         list(map(operator.call, steps))
-        list(
-            map(operator.setitem, _NAMESPACES, _NAMES, new.values)
-        )  # sets each attribute of ``_PER_PROCESS``
+        # Set each attribute of ``_PER_PROCESS``. This runs at every switch, and ``map`` loops in C.
+        list(map(operator.setitem, _NAMESPACES, _NAMES, new.values))
         if new.socket_timeout != old.socket_timeout:
             socket.setdefaulttimeout(new.socket_timeout)
-        _exchange(new.overrides)
+        _exchange(new.overrides)  # puts the new command's patches in place
         if new.zone != old.zone:
             _apply_zone(new.zone)
         self.active = new
+        # The guard makes exceptions for imports that happen only once per real process. The imports of a
+        # command's own modules happen in every run, so it must be able to tell them apart.
         escape_guard.set_modules_private(new is not self.test)
 
     def _look_for_shared_state(self, interpreter: Interpreter) -> None:
-        """Add to a command's ``overrides`` what its imports have stored in the standard library."""
+        """Find the patches that a command has made to the standard library, and keep them to that command.
+
+        A package may patch a shared module or class when it is imported, as Sentry does with ``http.client``.
+        Once such an attribute is in ``overrides``, every switch swaps its value, so only this command sees
+        the patch.
+        """
         interpreter.has_imported = False
+        # Every switch already swaps these attributes, so their changes need no attention.
         known = _OF_MODULES.union(interpreter.overrides)
         interpreter.overrides |= self._namespaces.private_changes(known)
-        # ``Optional["Order"]`` is cached, and remembers the class that the name referred to in this process.
+        # The caches of ``typing`` are shared too. A cached ``Optional["Order"]`` remembers the class that the
+        # name referred to in this process, and would hand that class to another one.
         for clear_cache in vars(typing)["_cleanups"]:
             clear_cache()
 
@@ -191,7 +210,10 @@ def _initial_values(environment: Mapping[str, str]) -> list[Any]:
 
     Those that ``run_command`` sets, and those that Python creates on demand, are None.
     """
+    # ``os.environ`` keeps its variables as bytes, in its attribute ``_data``.
     variables = {os.fsencode(name): os.fsencode(value) for name, value in environment.items()}
+    # These are the values of a fresh Python, without what pytest or the test has installed. A warning filter
+    # consists of action, message, category, module and line number.
     defaults = {
         Attribute(sys, "path"): list(sys.path),
         Attribute(sys, "meta_path"): list(filter(_is_installed_at_startup, sys.meta_path)),
@@ -236,7 +258,11 @@ def _apply_zone(zone: str | None) -> None:
 
 
 def _is_installed_at_startup(finder: object) -> bool:
-    """Return whether Python or a ``.pth`` file has installed a finder, and not a module of the test."""
+    """Return whether Python or a ``.pth`` file has installed a finder, and not a module of the test.
+
+    A new command gets only such finders in its ``sys.meta_path``. They are recognized by the name of their
+    module. The hook of ``_pytest`` has a similar name, and must be excluded.
+    """
     module = getattr(finder, "__module__", MISSING)
     if not isinstance(module, str) or "pytest" in module:
         return False

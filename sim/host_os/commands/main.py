@@ -1,4 +1,9 @@
-"""Start a command in the calling process, as the ``python`` program does."""
+"""Start a command in the calling process, as the ``python`` program does.
+
+A *command* is a Python program that a simulated host starts from a command line. All commands run in this one
+real interpreter, but each has its own modules, environment and ``sys`` attributes. The ``Switcher`` puts
+those in place whenever the command gets to run.
+"""
 
 from __future__ import annotations
 
@@ -61,15 +66,23 @@ class Commands:
         """Replace the parts of Python that commands need for their own modules. ``close`` undoes that."""
         kernel = current_kernel()
         switcher = Switcher(SharedNames(kernel.shared_packages))
+        # The simulator cannot check that sharing these packages is safe, so the summary of a search lists
+        # that among its assumptions.
         kernel.trusted.update(f"that commands can share {name}" for name in kernel.shared_packages)
+        # Replace functions of the import system. ``_restore`` puts each original back.
         importer = Importer(switcher, self.lasting_cache or ImportCache())
         for attribute, stand_in in importer.stand_ins().items():
             self._restore.callback(attribute.set, attribute.get())
             attribute.set(stand_in)
+        # Hash objects by the seed instead of by address, so that sets have the same order in a replay.
         self._restore.enter_context(seeded_hashes(switcher))
+        # Trio calls an instrument before each step of a task, so the switcher can put the state of that
+        # task's process in place. Callbacks run in reverse order: the switching stops before ``finish``
+        # restores the state of the test.
         trio.lowlevel.add_instrument(switcher)
         self._restore.callback(switcher.finish)
         self._restore.callback(trio.lowlevel.remove_instrument, switcher)
+        # The kernel sometimes runs a thread outside the step of its own task, and must then switch itself.
         kernel.switch_to = switcher.switch_to
         return switcher
 
@@ -92,15 +105,21 @@ def run_command(command: Command, target: Target, open_streams: Callable[[], tup
     Raises:
         BaseException: Whatever the program raises, including ``SystemExit``.
     """
+    # The command finds the same packages as the test. A relative entry would mean something else in the
+    # command's working directory.
     inherited_path = [entry for entry in sys.path if os.path.isabs(entry)]
     state = current_kernel().state()
+    # The calls of this preparation are not the program's, so the call log omits them while this is set.
     state.is_starting = True
+    # From here on, ``sys`` and ``os.environ`` hold this command's own values, and can be changed freely.
     current_commands().begin(command)
     os.chdir(command.directory)
     _set_standard_streams(open_streams())
     sys.orig_argv = [sys.executable, *_python_arguments(target)]
     python_path = command.environment.get("PYTHONPATH", "").split(os.pathsep)
     sys.path = [os.path.abspath(entry) for entry in python_path if entry] + inherited_path
+    # ``begin`` has created an empty main module. Below, ``sys.argv[0]`` and ``sys.path[0]`` get the values
+    # that Python gives them for each kind of target.
     namespace = vars(sys.modules["__main__"])
     namespace["__builtins__"] = builtins
     if target.kind is TargetKind.MODULE:
@@ -137,6 +156,7 @@ def _set_standard_streams(descriptors: tuple[int, int, int]) -> None:
     current_kernel().state().standard_streams = descriptors
     for name, descriptor in zip(_STREAM_NAMES, descriptors, strict=True):
         mode = "r" if name == "stdin" else "w"
+        # These are the error handlers that Python uses for its standard streams in the locale C.UTF-8.
         errors = "backslashreplace" if name == "stderr" else "surrogateescape"
         stream = open(  # noqa: SIM115 - never closed
             descriptor, mode, buffering=1, encoding="utf-8", errors=errors, closefd=False
@@ -147,10 +167,12 @@ def _set_standard_streams(descriptors: tuple[int, int, int]) -> None:
 
 def _run_script(path: str, namespace: dict[str, Any]) -> None:
     """Run a file in the ``namespace`` of the main module, as ``python PATH`` does."""
+    # Like Python, follow symbolic links to find the directory from which the script can import.
     sys.path.insert(0, os.path.dirname(os.path.realpath(path)))
     with open(path, "rb") as file:
         code = compile(file.read(), path, "exec", dont_inherit=True)
     namespace["__file__"] = path
     namespace["__cached__"] = None
+    # From here on, calls are the program's own, and appear in the call log.
     current_kernel().state().is_starting = False
     exec(code, namespace)

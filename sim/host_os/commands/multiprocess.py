@@ -3,6 +3,9 @@
 Every start method becomes "spawn". Semaphores and shared memory are simulated, so no resource tracker is
 needed. The rest of the package runs as it is.
 
+A *command* is a Python program that a simulated host starts from a command line. Each command imports
+``multiprocessing`` anew, and the ``_adapt`` functions change one module of that copy each.
+
 Sources: CPython's ``Modules/_multiprocessing/semaphore.c``, and the Linux manual page sem_overview(7).
 """
 
@@ -55,7 +58,11 @@ class _Counters(list[_Counter]):
 
 
 class _SemLock:
-    """Replaces ``_multiprocessing.SemLock``. Each process has its own instance."""
+    """Replaces ``_multiprocessing.SemLock``. Each process has its own instance.
+
+    Its methods, including the private ones, are those that ``multiprocessing`` calls. ``system_call()`` marks
+    a point at which the simulator may preempt the caller, start a fault or run a signal handler.
+    """
 
     SEM_VALUE_MAX: Final = (1 << 31) - 1
 
@@ -77,13 +84,15 @@ class _SemLock:
         self.handle = handle  # the index in ``_Counters``
         self.kind = kind  # ``_RECURSIVE_MUTEX``, or another value for a semaphore
         self.maxvalue = maxvalue
-        self.name = None  # so nothing is registered for removal
+        self.name = None  # ``multiprocessing`` would register a named semaphore for removal at exit
         self._counter = current_kernel().singleton(_Counters)[handle]
         self._acquisitions = 0  # by this process, less its releases
         self._holder: threading.Thread | None = None  # the thread that has acquired it last
 
     def acquire(self, block: bool = True, timeout: float | None = None) -> bool:
+        """Decrement the shared counter once it is positive. Return False if the wait has timed out."""
         system_call()
+        # A thread that already holds a recursive mutex only counts one more acquisition.
         is_reentry = self.kind == _RECURSIVE_MUTEX and self._is_mine()
         if not is_reentry:
             seconds = timeout if block else 0
@@ -95,9 +104,13 @@ class _SemLock:
         return True
 
     def release(self) -> None:
+        """Undo one acquisition. A recursive mutex becomes free only with the last one."""
+        # This raises if the process has been killed. Its ``finally`` blocks still run in the simulator, but
+        # must not release what a real process would have left locked.
         current_process().check()
         if self.kind == _RECURSIVE_MUTEX:
             if not self._is_mine():
+                # CPython raises this type of error too.
                 raise AssertionError("attempt to release recursive lock not owned by thread")
         elif self._counter.value >= self.maxvalue:
             raise ValueError("semaphore or lock released too many times")
@@ -152,7 +165,10 @@ class _Memory(Description):
 
 
 def _open_arena(arena: Any, size: int, fd: int = -1) -> None:
-    """Replaces ``heap.Arena.__init__``. It creates new memory, or shares that of the descriptor ``fd``."""
+    """Replaces ``heap.Arena.__init__``. It creates new memory, or shares that of the descriptor ``fd``.
+
+    The creator passes the descriptor to its children, which thereby find the same ``bytearray``.
+    """
     kernel = current_kernel()
     arena.size = size
     arena.fd = kernel.add(_Memory(size)) if fd == -1 else fd
@@ -177,11 +193,16 @@ def _adapt_resource_tracker(module: Any) -> None:
 
 
 def _spawn(path: object, arguments: Sequence[Any], descriptors: Sequence[int | None]) -> int:
-    """Replaces ``util.spawnv_passfds``. The arguments end with ``-c``, the code and a marker."""
+    """Replaces ``util.spawnv_passfds``. The arguments end with ``-c``, the code and a marker.
+
+    The marker is the argument ``--multiprocessing-fork``. ``path`` and the interpreter's options are ignored,
+    because the child runs in this interpreter. The child inherits ``descriptors``, and its PID is returned.
+    """
     option, code, marker = map(os.fsdecode, arguments[-3:])
     command = Command((sys.executable, option, code, marker), dict(os.environ), os.getcwd())
     target = Target(TargetKind.CODE, code, (marker,))
     inherited = [number for number in descriptors if number is not None]  # None is the resource tracker's
+    # ``Process.start`` has left the name of its ``Process`` here, which reports then show for the child.
     name = getattr(_starting, "name", target.name)
     child: Process = start_child(command, target, name, inherited)
     return child.pid
@@ -196,16 +217,21 @@ def _adapt_context(module: Any) -> None:
     real_start = module.SpawnProcess._Popen
 
     def start(process: Any) -> Any:
+        # ``real_start`` does not pass the name on to ``_spawn``, which needs it for reports.
         _starting.name = process.name
         try:
             return real_start(process)
         except (pickle.PicklingError, AttributeError, TypeError) as error:
+            # Pickling raises any of these three. The program may be correct with a real fork, which pickles
+            # nothing, so the run fails with advice instead of an error that the program could catch.
             reason = f"{_NO_FORK}, but it cannot pickle this one ({error})"
             refuse("multiprocessing.Process.start", f"{reason}; {hint_for_caller() or _PICKLING_HINT}")
 
     for kind in (module.ForkProcess, module.ForkServerProcess, module.SpawnProcess):
         kind._Popen = staticmethod(start)
+        # Like a spawned process, the child has inherited no state that it would have to reset.
         kind._after_fork = staticmethod(lambda: None)
+    # Locks and other objects check this name to decide whether they may be pickled for a child.
     module.ForkContext._name = module.ForkServerContext._name = "spawn"
 
 
@@ -214,6 +240,7 @@ def _adapt_process(module: Any) -> None:
     real_bootstrap = module.BaseProcess._bootstrap
 
     def bootstrap(process: Any, *args: Any, **options: Any) -> Any:
+        # A context manager from ``contextmanager`` also works as a decorator.
         decorate = reporting_errors()
         process.run = decorate(process.run)  # the package would only print the error
         return real_bootstrap(process, *args, **options)
@@ -222,7 +249,12 @@ def _adapt_process(module: Any) -> None:
 
 
 def _adapt_spawn(module: Any) -> None:
-    """Add a note to the errors of a child that "fork" would not have caused."""
+    """Add a note to the errors of a child that "fork" would not have caused.
+
+    A spawned child imports the main module again and unpickles its target, which a forked child does not. An
+    error in those steps may thus occur only in the simulator, and the note says so. The errors of the target
+    itself do not get here, because ``multiprocessing`` catches them.
+    """
     real_main = module._main
 
     def main(*args: Any) -> Any:

@@ -38,9 +38,11 @@ class Output:
     def add(self, data: bytes) -> None:
         """Append what the command has written."""
         self._data += data
+        # Keep only the newest bytes.
         del self._data[:-_BYTES_MAX]
         lines = (self._partial_line + data).split(b"\n")
         self._partial_line = lines.pop()
+        # Output that never has a line ending must neither pile up nor stay unreported.
         if len(self._partial_line) > _LINE_BYTES_MAX:
             lines.append(self._partial_line)
             self._partial_line = b""

@@ -24,11 +24,19 @@ _address_hash = object.__hash__
 
 @contextmanager
 def seeded_hashes(switcher: Switcher) -> Iterator[None]:
-    """In the body, give each object of a command's class a hash from the seed when it is first hashed."""
+    """In the body, give each object of a command's class a hash from the seed when it is first hashed.
+
+    A command's class is one from a module that the command has imported for itself. All other objects keep
+    their usual hash, which comes from their address.
+
+    Args:
+        switcher: Knows whether a command is running, and which modules it shares with the test.
+    """
     # By an object's usual hash: its new hash, and a weak reference that removes the entry with the object.
     entries: dict[int, tuple[int, weakref.ref[Any]]] = {}
 
     def __hash__(self: object) -> int:
+        """Return an object's recorded hash. At the first call for the object, choose and record it."""
         address = _address_hash(self)
         entry = entries.get(address)
         if entry is not None:
@@ -38,11 +46,14 @@ def seeded_hashes(switcher: Switcher) -> Iterator[None]:
         if not kind.__weakrefoffset__:  # without a weak reference, its address could be reused unnoticed
             return address
         is_private = switcher.is_in_command and kind.__module__ not in switcher.shared
+        # The usual hash is recorded too, because a hash must not change when another process asks for it.
         value = next_hash(kind.__qualname__) if is_private else address
+        # When the object dies, this is called with the weak reference, which becomes the default of ``pop``.
         remove_entry = partial(entries.pop, address)
         entries[address] = (value, weakref.ref(self, remove_entry))
         return value
 
+    # An ordinary assignment cannot change a built-in type.
     set_methods(object, {"__hash__": __hash__})
     try:
         yield

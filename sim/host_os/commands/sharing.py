@@ -2,6 +2,9 @@
 
 The rule: a command has its own copy of every module, except for the standard library, the simulator with
 the packages that it is built on, and the packages that the test names.
+
+A *command* is a Python program that a simulated host starts from a command line. A module of which it has its
+own copy is called *private*, and so is an object whose code is in such a module.
 """
 
 from __future__ import annotations
@@ -66,6 +69,7 @@ class Attribute(NamedTuple):
 
     def set(self, value: Any) -> None:
         """Set the value, or remove it if it is ``MISSING``. No hook of the owner runs."""
+        # Call the built-in methods directly, to bypass a ``__setattr__`` of the owner's class or metaclass.
         base: Any = type if isinstance(self.owner, type) else object
         if value is not MISSING:
             base.__setattr__(self.owner, self.name, value)
@@ -101,6 +105,7 @@ class SharedNamespaces:
             self._watched.add(name)
             module = modules[name]
             is_standard = name.partition(".")[0] in sys.stdlib_module_names
+            # ``sys.modules`` can also hold None, and objects that only imitate a module.
             if is_standard and name in self._shared and type(module) is ModuleType:
                 for owner in (module, *_classes_of(module, name)):
                     self._snapshots.append(_Snapshot(owner, vars(owner), dict(vars(owner))))
@@ -109,7 +114,10 @@ class SharedNamespaces:
         """Return the changes since the snapshots that other processes must not see, with the old values.
 
         Those are the attributes that hold an object of a private module, and those that a class has lost.
-        All other changes become part of the snapshots. The attributes in ``known`` are skipped.
+        All other changes become part of the snapshots.
+
+        Args:
+            known: The attributes of which the command already has a value of its own. They are skipped.
         """
         old_values: dict[Attribute, Any] = {}
         for snapshot in filter(_has_changed, self._snapshots):
@@ -118,20 +126,35 @@ class SharedNamespaces:
         return old_values
 
     def _private_removals(self, snapshot: _Snapshot, known: Collection[Attribute]) -> dict[Attribute, Any]:
-        """Return the attributes that a class has lost. Those that a module has lost leave its snapshot."""
+        """Return the attributes that have been deleted from a shared class since its snapshot.
+
+        A removal from a class is private to the command, so the result has the old value, which the other
+        processes keep. A removal from a module applies to all processes, so it only updates the snapshot.
+
+        Args:
+            known: The attributes of which the command already has a value of its own. They are skipped.
+        """
         old_values = {}
         for name in snapshot.copy.keys() - snapshot.namespace.keys():
             attribute = Attribute(snapshot.owner, name)
             if attribute in known:
                 continue
-            if isinstance(snapshot.owner, type):  # importlib_metadata disables a method of ``PathFinder``
+            # For example, importlib_metadata deletes a method of ``PathFinder`` to install its own finder.
+            if isinstance(snapshot.owner, type):
                 old_values[attribute] = snapshot.copy[name]
             else:
                 del snapshot.copy[name]
         return old_values
 
     def _private_assignments(self, snapshot: _Snapshot, known: Collection[Attribute]) -> dict[Attribute, Any]:
-        """Return the attributes that now hold a private object. Other new values enter the snapshot."""
+        """Return the attributes that have been set to a private object since the snapshot.
+
+        Each attribute comes with its old value, which the other processes keep. A new value whose code is in
+        a shared module is safe for all processes, so it only updates the snapshot.
+
+        Args:
+            known: The attributes of which the command already has a value of its own. They are skipped.
+        """
         old_values = {}
         for name, value in list(snapshot.namespace.items()):
             old_value = snapshot.copy.get(name, MISSING)
@@ -151,6 +174,7 @@ def _classes_of(module: ModuleType, name: str) -> Iterator[type]:
     """Yield the changeable classes that the module ``name`` defines itself."""
     for value in list(vars(module).values()):
         is_class = issubclass(type(value), type)  # ``isinstance`` would run the code of a lazy proxy
+        # Only a heap type, such as one from a ``class`` statement, can have its attributes changed.
         if is_class and value.__flags__ & _HEAP_TYPE:
             if vars(value).get("__module__") == name:
                 yield value

@@ -1,4 +1,9 @@
-"""Stand-ins for the calls that start a program. The rest of ``subprocess`` runs as it is."""
+"""Stand-ins for the calls that start a program. The rest of ``subprocess`` runs as it is.
+
+A *command* is a Python program that a simulated host starts from a command line. It has its own modules and
+standard streams. A program that the test starts as a function has neither. ``refuse`` and ``_reject`` fail
+the run because of a call that cannot be simulated.
+"""
 
 from __future__ import annotations
 
@@ -76,11 +81,13 @@ def execute_child(
     For them, ``umask`` and ``group``, -1 means that the caller has given none.
     """
     require_unix("a simulated child process")
+    # Find out what to run.
     given = [args] if isinstance(args, str | bytes | os.PathLike) else args
     words = [os.fsdecode(word) for word in given]
     if executable is not None and not shell:
         words[0] = os.fsdecode(executable)
     command = Command(tuple(words), _environment(env), _working_directory(cwd))
+    # The top level of a shared module runs only once, so only the first run would have this child.
     if is_importing():
         _reject(words[0], "all processes and runs share this module, so import it before the run")
     try:
@@ -95,11 +102,13 @@ def execute_child(
     if preexec_fn not in (None, os.setsid, os.setpgrp):
         _reject(words[0], "preexec_fn needs fork; use start_new_session, process_group or umask")
 
+    # Start the child. In a command, the numbers 0, 1 and 2 stand for other, simulated descriptors.
     inherited = list(map(descriptors.resolve_standard, pass_fds))
     if not close_fds:
         inherited += _inheritable()
     streams = (_stream(child_stdin), _stream(child_stdout), _stream(child_stderr))
     child = start_child(command, target, target.name, inherited, streams)
+    # The child has not run yet, so it is not too late for what ``Popen`` does between fork and exec.
     state = current_kernel().state(child)
     if umask >= 0:
         state.umask = umask
@@ -109,6 +118,7 @@ def execute_child(
         state.group = group
     elif group == 0 or preexec_fn is not None:  # ``os.setpgrp`` also makes it the leader of a new group
         state.group = child.pid
+    # Leave ``popen`` as the real method does. The parent closes its copies of the child's ends of the pipes.
     popen.pid = child.pid
     popen._child_created = True
     popen._close_pipe_fds(child_stdin, parent_stdin, parent_stdout, child_stdout, parent_stderr, child_stderr)
@@ -132,8 +142,10 @@ def execute(path: Any, argv: Sequence[Any], env: Mapping[Any, Any] | None = None
     kernel = current_kernel()
     state = kernel.state()
     os.stat(path)  # raises if it is missing, so that ``execvp`` tries the next directory of PATH
+    # The path replaces ``argv[0]``, because the first word of a ``Command`` selects its program.
     words = [os.fsdecode(word) for word in (os.path.abspath(path), *argv[1:])]
     call = f"os.execv({words[0]!r})"
+    # A real exec ends the other threads. Here they would keep running in the caller.
     if not state.runs_command or len(state.threads) > 1:
         refuse(call, "only a command with one thread can call it; use subprocess")
     command = Command(tuple(words), _environment(env), os.getcwd())
@@ -142,9 +154,12 @@ def execute(path: Any, argv: Sequence[Any], env: Mapping[Any, Any] | None = None
     except ValueError as error:
         refuse(call, str(error))
     child = start_child(command, target, target.name, _inheritable())
+    # The child has its own copies. Ours would keep pipes and sockets open after it has closed them.
     for descriptor in kernel.descriptors_of(current_process()):
         kernel.close(descriptor)
 
+    # Others still send their signals to this process. From now on it only forwards them, and the old
+    # program's handler of SIGCHLD must not run when the child ends.
     state.blocked_signals = set()
     for signal_number in _FORWARDED_SIGNALS:
         state.signal_handlers[signal_number] = lambda caught, _: os.kill(child.pid, caught)
@@ -183,11 +198,18 @@ def _working_directory(cwd: Any) -> str:
 
 
 def _stream(descriptor: int) -> int:
-    """Return the simulated descriptor for a child's standard stream, or ``INHERITED``."""
+    """Return the simulated descriptor for a child's standard stream, or ``INHERITED``.
+
+    Args:
+        descriptor: The parent's descriptor that ``Popen`` has chosen for the stream, or ``INHERITED`` for
+            none.
+    """
     descriptor = descriptors.resolve_standard(descriptor)
+    # Simulated descriptors have the numbers from ``FIRST_DESCRIPTOR``, and real ones are below it.
     if descriptor == INHERITED or descriptor >= FIRST_DESCRIPTOR:
         return descriptor
-    # The descriptor is real, because the parent is a function and not a command.
+    # The descriptor is real, because the parent is a function and not a command. A child cannot use a real
+    # file, so only a standard stream is accepted, and the child treats it as if none had been given.
     if descriptor != 0:  # standard input needs no check
         descriptors.require_standard_stream("subprocess.Popen", descriptor)
     return INHERITED
@@ -202,6 +224,8 @@ def _resolve(command: Command) -> Target:
     """
     program = command.arguments[0]
     name = os.path.basename(program)
+    # Applications run tools such as git to learn a version, and cope if those are missing. So these tools
+    # appear to be missing, whereas any other program that is not written in Python is an error.
     if name in _NOT_INSTALLED:
         log_event(f"{current_process().name} cannot start {name}, which a simulated host does not have")
         raise os_error(errno.ENOENT, program)
@@ -215,7 +239,7 @@ def _resolve(command: Command) -> Target:
 
 
 def _resolve_line(command: Command) -> tuple[Command, Target]:
-    """Return what the shell would execute for the line in the first argument."""
+    """Parse the shell line in the first argument. Return the resulting command, and the code that it runs."""
     line = command.arguments[0]
     words = line.split()
     if words and words[0] in _NOT_INSTALLED:

@@ -6,6 +6,10 @@ something to the ``supervisor``, which blocks and reports them. Reading is not r
 
 The simulator reaches the real system inside ``escape_guard.harness``, and ``Barrier.allow`` opens a path or
 an address to all code of a run.
+
+An *escape* is an attempt to reach the real system, which fails the run. The *listener* of a filter is the
+descriptor on which Linux delivers its calls to the supervisor. The *subject* of a call is the path or address
+that it acts on.
 """
 
 from __future__ import annotations
@@ -111,6 +115,7 @@ def _test_argument(
     """
     return [
         _Instruction(_LOAD, _ARGUMENTS_OFFSET + _ARGUMENT_BYTES * position),
+        # If the comparison holds, the next instruction runs. Otherwise the jump skips it.
         _Instruction(comparison, value, skip_if_false=1),
         if_true,
         if_false,
@@ -160,6 +165,7 @@ def _compile_filter(machine: _Machine, channel: int) -> bytes:
     rules = {number: _rule(call, channel) for number, call in call_numbers().items()}
     rules[_CLONE3] = [_FAIL_WITH_ENOSYS]  # a filter cannot read its flags; glibc then calls ``clone``
 
+    # Merge consecutive numbers that have the same rule, so that the filter has fewer cases to search.
     ranges: list[_Range] = []
     first_higher_number = max(rules) + 1  # starts the last range, which allows all higher numbers
     for number in range(first_higher_number + 1):
@@ -189,15 +195,21 @@ def _start_supervisor(channel: int, shared: int) -> None:
         shared: The descriptor of the file that holds the ``Shared`` structure.
     """
     with ExitStack() as stack:
+        # We open these for the supervisor, which would need the permission to trace us to do so itself.
         process = os.open("/proc/self", os.O_RDONLY)
         stack.callback(os.close, process)
         memory = os.open("/proc/self/mem", os.O_RDONLY)
         stack.callback(os.close, memory)
         descriptors = (channel, process, memory, shared)
+        # The supervisor reads that variable to learn which thread is the simulator's, and so unrestricted.
         arguments = [*descriptors, ctypes.addressof(escape_guard.exempt_thread)]
+        # A fork is faster than a new interpreter, but is safe only without other threads. "Disposable" means
+        # that Tercet has started this process for a single run.
         if Kernel.is_disposable and threading.active_count() == 1:
             _fork_supervisor(descriptors, arguments)
             return
+        # The script forks and its first process exits at once, so this does not wait for the supervisor to
+        # end.
         Popen(
             [sys.executable, "-I", "-S", supervisor.__file__, *map(str, arguments)],
             stdin=DEVNULL,
@@ -210,7 +222,12 @@ def _start_supervisor(channel: int, shared: int) -> None:
 
 
 def _fork_supervisor(descriptors: tuple[int, ...], arguments: list[int]) -> None:
-    """Start the supervisor without a new interpreter. Only a process that Tercet has started may do this."""
+    """Start the supervisor without a new interpreter. Only a process that Tercet has started may do this.
+
+    Args:
+        descriptors: Those that the supervisor needs.
+        arguments: For ``_Supervisor``.
+    """
     if os.fork() != 0:
         return
     try:
@@ -222,7 +239,7 @@ def _fork_supervisor(descriptors: tuple[int, ...], arguments: list[int]) -> None
         os.closerange(first_to_close, os.sysconf("SC_OPEN_MAX"))
         supervisor._Supervisor(*arguments).serve()
     finally:
-        os._exit(0)
+        os._exit(0)  # the child must never return into the parent's code, or run its exit handlers
 
 
 class _Connection:
@@ -246,6 +263,8 @@ class _Connection:
                 self.shared = Shared.from_buffer(mmap.mmap(file.fileno(), ctypes.sizeof(Shared)))
                 _start_supervisor(other_end.fileno(), file.fileno())
             channel.settimeout(_START_SECONDS)
+            # The supervisor sends a greeting once it is ready. If it fails first, we read the end of the
+            # stream, because our copy of its end is closed.
             greeting = channel.recv(16)
             if not greeting:
                 raise ConnectionError("the supervisor has exited")
@@ -267,9 +286,11 @@ class _Connection:
     def is_alive(self) -> bool:
         """Return whether the supervisor still runs, and the test has not closed its descriptor."""
         try:
+            # If the test has closed the descriptor, another file may have got the same number.
             is_open = os.path.samestat(_real_fstat(self._descriptor), self._identity)
         except OSError:
             return False
+        # The supervisor sends nothing after its greeting, so any event means that it has exited.
         return is_open and not self._hangup.poll(0)
 
     def confine_this_thread(self) -> bool:
@@ -280,11 +301,14 @@ class _Connection:
         """
         # Without this setting, only a privileged process may install a filter.
         self._libc.prctl(*map(ctypes.c_long, (_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)))
+        # glibc has no wrapper for seccomp(2). With these flags, the call returns the listener.
         arguments = map(ctypes.c_long, (self._machine.seccomp, _SET_MODE_FILTER, _FILTER_FLAGS))
         listener = self._libc.syscall(*arguments, self._program)
         if listener < 0:
             return False
         self.runs += 1
+        # Send the number of the run, and attach the listener with SCM_RIGHTS, which gives the supervisor its
+        # own copy. The socket object only borrows our descriptor.
         channel = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET, 0, self._descriptor)
         try:
             rights = (_socket.SOL_SOCKET, _socket.SCM_RIGHTS, struct.pack("i", listener))
@@ -307,10 +331,13 @@ def _connect(pid: int) -> _Connection | None:
         return None
     release_numbers = re.findall(r"\d+", os.uname().release)
     linux_version = tuple(int(number) for number in release_numbers[:2])
+    # An older kernel does not notify the supervisor when the last thread with a filter has ended.
     if linux_version < _LINUX_MIN:
         return None
+    # If the supervisor cannot start, for example in a restricted container, runs go on without a barrier.
     with suppress(OSError, TimeoutExpired):
-        if os.readlink("/proc/self") == str(pid):  # otherwise /proc has other thread IDs
+        # If /proc belongs to another PID namespace, the supervisor could not find our threads in it.
+        if os.readlink("/proc/self") == str(pid):
             return _Connection(_MACHINES[os.uname().machine])
     return None
 
@@ -320,6 +347,7 @@ def supervisor_connection() -> _Connection | None:
     pid = _real_getpid()  # a test that mocks ``os.getpid`` must not lose the barrier
     connection = _connect(pid)
     if connection is not None and not connection.is_alive():
+        # The supervisor has died, or a test has closed its descriptor. Start a new one.
         _connect.cache_clear()
         connection = _connect(pid)
     return connection
@@ -335,34 +363,39 @@ class Barrier:
         self._kernel = kernel
         #: None if the system has no barrier.
         self._connection = supervisor_connection()
-        #: Whether blocked calls count as escapes of this run.
-        self._is_closed = False
+        #: The body of ``closed`` has begun. Until then, the shared memory has the reports of an earlier run.
+        self._has_started = False
 
     def confine_this_thread(self) -> None:
         """Subject the calling thread, and all threads that it starts, to the supervisor for good."""
         if self._connection is None or not self._connection.confine_this_thread():
             self._connection = None
-            self._kernel.trusted.add(UNGUARDED)
+            self._kernel.trusted.add(UNGUARDED)  # the summary of a search then lists this
 
     @contextmanager
     def closed(self) -> Iterator[None]:
-        """Block the calls of confined threads in the body, which runs on Trio."""
+        """Block the calls of confined threads in the body, which runs on Trio.
+
+        Outside the body, the barrier is open: the supervisor lets their calls proceed.
+        """
         if self._connection is None:
             yield
             return
         shared = self._connection.shared
+        # One supervisor serves all runs, so clear what the previous one has left in the shared memory.
         shared.allowed = b""
         shared.reported = 0
         shared.seen = 0
-        # Other threads wake Trio's loop through a real socket.
+        # Other threads wake Trio's loop through a real socket. It is allowed by the name that /proc gives it.
         loop: Any = current_run_loop()
         wakeup_descriptor = loop.entry_queue.wakeup.write_sock.fileno()
         self.allow(f"socket:[{_real_fstat(wakeup_descriptor).st_ino}]")
+        # The program's log records must still reach the real file of pytest's option --log-file.
         for handler in logging.root.handlers:
             if isinstance(handler, logging.FileHandler) and type(handler).__module__.startswith("_pytest."):
-                self.allow(os.path.realpath(handler.baseFilename))  # from --log-file
+                self.allow(os.path.realpath(handler.baseFilename))
         shared.run = self._connection.runs  # the supervisor blocks calls while this is not 0
-        self._is_closed = True
+        self._has_started = True
         try:
             yield
         finally:
@@ -382,9 +415,11 @@ class Barrier:
 
         The supervisor delays a blocked call until then, so that its thread's stack shows the caller.
         """
-        if self._connection is None or not self._is_closed:
+        if self._connection is None or not self._has_started:
             return
         shared = self._connection.shared
+        # The supervisor counts the reports that it has written, and we count those that we have read.
+        # Incrementing ``seen`` lets the blocked thread continue.
         while shared.seen < shared.reported:
             report = shared.reports[shared.seen]
             call = report.call.decode()
@@ -408,6 +443,7 @@ def _caller(native_id: int, is_waiting: bool) -> str:
     """Return the place in the code from which a thread has made a blocked system call, for a message.
 
     Args:
+        native_id: The thread's ID in Linux, which differs from its ``ident`` in Python.
         is_waiting: The thread is still in the call. If its C code held the GIL, it has continued by now,
             and its current line is only near the call.
     """
@@ -417,6 +453,8 @@ def _caller(native_id: int, is_waiting: bool) -> str:
             lines = escape_guard.describe_callers(frame)
             if is_waiting:
                 return lines
+            # The thread has moved on. Its place helps only if it is known ("?" is not), and is still in the
+            # program and not in the simulator.
             if not lines.startswith(("?", "tercet.", "trio.")):
                 return f"C code near {lines}"
     return "C code"

@@ -2,6 +2,10 @@
 
 The caller's thread waits meanwhile. It handles signals, runs the ``watchdog``, and records the calls that
 the barrier blocks.
+
+The *barrier* is a seccomp filter, which keeps a thread from changing the real system and cannot be removed.
+The *watchdog* ends a run that hangs. Only one thread of a run executes at a time, and is said to have the
+*turn*.
 """
 
 from __future__ import annotations
@@ -49,6 +53,8 @@ def context_for_thread() -> Callable[[], AbstractContextManager[object]]:
     from hypothesis.control import _current_build_context
     from hypothesis.reporting import current_reporter, with_reporter
 
+    # Hypothesis keeps both values per thread. Without them, calls such as ``note`` and ``event`` would not
+    # work in the threads of a run.
     example = _current_build_context.value
     reporter = current_reporter()
 
@@ -93,12 +99,13 @@ class LoopThread:
 
         If a signal handler raises meanwhile, as that of a test's timeout does, end the run and raise that.
         """
+        # Every thread of the run enters this context, to get the caller's thread-local state of Hypothesis.
         self._kernel.inherit = context_for_thread()
         caller = threading.current_thread()
         target = partial(copy_context().run, self._main, function, caller.daemon)
         # It starts as a daemon, so that Python can exit even if it is abandoned.
         thread = threading.Thread(target=target, name=caller.name, daemon=True)
-        self._finished.acquire()
+        self._finished.acquire()  # the new thread releases it, which wakes ``_wait``
         try:
             thread.start()
             self._wait(inf)
@@ -109,12 +116,14 @@ class LoopThread:
             if self._result is not None:
                 thread.join()
             elif thread.ident is not None:  # it has started, and is stuck
+                # Python cannot kill a thread. Stop it forever in case it wakes up, and undo the run's
+                # replacements from here, because it will never do so itself.
                 freeze_thread(thread.ident)
                 self._kernel.sim.engine.clean_up_for_stuck_loop()
             self.barrier.finish()
         result = self._result
         self._result = None
-        if result is None:
+        if result is None:  # the watchdog has called ``abandon``
             raise _Interrupted
         value: T = result.unwrap()
         return value
@@ -124,7 +133,11 @@ class LoopThread:
         self._is_abandoned = True
 
     def _main(self, function: Callable[[], object], is_daemon: bool) -> None:
-        """Run in the new thread: install the barrier, call ``function``, and store its outcome."""
+        """Run in the new thread: install the barrier, call ``function``, and store its outcome.
+
+        Args:
+            is_daemon: Whether the thread that has called ``run`` is a daemon.
+        """
 
         def confined() -> object:
             _use_batch_scheduling()
@@ -133,7 +146,9 @@ class LoopThread:
                 return function()
 
         thread: Any = threading.current_thread()
-        thread._daemonic = is_daemon  # the threads that tasks create inherit it
+        # New threads inherit this flag, and those of the run must get the caller's. The public attribute
+        # cannot be set once a thread runs.
+        thread._daemonic = is_daemon
         self._result = outcome.capture(confined)
         self._finished.release()
 
@@ -147,16 +162,25 @@ class LoopThread:
         while self._result is None and not self._is_abandoned and monotonic() < deadline:
             if monotonic() >= next_check:
                 next_check = monotonic() + next(self.checks, inf)  # advancing the iterator performs a check
+            # This is a short sleep, which ends early when the thread finishes.
             self._finished.acquire(timeout=_POLL_SECONDS)
             self.barrier.record_escapes()
         return self._result is not None
 
     def _end_run(self, thread: threading.Thread, error: BaseException) -> None:
-        """End the run at its next event, or else interrupt the code that has the turn."""
+        """End the run at its next event, or else interrupt the code that has the turn.
+
+        Args:
+            thread: The thread of Trio's loop.
+            error: The exception that the waiting thread has received, with which the run fails.
+        """
         engine = self._kernel.sim.engine
         engine.at(0, engine.fail, error)
         if self._wait(_GRACE_SECONDS):
             return
+        # The engine has not reached that event, so some code does not give up the turn. If that is a Trio
+        # task, raise an exception in it. If it is a simulated thread, stop it forever, which returns the turn
+        # to Trio.
         running = self._kernel.thread
         if running is None:
             raise_in_thread(thread.ident or 0, _Interrupted)

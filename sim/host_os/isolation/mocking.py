@@ -3,6 +3,9 @@
 Both tools save the old value of an attribute, and put it back later. In a run, the old value may be a
 stand-in, which must not come back after the run. So the run undoes these changes itself, before it removes
 its stand-ins. A test double from before the run takes precedence over the stand-in instead.
+
+A *stand-in* is the simulated version of a function, which a run puts in place of the real one. The real one
+remains available as ``__wrapped__``.
 """
 
 from __future__ import annotations
@@ -54,8 +57,10 @@ def is_test_double(value: object, owner: str) -> bool:
         return isinstance(value, mock.NonCallableMock)  # the base class of all mocks
     file = value.__code__.co_filename
     package = str(value.__globals__.get("__name__")).partition(".")[0]
+    # Tercet, the package itself and installed libraries also wrap functions, but not as test doubles.
     if package in ("tercet", owner) or "site-packages" in file or "dist-packages" in file:
         return False
+    # The name alone is not enough, because a user's module can have that of a standard one.
     is_standard_library = package in sys.stdlib_module_names and file.startswith(_STANDARD_LIBRARY)
     return not is_standard_library
 
@@ -72,6 +77,7 @@ def recorded(method: str) -> Callable[..., None]:
         real_method = getattr(monkeypatch_class, method).__wrapped__
         real_undo = monkeypatch_class.undo.__wrapped__
         single_use = monkeypatch_class()
+        # The change is filed under the test's ``MonkeyPatch``, so that its ``undo`` finds it.
         _changes().append(_Change(monkeypatch, partial(real_undo, single_use)))
         real_method(single_use, *args, **options)
 
@@ -114,5 +120,6 @@ def undone_afterwards() -> Iterator[None]:
     finally:
         while changes:
             change = changes.pop()
+            # A change such as that of the working directory has ended with its simulated process.
             if not change.ends_with_process:
                 change.undo()

@@ -47,6 +47,7 @@ def unlisted_calls(simulated: Collection[str]) -> Iterator[str]:
             continue
         allowed_names = allowed.split()
         for name, value in vars(module).items():
+            # Only a function in C can make a system call itself. Those in Python go through one of them.
             if not isinstance(value, BuiltinFunctionType) or name.startswith("_"):
                 continue
             qualified_name = f"{module_name}.{name}"

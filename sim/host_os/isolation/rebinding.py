@@ -3,6 +3,9 @@
 Replacing ``time.sleep`` does not affect them. The search covers the globals of every Python module, the
 attributes of its classes, and the default arguments and closures of its functions and methods. It does not
 cover other objects, such as a ``functools.partial``.
+
+The same pass collects the classes whose instances should get a deterministic hash from ``process.hashes``,
+instead of one from their address. Otherwise a set of them would have another order in each run.
 """
 
 from __future__ import annotations
@@ -85,11 +88,12 @@ class References:
         self._result = SearchResult([], [])
 
     def search(self) -> SearchResult:
-        """Return the references in all loaded modules, and the classes that ``hashes`` should number."""
+        """Return the references in all loaded modules, and the classes that need deterministic hashes."""
         modules: list[object] = list(sys.modules.values())
         if not self._is_unchanged(modules):
             self._modules = modules
             self._namespaces = [vars(module) for module in modules if type(module) is ModuleType]
+            # Measure before the search, so that a module which grows meanwhile is searched again next time.
             sizes = list(map(len, self._namespaces))
             self._result = self._search_all()
             self._sizes = sizes
@@ -110,6 +114,7 @@ class References:
             if type(module) is not ModuleType:  # attribute access could make a lazy module load
                 continue
             findings = self._findings.get(name)
+            # A module grows if it was still being imported at the last search, or has got new globals.
             if findings is None or findings.module is not module or findings.size != len(module.__dict__):
                 findings = self._search_module(name, module)
                 self._findings[name] = findings
@@ -123,6 +128,7 @@ class References:
         findings = _Findings(module, len(namespace), references=[], classes=[])
         file = namespace.get("__file__") or ""
         is_python = file.endswith(".py") or name == "__main__"
+        # The skipped modules run the simulation or the test, and so must keep the real functions.
         if name.startswith(_SKIPPED) or not is_python:
             return findings
 
@@ -130,11 +136,14 @@ class References:
         is_library = package in sys.stdlib_module_names or package == "tercet" or "site-packages" in file
         findings.references.extend(self._search_namespace(module, name))
         for value in namespace.values():
+            # An imported class is searched with the module that defines it.
             if not _is_mutable_class(value) or vars(value).get("__module__") != name:
                 continue
             findings.references.extend(self._search_namespace(value, name))
-            may_be_in_sets = not is_library or _is_protocol(value, package)
-            if may_be_in_sets and can_number(value):
+            # Deterministic hashes cost time. So they are given only to the user's classes, and to asyncio
+            # protocols, which servers keep in sets. ``can_number`` checks that the hash can be replaced.
+            needs_stable_hash = not is_library or _is_protocol(value, package)
+            if needs_stable_hash and can_number(value):
                 findings.classes.append(value)
         return findings
 
@@ -146,11 +155,14 @@ class References:
         """
         wanted = self._wanted
         for name, value in list(vars(owner).items()):
+            # Look inside a static method, unless the wrapper itself is one of the wanted objects.
             if type(value) is staticmethod and id(value) not in wanted:
                 value = value.__func__
             if id(value) in wanted:
                 yield Reference(owner, name)
             elif isinstance(owner, type) and type(value) is type:
+                # An attribute can also refer to a class from elsewhere. Following that could lead in a
+                # circle.
                 is_nested_class = value.__qualname__ == f"{owner.__qualname__}.{name}"
                 if is_nested_class:
                     yield from self._search_namespace(value, module)

@@ -6,6 +6,9 @@ process could not do its work: C code often makes a system call while it holds t
 During a run, a call that would change something real fails with ``EPERM``, and is reported; a ``write``
 discards its data instead. At all other times, calls proceed, so a thread pool that a library has started
 during a run serves later tests as usual. This guards against accidents. It is no sandbox for hostile code.
+
+The *subject* of a call is what it acts on, as text: a path, a network address or a PID. A thread keeps the
+filter of the run that has started it, even after that run.
 """
 
 from __future__ import annotations
@@ -220,12 +223,15 @@ class _Supervisor:
         self._channel.send(b"ready")
         poller = select.poll()
         poller.register(self._channel, select.POLLIN)
+        # The channel is closed when the test's process ends. ``_blocked`` has a key for each open listener.
         while self._channel.fileno() >= 0 or self._blocked:
             for descriptor, events in poller.poll():
                 if descriptor == self._channel.fileno():
                     self._add_listener(poller)
                 elif events & select.POLLIN:
-                    with suppress(FileNotFoundError, InterruptedError):  # a signal has interrupted the call
+                    # A thread waits in a system call. If a signal interrupts that call meanwhile, Linux
+                    # withdraws the notification, and no response is needed.
+                    with suppress(FileNotFoundError, InterruptedError):
                         self._respond(descriptor)
                 else:  # the last thread with this filter has ended
                     poller.unregister(descriptor)
@@ -244,7 +250,7 @@ class _Supervisor:
         poller.register(listener, select.POLLIN)
         self._blocked[listener] = set()
         self._runs[listener] = int(run)
-        self._own_files.clear()
+        self._own_files.clear()  # they were exempt only for the previous run
 
     def _respond(self, listener: int) -> None:
         """Receive one system call from a listener, and make Linux perform it or fail it."""
@@ -252,6 +258,7 @@ class _Supervisor:
 
         notification = bytearray(_NOTIFICATION.size)
         fcntl.ioctl(listener, _RECEIVE, notification)
+        # This is a ``struct seccomp_notif``. The cookie is the ID by which the response refers to the call.
         cookie, thread, _, number, _, _, *args = _NOTIFICATION.unpack(notification)
         call = self._calls[number]
         try:
@@ -260,7 +267,7 @@ class _Supervisor:
             error = errno.EFAULT
         # A response has the cookie, the call's result, its negated errno, and flags.
         if not error:
-            response = _RESPONSE.pack(cookie, 0, 0, _CONTINUE)
+            response = _RESPONSE.pack(cookie, 0, 0, _CONTINUE)  # Linux performs the call
         elif error == errno.EPERM and call.name == "write" and self._shared.run == self._runs[listener]:
             # After an error, a buffered file such as that of a log handler would keep the data, and write it
             # after the run. So the call appears to succeed. Its report still fails the test.
@@ -280,6 +287,7 @@ class _Supervisor:
         """
         run = self._shared.run  # 0 between runs
         blocked = self._blocked[listener]
+        # Between runs, only the retry of a blocked call is denied, and this filter has blocked none.
         if not run and not blocked:
             return 0
         if not os.access(f"task/{thread}", os.F_OK, dir_fd=self._process):
@@ -287,13 +295,16 @@ class _Supervisor:
         subject = self._subject(call, args)
         if thread == self._exempt_thread():  # the simulator itself makes the call
             if call.name in ("open", "openat"):
+                # The file may be written later, when the exemption has ended. Those writes are harmless too.
                 self._own_files.add(os.path.realpath(subject))
             return 0
         if run != self._runs[listener] and (call.name, subject) in blocked:
             return errno.EPERM  # a background thread of an earlier run retries a call that was blocked then
         if not run or self._is_harmless(call, args, subject):
             return 0
-        if call.name == "io_uring_setup":  # libraries then use ordinary calls
+        # These two fail without a report, because their callers have a harmless fallback. Without io_uring,
+        # libraries use ordinary calls. Without a name service daemon, glibc reads the files in /etc.
+        if call.name == "io_uring_setup":
             return errno.ENOSYS
         if call.name == "connect" and subject.startswith(_NAME_SERVICES):
             return errno.ENOENT
@@ -305,6 +316,7 @@ class _Supervisor:
     def _report(self, thread: int, call: Call, subject: str) -> None:
         """Write a blocked call to the shared memory, and wait briefly so that its stack can be read."""
         shared = self._shared
+        # The array is full. The call is still blocked, and the earlier reports already fail the test.
         if shared.reported >= len(shared.reports):
             return
         report = shared.reports[shared.reported]
@@ -312,6 +324,8 @@ class _Supervisor:
         report.call = call.name.encode()
         report.subject = os.fsencode(subject)[: _Report.subject.size - 1]  # leave room for the null byte
         report.is_waiting = True
+        # This publishes the report. The test's process polls the counter, reads the stack of the blocked
+        # thread, and increments ``seen``. It cannot if that thread holds the GIL, so the wait has a limit.
         shared.reported += 1
         deadline = time.monotonic() + _STACK_WAIT_SECONDS
         while shared.seen < shared.reported and time.monotonic() < deadline:
@@ -325,11 +339,11 @@ class _Supervisor:
         allowed = os.fsdecode(self._shared.allowed).splitlines()
         if subject.startswith((*_HARMLESS_PATHS, *allowed)):
             return True
-        if subject == SIMULATED:
+        if subject == SIMULATED:  # C code has got a descriptor that Linux does not know
             return False
         if call.name in ("open", "openat"):  # the filter passes these on only if they open for writing
             flags = args[call.position + 1]
-            return bool(flags & _O_TMPFILE)
+            return bool(flags & _O_TMPFILE)  # such a file has no name, and disappears when it is closed
         if call.name == "openat2":
             (flags,) = struct.unpack("Q", self._read(args[2], 8))  # the first field of ``struct open_how``
             return not flags & WRITE_FLAGS
@@ -342,12 +356,15 @@ class _Supervisor:
             if signal_number == 0:  # it only checks that the target exists
                 return True
             return os.access(f"task/{subject}", os.F_OK, dir_fd=self._process)  # the process signals itself
+        # glibc lists the network interfaces through a netlink socket. Other requests on such a socket could
+        # reconfigure the network.
         if subject == "netlink" and call.name == "sendto":
             (request,) = struct.unpack("4xH", self._read(args[1], 6))  # the type in ``struct nlmsghdr``
             return request in _NETLINK_QUERIES
         if subject == "netlink":
             return True
         if call.subject == "descriptor":
+            # ``_own_files`` are those that the simulator has opened, such as bytecode caches.
             return subject in self._own_files or self._holds_no_data(_as_int(args[call.position]))
         return False
 
@@ -357,12 +374,14 @@ class _Supervisor:
             status = os.stat(f"fd/{descriptor}", dir_fd=self._process)
         except FileNotFoundError:
             return True
+        # The descriptor may be a duplicate of standard output or error, and either of those may be closed.
         for stream in (1, 2):
             with suppress(FileNotFoundError):
                 if os.path.samestat(status, os.stat(f"fd/{stream}", dir_fd=self._process)):
                     return True
         if stat.S_ISREG(status.st_mode) and status.st_nlink == 0:  # pytest captures output in such files
             return True
+        # "anon_inode:" is how /proc shows kernel objects such as an eventfd.
         return self._name_of(descriptor).startswith(("pipe:", "anon_inode:"))
 
     # -- reading the arguments --------------------------------------------------------------------
@@ -376,9 +395,16 @@ class _Supervisor:
         return int.from_bytes(self._read(self._exemption, 4), sys.byteorder)
 
     def _subject(self, call: Call, args: list[int]) -> str:
-        """Return the absolute path, the address or the PID that a call acts on, or "" if it has none."""
+        """Return the absolute path, the address or the PID that a call acts on, or "" if it has none.
+
+        Args:
+            args: The call's six argument registers. A pointer among them refers to the memory of the test's
+                process.
+        """
         argument = args[call.position]
         if call.subject == "path":
+            # A relative path starts at a descriptor in calls such as ``openat``, and otherwise at the working
+            # directory, for which ``_AT_FDCWD`` stands.
             directory = _AT_FDCWD if call.directory is None else _as_int(args[call.directory])
             path = b""
             if argument:  # a null pointer means the directory's descriptor itself
@@ -387,9 +413,10 @@ class _Supervisor:
         if call.subject == "descriptor":
             return self._name_of(_as_int(argument))
         if call.subject == "address" and argument:
+            # The next argument is the length of the address. The caller may have passed any number.
             size = min(_as_int(args[call.position + 1]), _PATH_BYTES_MAX)
             return _format_address(self._read(argument, max(size, 0)))
-        if call.subject == "address":  # the socket is connected
+        if call.subject == "address":  # a null address, so name the connected socket instead
             return self._name_of(_as_int(args[0]))
         if call.subject == "process":
             return str(_as_int(argument))
@@ -418,6 +445,8 @@ def _c_string(data: bytes) -> bytes:
 
 def _format_address(address: bytes) -> str:
     """Convert a ``struct sockaddr`` into text such as "10.0.0.1:80", "/run/app.sock" or "netlink"."""
+    # Every address starts with two bytes for the family. For IP, the port follows in network byte order, and
+    # then the IPv4 address, or four bytes of flow information and the IPv6 address.
     family = int.from_bytes(address[:2], sys.byteorder)
     port = int.from_bytes(address[2:4], "big")
     if family == socket.AF_INET and len(address) >= _SOCKADDR_IN_BYTES:

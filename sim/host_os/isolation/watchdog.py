@@ -3,6 +3,9 @@
 Such a thread waits for something real, or computes forever. Virtual time stalls meanwhile, so only the
 thread that waits for the run can notice. The limits depend on the machine. Therefore the error fails the
 whole test, and is not shrunk.
+
+Only one thread of a run executes at a time, and is said to have the *turn*. ``Kernel.thread`` is that
+simulated thread, or None while Trio's own thread has the turn.
 """
 
 from __future__ import annotations
@@ -68,11 +71,14 @@ class ProgramHung(BaseException):
 def watch(kernel: Kernel, loop: LoopThread) -> Iterator[None]:
     """Raise ``ProgramHung`` from the body, which runs the simulation, if that stops making progress."""
     watchdog = _Watchdog(kernel, loop)
+    # The thread that waits for the run advances this iterator, and each step is one check.
     loop.checks = watchdog.check_periodically()
     try:
         yield
     finally:
         loop.checks = iter(())
+        # The watchdog has ended the run by force, so any exception of the body is only a consequence. The
+        # first report describes the original hang, and replaces it.
         if watchdog.reports:
             error = ProgramHung(watchdog.reports[0])
             error.preempted_at = frozenset(watchdog.preempted_at)
@@ -104,7 +110,11 @@ class _Watchdog:
         return self._kernel.sim.engine.progress, self._kernel.turns
 
     def check_periodically(self) -> Iterator[float]:
-        """Yield the real seconds to wait, then check for a hang, and repeat that forever."""
+        """Yield the real seconds to wait, then check for a hang, and repeat that forever.
+
+        A run hangs if it makes no progress, and meanwhile loops without changing anything, uses no CPU time
+        (so it is blocked in a real call), or uses too much of it.
+        """
         own_cpu_at_start = thread_time()
         last_progress: object = None
         cpu_at_last_progress = 0.0
@@ -112,7 +122,7 @@ class _Watchdog:
         idle_checks = 0  # consecutive checks between which the run has used almost no CPU time
         reading_checks = 0  # consecutive checks that have found a thread in a loop that only reads
         while True:
-            # After a report, only ``finally`` blocks run, and they get shorter limits.
+            # After a report, only ``finally`` blocks run, and the time limits are divided by this.
             speedup = _CHECKS if self.reports else 1
             yield self._interval / speedup
 
@@ -120,6 +130,8 @@ class _Watchdog:
             progress = self._progress()
             is_idle = cpu - cpu_at_last_check < _IDLE_SECONDS
             cpu_at_last_check = cpu
+            # Start counting again after progress. The same applies while the guard is inactive, because the
+            # simulator is then doing real work of its own, which may take long.
             if progress != last_progress or not escape_guard.is_active():
                 last_progress = progress
                 cpu_at_last_progress = cpu
@@ -157,15 +169,21 @@ class _Watchdog:
         culprit = "a Trio task" if thread is None else f"a thread on {thread.process.host.name}"
         self.reports.append(f"{culprit} {problem}:\n{_format_stack(frames)}")
         is_first_report = len(self.reports) == 1
-        for other in list(self._kernel.threads.values()):  # each of them could hang in the same way
+        # Every other thread could hang in the same way, so make each unwind at its next turn. A preempted
+        # thread may hold the lock in C code that has caused the hang, so note where it stopped.
+        for other in list(self._kernel.threads.values()):
             if is_first_report and other.preempted_at is not None:
                 self.preempted_at.add(other.preempted_at)
             other.abandon()
+        # A time in the past means now, so the run fails as soon as the engine gets control again.
         engine.at(0, _raise_hung)
 
+        # Get the turn back to the engine. Python cannot kill a thread, so a simulated one is stopped forever.
         if thread is not None:
             thread.freeze()
-        elif self._interrupted_at == self._progress():  # the task is in a real wait, and missed the exception
+        elif self._interrupted_at == self._progress():
+            # We have already raised an exception in this task, without effect. It is in a real wait, where it
+            # cannot receive one, so give up Trio's thread.
             self._loop.abandon()
         else:
             self._interrupted_at = self._progress()
@@ -181,6 +199,8 @@ def _only_reads(thread: HostThread | None) -> bool:
         return False
     current_offset = frame.f_lasti
     instructions = list(dis.get_instructions(frame.f_code))
+    # A loop ends with a backward jump. Look for one around the current instruction whose body neither calls
+    # nor stores anything.
     for jump in instructions:
         if "JUMP_BACKWARD" not in jump.opname:
             continue
@@ -206,6 +226,7 @@ def _format_stack(frames: list[tuple[FrameType, Any]]) -> str:
     """
     entries = []
     for frame, line in frames:
+        # This function has started the task or thread, so the remaining frames are not the program's.
         if frame.f_code.co_name in _STACK_BOTTOMS:
             break
         entries.append((frame, line or frame.f_code.co_firstlineno))
@@ -223,6 +244,7 @@ def blocked_threads() -> list[str]:
     if Kernel.current is not None:
         for thread in Kernel.current.threads.values():
             lines += _describe_waits(thread, innermost_frames[thread.thread.ident or 0])
+    # Also describe the threads that wait for each other's locks.
     locks = current_locks()
     if locks is not None:
         lines += locks.describe_cycles()
@@ -230,14 +252,20 @@ def blocked_threads() -> list[str]:
 
 
 def _describe_waits(thread: HostThread, innermost: FrameType) -> list[str]:
-    """Return a line for a thread and for each of its asyncio tasks, if their stacks have user code."""
+    """Return a line for a thread and for each of its asyncio tasks, if their stacks have user code.
+
+    Args:
+        innermost: The frame that the thread is executing.
+    """
     lines = []
     host = thread.process.host.name
     stack = [frame for frame, _ in traceback.walk_stack(innermost)]
     user_frame = _first_user_frame(stack)
     if user_frame is not None:
+        # The stack is innermost first, so the frames before the user's are those that it has called.
         library_call = _library_call(stack[: stack.index(user_frame)])
         lines.append(f"{host} waits in {locate(user_frame)} (thread {thread.thread.name}{library_call})")
+    # A suspended task is not on the thread's stack. Its frames are those of its chain of coroutines.
     for task in thread.tasks.values():
         if task.done():
             continue
@@ -260,6 +288,8 @@ def _library_call(inner: list[FrameType]) -> str:
     """
     if not inner:
         return ""
+    # The outermost frame is the function that the user has called. The names of the simulator's replacements
+    # would mean nothing to the user.
     called = inner[-1]
     if _module(called).startswith(_SIMULATOR):
         return ""

@@ -54,6 +54,8 @@ def _libc() -> ctypes.CDLL:
 
 def loaded_libraries() -> Iterator[Library]:
     """Yield the shared objects of this process, oldest first."""
+    # The dynamic linker keeps a linked list of ``struct link_map``. It starts with the entry of the main
+    # program, whose handle ``_libc()`` has.
     first = ctypes.c_size_t()
     _libc().dlinfo(ctypes.c_void_p(_libc()._handle), _RTLD_DI_LINKMAP, ctypes.byref(first))
     address = first.value
@@ -67,6 +69,7 @@ def loaded_libraries() -> Iterator[Library]:
 def exports(library: Library, symbol: str) -> bool:
     """Return whether a library, or one on which it depends, defines a symbol."""
     try:
+        # With RTLD_NOLOAD, this only opens a library that is already loaded, and raises otherwise.
         return hasattr(ctypes.CDLL(os.fsdecode(library.path), os.RTLD_NOLOAD), symbol)
     except OSError:
         return False
@@ -74,7 +77,11 @@ def exports(library: Library, symbol: str) -> bool:
 
 @cache
 def imports_of(library: Library) -> dict[str, int]:
-    """Return the address of the pointer through which a library calls each function, by name."""
+    """Return the address of the pointer through which a library calls each function, by name.
+
+    Each such pointer has a *relocation*: a record that tells the dynamic linker to store the address of a
+    symbol at an offset in the library. This function reads those records from memory.
+    """
     tags = _dynamic_section(library)
 
     def address_of(tag: int) -> int:
@@ -87,6 +94,7 @@ def imports_of(library: Library) -> dict[str, int]:
         return ctypes.string_at(address_of(_DT_STRTAB) + name_offset).decode()
 
     pointers: dict[str, int] = {}
+    # The dynamic section locates each table of relocations with two entries: its address and its size.
     for address_tag, size_tag in _RELOCATION_TABLES:
         if address_tag not in tags:
             continue
@@ -98,7 +106,11 @@ def imports_of(library: Library) -> dict[str, int]:
 
 
 def _dynamic_section(library: Library) -> dict[int, int]:
-    """Return the values in a library's dynamic section, by tag."""
+    """Return the values in a library's dynamic section, by tag.
+
+    That section is an array of (tag, value) pairs, which locate the library's tables for the linker. It ends
+    with the tag ``DT_NULL``.
+    """
     values: dict[int, int] = {}
     address = library.dynamic
     while True:
@@ -111,6 +123,7 @@ def _dynamic_section(library: Library) -> dict[int, int]:
 
 def replace_pointer(address: int, value: int) -> int:
     """Store a pointer, and return the previous one. Its page stays writable. Raises ``OSError``."""
+    # The linker may have made the table read-only after filling it in. ``mprotect`` returns 0 on success.
     page = ctypes.c_void_p(address - address % mmap.PAGESIZE)
     if _libc().mprotect(page, ctypes.c_size_t(mmap.PAGESIZE), mmap.PROT_READ | mmap.PROT_WRITE):
         raise OSError(ctypes.get_errno(), "cannot change the import table of a library")

@@ -6,6 +6,10 @@ functions, the drivers' wait loops and ``select([connection], ...)`` all work. I
 blocks its connections.
 
 No exception can pass through C code. A failed call returns an errno, and signal handlers run afterwards.
+
+A *stand-in* is the Python function that replaces a C function. It has the same arguments, and gets a pointer
+as an integer. libpq reaches it through a *trampoline*, a small C function that preserves a pending Python
+exception. The *barrier* is the seccomp filter that keeps C code away from the real system.
 """
 
 from __future__ import annotations
@@ -71,13 +75,17 @@ class _Redirection:
         self._libraries: set[Library] = set()  # those that are redirected
 
     def add(self, kernel: Kernel, library: Library, names: tuple[str, ...]) -> None:
-        """Redirect these functions of a library until the run ends."""
+        """Redirect these functions of a library until the run ends.
+
+        A library calls each imported function through a pointer. This replaces that pointer, and has the
+        kernel put it back.
+        """
         if library in self._libraries:
             return
         self._libraries.add(library)
         pointers = imports_of(library)
         for name in names:
-            if name in pointers:
+            if name in pointers:  # a build uses only some of them, such as ``fcntl`` or ``fcntl64``
                 previous = replace_pointer(pointers[name], _trampolines[name])
                 kernel.cleanups.append(partial(replace_pointer, pointers[name], previous))
 
@@ -97,6 +105,8 @@ def enable(kernel: Kernel, trampolines: Path) -> None:
 def _load_trampolines(path: Path) -> None:
     """Load the compiled ``trampolines.c``, and connect one of its functions to each of our callbacks."""
     library = ctypes.CDLL(str(path.absolute()))
+    # The library has two arrays of function pointers. The trampoline at each index calls the callback at the
+    # same index.
     table_type = c_size_t * c_long.in_dll(library, "trampoline_count").value
     callbacks = table_type.in_dll(library, "callbacks")
     trampolines = table_type.in_dll(library, "trampolines")
@@ -118,6 +128,7 @@ def redirecting(name: str) -> Callable[..., Any]:
     def stand_in(*args: Any, **options: Any) -> Any:
         if _state().is_enabled:  # the program may have loaded libpq, or its own copy of the driver
             _redirect_libraries(current_kernel())
+        # During a run, the attribute is a wrapper that leads to this stand-in. Call what it wraps.
         original = unwrap(getattr(sys.modules[module], function))
         return original(*args, **options)
 
@@ -138,9 +149,11 @@ def _redirect_libraries(kernel: Kernel) -> None:
     """Redirect every loaded copy of libpq and of psycopg2's extension module."""
     state = kernel.singleton(_Redirection)
     for library in loaded_libraries():
+        # A wheel bundles its copy under a name such as "libpq-1a2b3c4d.so.5".
         if os.path.basename(library.path).startswith((b"libpq.", b"libpq-")):
             state.add(kernel, library, tuple(_LIBPQ_CALLS))
-        elif exports(library, "PyInit__psycopg"):  # the copy of a command has another path
+        elif exports(library, "PyInit__psycopg"):
+            # It is recognized by its entry point, because a command loads a copy with another file name.
             state.add(kernel, library, tuple(_PSYCOPG2_CALLS))
 
 
@@ -150,6 +163,7 @@ def _redirect_libraries(kernel: Kernel) -> None:
 def _find(descriptor: int) -> Socket:
     """Return the socket of one of libpq's descriptors. Raise EBADF if it is not open in this run."""
     if descriptor in _owners:
+        # Fail the run if the connection belongs to another process or to an earlier run.
         _owners[descriptor].check(current_process(), "a PostgreSQL connection")
     if descriptor not in _state().sockets:
         raise os_error(errno.EBADF)
@@ -157,7 +171,11 @@ def _find(descriptor: int) -> Socket:
 
 
 def _socket(family: int, kind: int, protocol: int) -> int:
-    """Stand in for ``socket``. The descriptor comes from ``_numbers``, so no other run has the same."""
+    """Stand in for ``socket``, and return a descriptor that no other run uses.
+
+    Python may collect a connection of an earlier run at any time, and libpq then closes its descriptor. That
+    must not close a socket of the current run.
+    """
     kernel = current_kernel()
     descriptor = next(_numbers)
     # Create an ordinary socket, and move it to that descriptor.
@@ -165,8 +183,10 @@ def _socket(family: int, kind: int, protocol: int) -> int:
     kernel.install(descriptor, kernel.find(temporary_descriptor))
     kernel.close(temporary_descriptor)
     connection = Socket(family, kind, protocol, descriptor)
-    connection.setblocking(not kind & socket.SOCK_NONBLOCK)  # the default timeout is only Python's
+    # A new ``Socket`` follows ``socket.setdefaulttimeout``, which must not affect C code.
+    connection.setblocking(not kind & socket.SOCK_NONBLOCK)
     _state().sockets[descriptor] = connection
+    # Remember the creator, to detect when another process uses the connection.
     _owners[descriptor] = Owner(current_process())
     return descriptor
 
@@ -179,13 +199,14 @@ def _close(descriptor: int) -> int:
 
 
 def _connect(descriptor: int, address: int, size: int) -> int:
+    """Stand in for ``connect``. ``address`` points to a ``struct sockaddr`` of ``size`` bytes."""
     connection = _find(descriptor)
     raw = ctypes.string_at(address, size)
     if connection.family == socket.AF_INET:
         host = socket.inet_ntoa(raw[_HOST_FIELD])
         port = int.from_bytes(raw[_PORT_FIELD])
         connection.connect((host, port))
-    else:
+    else:  # a Unix socket, whose path is padded with null bytes
         connection.connect(raw[_PATH_FIELD].rstrip(b"\0"))
     return 0
 
@@ -210,7 +231,12 @@ def _recv(descriptor: int, buffer: int, size: int, flags: int) -> int:
 
 
 def _poll(request: int, length: int, milliseconds: int) -> int:
-    """Stand in for ``poll``. libpq polls one descriptor at a time."""
+    """Stand in for ``poll``. libpq polls one descriptor at a time.
+
+    Args:
+        request: The address of a ``struct pollfd``. The events that have occurred are written back to it.
+        length: The number of such structures, which is always 1.
+    """
     descriptor, wanted, _ = _POLL_REQUEST.unpack(ctypes.string_at(request, _POLL_REQUEST.size))
     poll = new_poll()
     poll.register(descriptor, wanted)
@@ -241,7 +267,9 @@ def _getsockopt(descriptor: int, level: int, option: int, value: int, size: int)
 
 
 def _getsockname(descriptor: int, address: int, size: int) -> int:
+    """Stand in for ``getsockname``. Store the ``sockaddr`` at ``address``, and its length at ``size``."""
     connection = _find(descriptor)
+    # The structure starts with the family. For a Unix socket without a name, that is all.
     raw = struct.pack("H", connection.family)
     if connection.family == socket.AF_INET:
         host, port = connection.getsockname()
@@ -258,6 +286,7 @@ def _getaddrinfo(name: bytes | None, service: bytes | None, hints: int, result: 
         socket.inet_aton(address)  # raises unless it is numeric
     except OSError:
         return socket.EAI_NONAME
+    # For a numeric address, the real function queries no name server.
     status: int = _real("getaddrinfo")(address.encode(), service, hints, result)
     return status
 
@@ -265,6 +294,8 @@ def _getaddrinfo(name: bytes | None, service: bytes | None, hints: int, result: 
 def _getenv(name: bytes) -> int:
     """Stand in for ``getenv``. Return the address of the value, or 0 for NULL."""
     key = os.fsdecode(name)
+    # The simulated process's variables are only in ``os.environ``. The defaults turn off Kerberos, which
+    # would read the real machine's credentials.
     value = os.environ.get(key, _DEFAULT_VARIABLES.get(key))
     if value is None:
         return 0
@@ -301,6 +332,8 @@ def _lock_mutex(mutex: int) -> int:
             is_locked = _libc().pthread_mutex_trylock(c_void_p(mutex)) == 0
         return is_locked
 
+    # A real wait would stop the whole simulation, including the holder. So retry, without a timeout,
+    # whenever a mutex has been unlocked.
     block("psycopg2", try_lock, None, _state().unlocked)
     return 0
 
@@ -366,19 +399,27 @@ def _real(name: str) -> Any:
 
 @cache
 def _callback(name: str) -> Any:
-    """Return the C function that replaces ``name``. It is never freed: a frozen thread may be in it."""
+    """Return the C function that replaces ``name``.
+
+    The cache keeps it alive forever, because a thread that the simulator has stopped for good may still be
+    inside it.
+    """
     stand_in = _CALLS[name].stand_in
 
     def callback(*args: Any) -> Any:
+        """Call the stand-in, and convert its exception into an errno and the result of a failed call."""
+        # Outside a run, in a thread that is not simulated, or for a real file, libpq works as usual.
         if Kernel.current is None or not is_guarded_thread() or _has_real_descriptor(stand_in, args):
             return _real(name)(*args)
         try:
             return _call(stand_in, args)
         except OSError as error:
             ctypes.set_errno(error.errno or errno.EIO)
-        except (ProcessDied, Escape):  # the run has recorded an ``Escape``
+        except (ProcessDied, Escape):
+            # The process was killed, or has made a forbidden call. The run already knows about either.
             ctypes.set_errno(errno.EIO)
         except BaseException as error:
+            # The exception cannot pass through C code, so hand it to the engine, which fails the run.
             Kernel.current.sim.engine.fail(error)
             ctypes.set_errno(errno.EIO)
         return 0 if stand_in is _getenv else -1  # ``getenv`` fails with NULL
@@ -387,16 +428,26 @@ def _callback(name: str) -> Any:
 
 
 def _has_real_descriptor(stand_in: object, args: tuple[Any, ...]) -> bool:
-    """Return whether libpq uses a file, or a connection from before the run, which the barrier guards."""
-    if stand_in is _poll:
+    """Return whether libpq uses a file, or a connection from before the run, which the barrier guards.
+
+    Real descriptors are those below ``FIRST_DESCRIPTOR``.
+
+    Args:
+        stand_in: Identifies the C function that libpq has called.
+        args: The arguments of that call.
+    """
+    if stand_in is _poll:  # its first argument points to a structure that starts with the descriptor
         return c_int.from_address(args[0]).value < FIRST_DESCRIPTOR
     return stand_in in _TAKE_DESCRIPTOR and args[0] < FIRST_DESCRIPTOR
 
 
 def _call(stand_in: Callable[..., int], args: tuple[Any, ...]) -> int:
-    """Call a stand-in on behalf of C code. Signal handlers are deferred until after the call."""
+    """Call a stand-in on behalf of C code. Signal handlers are deferred until after the call.
+
+    A handler may raise an exception, which could not pass through the C code to the program.
+    """
     thread = current_kernel().thread
-    if thread is None:
+    if thread is None:  # the caller is a Trio task, in which no handler runs
         return stand_in(*args)
     was_alive = thread.process.alive
     was_deferring = thread.state.defers_handlers
@@ -404,7 +455,7 @@ def _call(stand_in: Callable[..., int], args: tuple[Any, ...]) -> int:
     try:
         return stand_in(*args)
     except ProcessDied:
-        if was_alive:
+        if was_alive:  # otherwise it is already unwinding
             # The driver will raise its own error, which a killed program must not be able to handle.
             # So a trace function raises ``ProcessDied`` as soon as the Python caller of libpq continues.
             caller_of_libpq = sys._getframe(2)  # frame 1 is ``callback``

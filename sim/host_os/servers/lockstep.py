@@ -4,6 +4,9 @@ Invariant: once started, the server runs only inside the methods of ``RealServer
 its processes wait. The processes report that themselves, so the load of the machine makes no difference.
 Only one of them, or the simulator, runs at a time: it has the "turn", and passes it on through a semaphore.
 During a run, call these methods inside ``escape_guard.harness``.
+
+Both sides map the same memory, ``_Shared``. It holds the server's virtual clocks, and a table of its
+processes; an index in that table is a *slot*. The server is *idle* while all of its processes wait.
 """
 
 from __future__ import annotations
@@ -112,24 +115,37 @@ class RealServer:
     def start(self, library: Path, seed: int, wall_ns: int) -> None:
         """Start the server from its initial data. Call ``stop`` afterwards, even if this raises.
 
-        The server starts side by side with the run, until its first use. It is killed when the calling thread
-        ends. ``seed`` has at most 63 bits.
+        Except for the first time, this does not wait until the server is ready: it boots in parallel with the
+        run, and the first use waits for it. The server is killed when the calling thread ends.
+
+        Args:
+            library: The compiled ``lockstep.c``, which is loaded into the server.
+            seed: Determines the server's random numbers. It has at most 63 bits.
+            wall_ns: The virtual time at which the run begins, since the Unix epoch.
         """
+        # Every start leaves a log file behind.
         is_first_start = not self._data.log.exists()
         self._data.restore()
+        # A path through a descriptor is short enough for a Unix socket, and works for a server that runs as
+        # another user.
         directory = os.open(self._data.path, os.O_RDONLY)
         self._resources.callback(os.close, directory)
         self._address = f"{descriptor_path(directory)}/{self.kind.socket_name}"
         with TemporaryFile() as memory, library.open("rb") as code:
+            # The shared memory is a temporary file, which the server inherits and maps too.
             memory.truncate(ctypes.sizeof(_Shared))
             shared = _Shared.from_buffer(mmap.mmap(memory.fileno(), 0))
             self._shared = shared
-            self._resources.callback(delattr, self, "_shared")  # its map holds a descriptor
-            shared.wall = wall_ns - seed % 1_000_000_000  # Redis seeds its generators with the time
+            # The map holds a descriptor, which is closed only when the last reference is gone.
+            self._resources.callback(delattr, self, "_shared")
+            # Redis seeds its generators with the time. Start up to a second early, so that they depend on the
+            # seed.
+            shared.wall = wall_ns - seed % 1_000_000_000
             shared.monotonic = 1_000_000_000
             shared.entropy = seed
             shared.simulator_pid = os.getpid()
             shared.next_pid = _FIRST_PID
+            # Both semaphores start at 0, because the new server has the turn without asking for it.
             _libc().sem_init(shared.idle, _SHARED_BETWEEN_PROCESSES, 0)
             _libc().sem_init(shared.processes[_MAIN_SLOT].turn, _SHARED_BETWEEN_PROCESSES, 0)
             self._spawn(directory, code.fileno(), memory.fileno())
@@ -143,10 +159,12 @@ class RealServer:
         if not self._is_starting:
             return
         self._is_starting = False
-        self._wait_until_idle()
+        self._wait_until_idle()  # the server has had the turn since ``start``
         for _ in range(_TIMERS_MAX):
             self._require_alive()
             if self.kind.is_ready(self._data.path):
+                # The start has advanced the server's monotonic clock. Later readings of the host's clock are
+                # added to this value, so that the server's never goes back.
                 self._offset_ns = self._shared.monotonic
                 return
             self._skip_to_next_timer()
@@ -155,6 +173,8 @@ class RealServer:
     def _spawn(self, directory: int, library: int, memory: int) -> None:
         """Start the server's program. The arguments are the descriptors that it inherits."""
         command = self.kind.command(descriptor_path(directory))
+        # Nothing is written to this pipe. The server's processes inherit one end, and the ``with`` statement
+        # closes our copy of it. So ``_hangup`` becomes readable when the last of them has exited.
         self._hangup, other_end = os.pipe()
         self._resources.callback(os.close, self._hangup)
         with open(other_end, "wb"), self._data.log.open("wb") as log:
@@ -166,6 +186,7 @@ class RealServer:
                     stderr=log,
                     pass_fds=(directory, library, memory, other_end),
                     start_new_session=True,  # Ctrl-C must not end it before the run
+                    # The linker loads ``lockstep.c`` first, which finds the shared memory by the variable.
                     **process_options(LD_PRELOAD=descriptor_path(library), TERCET_LOCKSTEP=str(memory)),
                 )
             except OSError as error:
@@ -179,6 +200,8 @@ class RealServer:
         """Shut the server down, and make its data the initial data. Open transactions are rolled back."""
         self._finish_starting()
         with ExitStack() as stack:
+            # Redis is told to shut down by a request, and PostgreSQL by a signal. The server notices either
+            # only when it gets the turn.
             if self.kind.shutdown_signal is None:
                 connection, _ = self.connect()
                 stack.enter_context(closing(connection))
@@ -186,26 +209,29 @@ class RealServer:
             else:
                 self._process.send_signal(self.kind.shutdown_signal)
             self._give_turn(_MAIN_SLOT)
+        # The server may sleep while it shuts down, and its time passes only if we advance it.
         for _ in range(_TIMERS_MAX):
             if self._shared.processes[_MAIN_SLOT].state == _EXITED:
                 break
             self._skip_to_next_timer()
         else:
             raise self._error("does not shut down")
-        if self._process.wait(BUSY_SECONDS):
+        exit_status = self._process.wait(BUSY_SECONDS)
+        if exit_status:
             raise self._error("has failed to save its data")
         self._data.save()
 
     def connect(self) -> tuple[_socket.socket, Worker]:
-        """Return a new non-blocking connection, which the server has accepted."""
+        """Return a new, accepted, non-blocking connection, and the process that serves it."""
         self._finish_starting()
         shared = self._shared
         connection = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
         try:
             connection.setblocking(False)
             connection.connect(self._address)
-            child_pid = shared.next_pid  # if the server forks for this connection
-            self._give_turn(_MAIN_SLOT)
+            # PostgreSQL forks for each connection. Its PIDs are consecutive, so the child will get this one.
+            child_pid = shared.next_pid
+            self._give_turn(_MAIN_SLOT)  # it accepts the connection
             self._require_alive()
         except BaseException:
             connection.close()
@@ -219,6 +245,7 @@ class RealServer:
     def wake(self, worker: Worker) -> None:
         """Let the server react to a change of the worker's connection."""
         process = self._shared.processes[worker.slot]
+        # The worker may have exited, and another process may have its slot by now.
         if process.pid == worker.pid and process.state == _WAITING:
             self._give_turn(worker.slot)
             self._require_alive()
@@ -229,6 +256,8 @@ class RealServer:
         shared = self._shared
         shared.wall = wall_ns
         shared.monotonic = monotonic_ns + self._offset_ns
+        # ``earliest`` is the slot with the next deadline. Waking that process is enough, because it passes
+        # the turn on to all others that are due.
         if shared.processes[shared.earliest].deadline <= shared.monotonic:
             self._give_turn(shared.earliest)
             self._require_alive()
@@ -250,7 +279,13 @@ class RealServer:
         self._wait_until_idle()
 
     def _wait_until_idle(self) -> None:
+        """Block until the server returns the turn through the semaphore ``idle``.
+
+        A process that crashes cannot return the turn. So this waits in short intervals of real time, and
+        checks for a crash after each.
+        """
         for _ in range(round(BUSY_SECONDS / _CHECK_SECONDS)):
+            # ``sem_timedwait`` takes an absolute time as a ``struct timespec``, and returns 0 on success.
             deadline_ns = time.time_ns() + round(_CHECK_SECONDS * 1e9)
             seconds, nanoseconds = divmod(deadline_ns, 1_000_000_000)
             timespec = (ctypes.c_long * 2)(seconds, nanoseconds)
@@ -266,9 +301,12 @@ class RealServer:
 
     def _has_crashed(self) -> bool:
         """Return whether the process with the turn has ended without passing it on."""
+        # A process that exits in an orderly way sets its state to ``_EXITED`` first.
         if self._process.poll() is not None:
             return bool(self._shared.processes[_MAIN_SLOT].state != _EXITED)
         process = self._shared.processes[self._shared.running]
+        # The other processes are not our children, so look in /proc. One that has crashed stays a zombie,
+        # because its parent cannot reap it without the turn. The state follows the name in parentheses.
         with suppress(OSError):
             status = Path(f"/proc/{process.real_pid}/stat").read_text(encoding="utf-8")
             _, _, fields_after_name = status.rpartition(") ")
@@ -292,11 +330,15 @@ class RealServer:
         with suppress(ServerError, ProgramHung):
             self._finish_starting()  # so that it can reap its children
         if self._is_idle and self._process.poll() is None:
+            # The first process sees this flag when it gets the turn. It reaps the others itself, because PID
+            # 1 of a container may not.
             self._shared.is_stopping = True
             _libc().sem_post(self._shared.processes[_MAIN_SLOT].turn)
-            # ``Popen.wait`` with a timeout would poll, at growing intervals.
+            # The pipe ``_hangup`` becomes readable as soon as all of them have exited. ``Popen.wait`` with a
+            # timeout would poll at growing intervals, and notice that later.
             exit_event = select.poll()
             exit_event.register(self._hangup, select.POLLIN)
             exit_event.poll(_STOP_SECONDS * 1000)
-        self._process.kill()  # Linux then kills its children
+        # This ends a server that was busy or has not reacted. Linux then kills its children.
+        self._process.kill()
         self._process.wait()

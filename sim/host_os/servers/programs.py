@@ -82,6 +82,7 @@ class _PostgreSQL(Kind):
             return Path(on_path).resolve()
         installed = list(Path("/usr/lib/postgresql").glob("*/bin/postgres"))  # by Debian's packages
         if installed:
+            # Debian installs each major version in its own directory, outside PATH. Use the newest.
             return max(installed, key=_version_in_path)
         raise _missing("the program postgres", "postgresql", "postgresql")
 
@@ -92,10 +93,12 @@ class _PostgreSQL(Kind):
         return [str(self.find_program().with_name("initdb")), *options.split(), directory]
 
     def configure(self, data: Path) -> None:
+        """Append the settings that turn off syncing and most background work."""
         with (data / "postgresql.conf").open("a", encoding="utf-8") as settings:
             settings.write(_POSTGRESQL_SETTINGS)
             version = float((data / "PG_VERSION").read_text(encoding="utf-8"))
             if version >= _POSTGRESQL_WITH_IO_WORKERS:
+                # Do without the processes for asynchronous I/O. Older versions would reject this setting.
                 settings.write("io_method = sync\n")
 
     def command(self, directory: str) -> list[str]:

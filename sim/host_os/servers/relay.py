@@ -3,6 +3,9 @@
 The relay knows no protocol. After each change of a connection, it holds virtual time until the server is
 idle. A statement that waits for a row lock thus gets its response when another client's COMMIT has arrived.
 A fault of the host ends or delays the relay, and the server keeps its data.
+
+The real server runs only while the relay calls it: ``wake`` lets one of its processes react, and returns when
+all of them wait again. ``harness()`` lets its body use the real system during a run.
 """
 
 from __future__ import annotations
@@ -36,7 +39,11 @@ _IDLE_DIVISOR: Final = 8
 
 
 class _Connection:
-    """A simulated connection, and the real one that continues it."""
+    """A simulated connection, and the real one that continues it.
+
+    The *endpoint* is the server's end of the simulated connection with a client. The *socket* is the real
+    connection to the server.
+    """
 
     def __init__(self, endpoint: Endpoint, server: RealServer) -> None:
         self._endpoint = endpoint
@@ -58,6 +65,8 @@ class _Connection:
     def forward_request(self) -> bool:
         """Pass the client's bytes, or the end of its stream, to the server. Return whether there were any."""
         endpoint = self._endpoint
+        # Take new bytes only when the server has accepted the previous ones, so that a slow server slows down
+        # the client.
         if not self._request:
             self._request = endpoint.receive_now(CAPACITY, peek=False)
         if self._request:
@@ -65,13 +74,14 @@ class _Connection:
                 try:
                     sent = self.socket.send(self._request, _socket.MSG_NOSIGNAL)
                     self._request = self._request[sent:]
-                except BlockingIOError:
+                except BlockingIOError:  # the real socket is full, so the bytes stay for a later call
                     return False
                 except ConnectionError:  # ``forward_response`` will see that the server has closed it
                     self._request = b""
                 self._server.wake(self.worker)
             self.awaits_response = True
             return True
+        # All bytes are forwarded. If the client has closed its side, notify the server, once.
         if endpoint.peer_has_finished and not self._has_client_finished:
             self._has_client_finished = True
             with harness():
@@ -82,21 +92,23 @@ class _Connection:
 
     def forward_response(self) -> bool:
         """Pass the server's bytes to the client, or close. Return whether anything has changed."""
-        if self._endpoint.error:
+        if self._endpoint.error:  # the simulated connection has failed, for example by a reset
             self._close()
             return True
         if not self._response:
             try:
                 self._response = self.socket.recv(CAPACITY)
-            except BlockingIOError:
+            except BlockingIOError:  # the server has sent nothing
                 return False
             except ConnectionError:
-                pass
+                pass  # ``_response`` stays empty, as at the end of the stream
             if not self._response:  # the server has closed or reset the connection
                 self._close()
                 return True
             self.awaits_response = False
-            if len(self._response) >= _SMALL_RESPONSE_BYTES:  # the server may be waiting to send more
+            # A large response may have filled the real socket. The server then waits for the space that we
+            # have just freed, and continues only if we wake it.
+            if len(self._response) >= _SMALL_RESPONSE_BYTES:
                 with harness():
                     self._server.wake(self.worker)
         sent = self._endpoint.try_send(self._response)
@@ -124,20 +136,31 @@ class Relay:
         self._connections: list[_Connection] = []
 
     async def serve(self) -> None:
-        """Serve until the process is killed. Raises ``ServerError``."""
+        """Relay connections until the process is killed. Raises ``ServerError``.
+
+        Each round of the loop brings the server's clocks up to date, accepts new clients, and forwards all
+        pending bytes. It then sleeps until a client does something, or a timer of the server is due.
+        """
         process = current_process()
         clock = machine_of(process).clock
         kind = self._server.kind
+        # The listener, every connection and the timer all wake this task through the same waiter.
         waiter = Waiter(process)
         listener = NetworkPort(process, current_kernel().sim.network).listen_now(ANY, kind.port, _BACKLOG)
         listener.waiter = waiter
+        # Leave the bytes of these connections out of the digest that checks whether a replay is identical,
+        # because the simulator does not fully control what a real server sends.
         listener.is_opaque = True
-        while self._connections:  # left over from before a crash of the host
+        # A crash of the host ends this method, but not the real server. After the restart, close the old real
+        # connections, so that the server sees that those clients are gone.
+        while self._connections:
             self._set_clocks()
             self._connections.pop(0).disconnect()
 
         active_at = clock.monotonic_ns()  # when a connection last changed
         while True:
+            # Without a client, nobody can observe the server, so it need not run. The listener is readable if
+            # a client waits to be accepted.
             if self._connections or listener.readable:
                 self._set_clocks()
             while listener.readable:
@@ -161,13 +184,20 @@ class Relay:
             self._connections.pop().socket.close()
 
     def _set_clocks(self) -> None:
+        """Give the server the current virtual time, and let it handle the timers that are due."""
         clock = machine_of(current_process()).clock
+        # The programs' clocks are ahead of their host's by the time that their calls have taken. The server's
+        # wall clock must agree with theirs.
         wall_ns = clock.wall_ns() + current_kernel().durations.elapsed_ns
         with harness():
             self._server.set_clocks(wall_ns, clock.monotonic_ns())
 
     def _forward(self) -> bool:
-        """Move bytes until no connection accepts more. Return whether anything has changed."""
+        """Move bytes until no connection accepts more. Return whether anything has changed.
+
+        A request on one connection can cause a response on any other, as when a COMMIT releases a lock. So
+        each round forwards all requests first, and then all responses.
+        """
         has_changed = False
         while True:
             made_progress = False
@@ -183,12 +213,17 @@ class Relay:
             has_changed = True
 
     def _delay_ns(self, idle_ns: int) -> int | None:
-        """Return the time until the server must run again without a request, or None if it need not."""
+        """Return the time until the server must run again without a request, or None if it need not.
+
+        Args:
+            idle_ns: The time since a connection last changed.
+        """
         if not self._connections:  # no client could notice a late timer
             return None
         delay = self._server.next_timer_ns()
         if delay is None or not self._server.kind.has_periodic_timer:
             return delay
+        # A client may be waiting for a timeout in the server, as in BLPOP, so the timer must be punctual.
         if any(connection.awaits_response for connection in self._connections):
             return delay
         # Each timer costs real time, so an idle server is woken less and less often.
@@ -214,26 +249,31 @@ def running_servers(
         return
     if sys.platform != "linux":
         raise ServerError(f"simulated servers need Linux, and this is {sys.platform}")
-    for kind in servers.values():
+    for kind in servers.values():  # report a missing program before anything is compiled or started
         KINDS[kind].find_program()
     with ExitStack() as stack:
         if directory is None:
             directory = Path(stack.enter_context(TemporaryDirectory(prefix="tercet-servers-")))
         directory.mkdir(parents=True, exist_ok=True)
+        # Each server loads this library, which makes it take turns with the simulator on virtual time.
         library = build_library("lockstep", directory)
         started: list[RealServer] = []
         relays: dict[str, Relay] = {}
         for name, kind in servers.items():
             data = DataDirectory(directory / f"{kind}-{name}", KINDS[kind])
             server = RealServer(name, KINDS[kind], data)
+            # ``stop`` is needed even if ``start`` fails.
             stack.callback(server.stop)
+            # The seed is stored in a signed 64-bit integer.
             seed = stream(kernel.sim.seed, f"server {name}").getrandbits(63)
             server.start(library, seed, kernel.sim.epoch_ns)
             started.append(server)
             relays[name] = Relay(server)
             stack.callback(relays[name].close)
+            # The summary of a search lists these parts as not simulated.
             kernel.trusted.add(f"the disk and scheduler of {server.kind.title}")
         if "postgresql" in servers.values():
+            # The usual drivers connect through the C library libpq, which would bypass the simulated network.
             libpq.enable(kernel, build_library("trampolines", directory))
         yield relays
         if saves:

@@ -27,7 +27,11 @@ def descriptor_path(descriptor: int) -> str:
 
 
 def process_options(**variables: str) -> dict[str, Any]:
-    """Return the options of ``Popen`` for a server's program, with these environment variables."""
+    """Return the options of ``Popen`` for a server's program, with these environment variables.
+
+    The server gets a fixed environment, so that it behaves alike on every machine. Only the search path for
+    libraries is passed on, because its installation may need that.
+    """
     environment = {"PATH": os.defpath, "TZ": "UTC", **variables}
     if "LD_LIBRARY_PATH" in os.environ:
         environment["LD_LIBRARY_PATH"] = os.environ["LD_LIBRARY_PATH"]
@@ -41,10 +45,11 @@ def build_library(name: str, directory: Path) -> Path:
     """Compile this package's file ``name``.c into ``directory``, once. Raises ``ServerError``."""
     library = directory / f"{name}.so"
     if not library.exists():
+        # Compile under another name, so that an interrupted build is not mistaken for a finished one.
         unfinished = library.with_suffix(".new")
         source = Path(__file__).with_name(f"{name}.c")
         _run([find_compiler(), "-shared", "-fPIC", "-o", str(unfinished), str(source), "-ldl", "-pthread"])
-        unfinished.chmod(0o755)
+        unfinished.chmod(0o755)  # the server may run as another user
         unfinished.rename(library)
     return library
 
@@ -66,13 +71,15 @@ class DataDirectory:
         if self._initial.exists():
             _mirror(str(self._initial), str(self.path))
             return
+        # This is the first call, or an earlier one was interrupted and has left partial data.
         shutil.rmtree(self.path, ignore_errors=True)
         self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         _make_directory(str(self.path))
+        # The program may run as "nobody", so it reaches the directory through an inherited descriptor.
         descriptor = os.open(self.path, os.O_RDONLY)
         try:
             command = self._kind.initialization(descriptor_path(descriptor))
-            if command:
+            if command:  # Redis needs no initialization
                 _run(command, cwd="/", pass_fds=[descriptor], **process_options())
         finally:
             os.close(descriptor)
@@ -83,6 +90,7 @@ class DataDirectory:
         """Make the data of a server that has shut down the initial data."""
         unfinished = self._initial.with_suffix(".new")
         # The update happens under another name, so that an interrupted one leaves no partial initial data.
+        # It starts from the old data, or from what an interrupted update has left, to copy only the changes.
         if self._initial.exists():
             self._initial.rename(unfinished)
         elif not unfinished.exists():
@@ -114,10 +122,12 @@ def _make_directory(path: str) -> None:
 
 def _mirror(source: str, target: str) -> None:
     """Make one directory equal to another. Like rsync, skip the files with equal size and timestamp."""
+    # The entries of the target that we have not yet seen in the source. Those that remain are removed.
     unmatched = {entry.name: entry for entry in os.scandir(target)}
     for entry in list(os.scandir(source)):
         existing = unmatched.pop(entry.name, None)  # the target's entry with the same name
         path = f"{target}/{entry.name}"
+        # ``_version`` is None for a directory, so two directories always match, and are compared below.
         if existing is not None and _version(existing) != _version(entry):
             _remove(existing)
             existing = None
@@ -126,6 +136,7 @@ def _mirror(source: str, target: str) -> None:
                 _make_directory(path)
             _mirror(entry.path, path)
         elif existing is None and entry.is_file(follow_symlinks=False):
+            # ``copy2`` keeps the timestamp for the next comparison. Sockets and links are not copied.
             shutil.copy2(entry.path, path)
             _give_to_server(path)
     for entry in unmatched.values():
