@@ -4,6 +4,10 @@ A crash point is the moment before or after a write or a sync, or the moment aft
 moments, nothing that outlives the process changes. The points come from a run's recorded operations, and a
 ``Fault`` finds each one again by its number.
 
+The *baseline* is the test's run without faults. A *kill* ends a host's processes, and a *power cut* also
+loses writes that the host has not synced. Each operation is a ``HostIo``. Its ``event`` is "write", "sync",
+"send" or "receive", and its ``site`` identifies the call stack of a write or sync and is None for a message.
+
 Sources: Pillai et al., "All File Systems Are Not Created Equal" (ALICE), OSDI 2014; Mohan et al., "Finding
 Crash-Consistency Bugs with Bounded Black-Box Crash Testing" (CrashMonkey), OSDI 2018.
 """
@@ -63,7 +67,10 @@ class CrashPoint(NamedTuple):
     def fault(self, kind: str, lag: int = 0) -> Fault:
         """Return a fault of this kind that starts at this point, or ``lag`` ms later."""
         host = self.io.host
+        # A fault that only fails one file call has no duration. After a crash, the host stays down briefly.
         duration = 0 if kind in CALL_FAULTS else _DOWN_MS
+        # The fault is started by a trigger: it waits for the ``count``-th ``event`` on ``host``. With a
+        # trigger, ``at`` is the time from which those events are counted.
         return Fault(
             at=0,
             kind=kind,
@@ -94,16 +101,21 @@ class PointSeeds:
         self._first_seeds: dict[CrashPoint, int] = {}
 
     def choose(self, kind: str, points: Sequence[CrashPoint]) -> int:
-        """Return the seed for a run with a fault at each of up to two points.
+        """Return the seed for a run that has a fault of this kind at each of ``points``.
 
-        A second point is in the recovery from the first fault. No points: the fault is not exactly at one.
+        Args:
+            points: Usually one point. If there are two, the second is in the recovery from the crash at the
+                first. It is empty for a fault that starts a little after a point.
         """
+        # The seed decides which unsynced writes a power cut loses, so each seed tests something new.
         if kind in POWER_CUTS:
             return next(self._new_seeds)
         if not points:
             return self._baseline_seed
         point = points[0]
-        if len(points) > 1:  # repeat the run that has revealed the second point
+        # The second point was observed in the first run that crashed at ``point``. Only that run's seed is
+        # sure to reach it again.
+        if len(points) > 1:
             return self._first_seeds[point]
         if (kind, point.site) in self._visited:
             seed = next(self._new_seeds)
@@ -118,6 +130,7 @@ def _numbered_operations(result: SimulationResult, hosts: Collection[str]) -> It
     """Yield each write, sync and send of these hosts, with its number (from 1) for its host and event."""
     counts: Counter[tuple[str, str]] = Counter()
     for io in result.activity:
+        # A receive changes nothing that outlives the process, so it has no crash point.
         if io.host in hosts and io.event != "receive":
             counts[io.host, io.event] += 1
             yield io, counts[io.host, io.event]
@@ -127,6 +140,7 @@ def _points_around(operations: Iterable[tuple[HostIo, int]]) -> list[CrashPoint]
     """Return the points before and after each write or sync, and the point after each send."""
     points = []
     for io, number in operations:
+        # A crash before a send leaves the same state as a crash after the previous operation.
         if io.event != "send":
             points.append(CrashPoint(io, number, is_before=True))
         points.append(CrashPoint(io, number, is_before=False))
@@ -140,7 +154,11 @@ def crash_points(result: SimulationResult, hosts: Collection[str]) -> list[Crash
 
 
 def after_last_call(points: Iterable[CrashPoint]) -> list[CrashPoint]:
-    """Return each host's last point at a file call. A crash there reveals data that it never syncs."""
+    """Return the last point of each host that belongs to a write or sync.
+
+    The points are in the order of time. A crash after a host's last write or sync reveals data that the host
+    never syncs.
+    """
     last_by_host = {}
     for point in points:
         is_file_call = point.io.site is not None
@@ -153,6 +171,9 @@ def recovery_points(
     result: SimulationResult, host: str, usual_sites: Collection[Hashable]
 ) -> list[CrashPoint]:
     """Return the crash points of the recovery in a run in which ``host`` crashed once.
+
+    The recovery consists of the first few writes and syncs after the restart, and of all later ones from code
+    that the run without faults never reached.
 
     Args:
         usual_sites: The ``CrashPoint.site`` of each point in the run without faults.
@@ -188,9 +209,12 @@ def lines_first(points: Sequence[CrashPoint]) -> tuple[list[CrashPoint], list[Cr
     Args:
         points: In the order of time.
     """
+    # Later points overwrite earlier ones, so this keeps the last point of each line.
     last_by_line = {point.line: point for point in points}
     others_by_line: dict[Hashable, list[CrashPoint]] = {}
+    # ``most_varied_first`` orders sequences of points, so each point is wrapped in a sequence of one.
     for (point,) in most_varied_first((point,) for point in points):
+        # Add the line even if it has no other point: the order of these keys is the order of the lines.
         others = others_by_line.setdefault(point.line, [])
         if point is not last_by_line[point.line]:
             others.append(point)
@@ -202,6 +226,9 @@ def most_varied_first(sequences: Iterable[tuple[CrashPoint, ...]]) -> list[tuple
     """Order sequences of crash points so that every code location is tried once before any is tried twice.
 
     A rename that happens once is then tried early, even among thousands of writes from one line.
+
+    Args:
+        sequences: The crashes of one run each: a single point, or a point and one in the recovery from it.
     """
     by_location: dict[Hashable, list[tuple[CrashPoint, ...]]] = {}
     for sequence in sequences:
@@ -209,6 +236,7 @@ def most_varied_first(sequences: Iterable[tuple[CrashPoint, ...]]) -> list[tuple
         by_location.setdefault(location, []).append(sequence)
 
     rng = stream(0, "crash points")  # a fixed seed, so that all shards agree on the order
+    # Within one location, such as a write in a loop, try the boundary cases first.
     groups = [_ends_first(group, rng) for group in by_location.values()]
     groups.sort(key=_rare_and_late_first)
     return interleaved(groups)

@@ -53,11 +53,15 @@ def signature(error: BaseException) -> Hashable:
     It consists of the error's type, its errno or SQLite code, and two lines of its traceback: the innermost
     one in the user's own code, and the innermost one in any code under test, including third-party packages.
     """
+    # Trio wraps the error of a task in exception groups, which say nothing about the bug.
     leaf = only_leaf(error)
+    # One line may raise the same type for different reasons, such as a full disk and a missing file.
     error_codes = (getattr(leaf, "errno", None), getattr(leaf, "sqlite_errorcode", None))
     innermost_tested_line = None
+    # The traceback goes from the outermost frame to the innermost, so the last match remains.
     for frame, line_number in walk_tb(leaf.__traceback__):
         module = frame.f_globals.get("__name__")
+        # This excludes the standard library, Trio and Tercet.
         if ORIGINS[module] == TESTED:
             innermost_tested_line = (frame.f_code.co_filename, line_number)
     # Compare types by name, because a program that is imported again in each run has new classes.

@@ -1,4 +1,9 @@
-"""Find out whether a failure depends on state that an earlier run has left in a module."""
+"""Find out whether a failure depends on state that an earlier run has left in a module.
+
+All runs of a simulated test share one interpreter. A *plan* is the seed and the fault schedule that should
+determine a run. If a plan fails here but passes in a new interpreter, an earlier run is the probable cause,
+and the command to replay the plan would not reproduce the failure.
+"""
 
 from __future__ import annotations
 
@@ -40,13 +45,15 @@ def find_leak(
     """Return the error to report if the failure needs an earlier run, or None if nothing shows that.
 
     Args:
+        failure: The failing run that the search has found.
         has_passed: Whether the first run of the test, which has no faults, has passed.
         play: Runs the test in this interpreter.
         pytest_command: Runs only this test in a new interpreter. None if the test is not run by pytest.
     """
     assert failure.error is not None
     error = only_leaf(failure.error)
-    if isinstance(error, Escape):  # it names its own cause
+    # An ``Escape`` says that a program has accessed the real system, and already names the call to blame.
+    if isinstance(error, Escape):
         return None
     passes_in_isolation = None  # unknown
     if pytest_command is not None:
@@ -56,7 +63,8 @@ def find_leak(
     if passes_in_isolation:
         evidence = "the same plan passes in a new interpreter"
     elif passes_in_isolation is None and has_passed and not failure.plan.schedule:
-        # No new interpreter is available. A failure without faults may also show in a repeated first run.
+        # No new interpreter is available, so look for other evidence. ``TestPlan()`` is the plan of the first
+        # run, which passed. If it fails now, something has changed since then.
         repeated = play(TestPlan())
         if repeated.error:
             evidence = "the first run passed, but fails when it is repeated"
@@ -80,6 +88,9 @@ def _passes_with_each_hash_seed(command: Sequence[str]) -> bool | None:
     """Return whether a pytest command passes with this process's hash seed, or None if it cannot run.
 
     If Python has drawn that seed at random, the command must pass with several fixed ones instead.
+
+    The hash seed decides the order of sets, on which a failure may depend. A random seed cannot be read back,
+    so a pass with just one other seed would prove little.
     """
     own_seed = os.environ.get("PYTHONHASHSEED", "")
     seeds = (own_seed,) if own_seed.isdigit() else _HASH_SEEDS
@@ -97,6 +108,7 @@ def _passes_with_each_hash_seed(command: Sequence[str]) -> bool | None:
             return None
         if done.returncode == _TESTS_FAILED:
             return False
+        # Any other code means that pytest could not run the test, for example because of a usage error.
         if done.returncode != 0:
             return None
     return True

@@ -4,6 +4,11 @@
 tracebacks and causes, calls constructors with other arguments, and finds classes by name, although a command
 has private classes with the same names. tblib's frames lack the first line of their function, its arguments
 and the columns, all of which pytest shows.
+
+The sender is a forked child that has run a test, and the receiver is the user's pytest process. A class is
+*shared* if it existed before the first run, so that the receiver probably has it too. For any other class,
+the receiver creates a *substitute*: a new class with the same name, whose instances print the original's
+message.
 """
 
 from __future__ import annotations
@@ -108,6 +113,7 @@ def exception_classes() -> set[type[BaseException]]:
         kind = pending.pop()
         if kind not in classes:
             classes.add(kind)
+            # ``kind.__subclasses__()`` could find an attribute that the class itself has defined.
             pending += type.__subclasses__(kind)
     return classes
 
@@ -123,6 +129,9 @@ def describe_class(kind: type, shared: Collection[type]) -> ClassDescription:
 
 def describe_error(error: BaseException, shared: Collection[type], *, shows_locals: bool) -> ErrorDescription:
     """Describe an exception with its traceback, notes, causes and members.
+
+    The result is a flat list in which the exceptions refer to each other by index, because causes and
+    contexts can form cycles.
 
     Args:
         shared: The classes that the receiver may have too.
@@ -158,10 +167,12 @@ def describe_error(error: BaseException, shared: Collection[type], *, shows_loca
 def _attributes(error: BaseException) -> Iterator[tuple[str, object]]:
     """Yield the attributes of an exception, including slots such as ``errno``."""
     yield from vars(error).items()
+    # Slots are not in ``vars(error)``. Each appears as a descriptor in the class that defines it.
     for kind in type(error).__mro__:
         for name, member in vars(kind).items():
             is_slot = isinstance(member, MemberDescriptorType)
-            # Skip the object that an AttributeError is about, and the members of a group.
+            # ``obj`` is the object on which an AttributeError occurred, which pytest does not show.
+            # ``exceptions`` holds the members of a group, which are described separately.
             if not is_slot or name in ("obj", "exceptions"):
                 continue
             value = getattr(error, name, None)
@@ -172,7 +183,13 @@ def _attributes(error: BaseException) -> Iterator[tuple[str, object]]:
 
 
 def _transferable(value: Any, depth: int = 0) -> Any:
-    """Return a picklable copy of a value, in which each object that is not built in is a ``_Placeholder``."""
+    """Return a picklable copy of a value, in which each object that is not built in is a ``_Placeholder``.
+
+    Args:
+        depth: The number of containers around the value. A container that is nested too deeply becomes a
+            placeholder too, which ends the recursion if it contains itself.
+    """
+    # Compare exact types, because the receiver may be unable to unpickle a subclass.
     kind = type(value)
     if kind in _SCALARS:
         return value
@@ -208,13 +225,15 @@ def _describe_frames(trace: TracebackType | None, shows_locals: bool) -> Iterato
         module_globals = _globals_for_pytest(frame)
         arguments: dict[str, Any] = {}
         variables: dict[str, Any] = {}
-        # By default, pytest shows only these frames' values. A library's ``repr`` may be slow or run a query.
+        # Describe variables only in the user's own frames and in the innermost one. By default, pytest shows
+        # no others, and the ``repr`` of a library's object may be slow or even run a query.
         is_innermost = trace.tb_next is None
         if is_own(frame) or is_innermost:
             argument_names = _argument_names(code)
             for name, value in list(frame.f_locals.items()):
                 if name in argument_names:
                     arguments[name] = _describe_variable(value)
+                # Skip names such as ``@py_assert1``, which pytest's rewritten assertions create.
                 elif shows_locals and name.isidentifier() and not name.startswith("__"):
                     variables[name] = _describe_variable(value)
         yield _Frame(
@@ -231,7 +250,11 @@ def _describe_frames(trace: TracebackType | None, shows_locals: bool) -> Iterato
 
 
 def _globals_for_pytest(frame: FrameType) -> dict[str, Any]:
-    """Return the global variables of a frame that pytest reads when it prints a traceback."""
+    """Return the global variables of a frame that pytest reads when it prints a traceback.
+
+    pytest omits a frame if ``__tracebackhide__`` is set in its locals or globals. The result has that setting
+    as a global in both cases.
+    """
     module_globals = {name: _transferable(frame.f_globals.get(name)) for name in ("__name__", "__file__")}
     is_module_hidden = frame.f_globals.get("__tracebackhide__")
     is_hidden = frame.f_locals.get("__tracebackhide__", is_module_hidden)
@@ -241,6 +264,7 @@ def _globals_for_pytest(frame: FrameType) -> dict[str, Any]:
 
 def _argument_names(code: CodeType) -> tuple[str, ...]:
     """Return the names of the variables that pytest shows as a function's arguments."""
+    # The arguments come first in ``co_varnames``. ``co_argcount`` excludes ``*args`` and ``**kwargs``.
     count = code.co_argcount
     if code.co_flags & inspect.CO_VARARGS:
         count += 1
@@ -251,12 +275,14 @@ def _argument_names(code: CodeType) -> tuple[str, ...]:
 
 def _expression_span(trace: TracebackType) -> _Span | None:
     """Return the extent of the expression that raised in a traceback entry, or None if it is unknown."""
+    # ``tb_lasti`` is the offset in bytes of the instruction that raised, or -1 if there is none.
     instruction_index = max(trace.tb_lasti, 0) // _INSTRUCTION_BYTES
     positions = trace.tb_frame.f_code.co_positions()  # one for each instruction
     position = next(islice(positions, instruction_index, None), None)
     if position is None:
         return None
     line, last_line, column, last_column = position
+    # A ``_Span`` must start in the traceback's line. Python omits the columns of some instructions.
     if line != trace.tb_lineno or last_line is None or column is None or last_column is None:
         return None
     return _Span(column, last_line, last_column)
@@ -270,16 +296,19 @@ def rebuild_error(description: ErrorDescription) -> BaseException:
     copies: dict[int, BaseException] = {}
 
     def copy_of(position: int) -> BaseException:
+        # Create each exception only once. A group needs its members when it is created, so they come first.
         if position not in copies:
             described = description[position]
             members = [copy_of(member) for member in described.members]
             copies[position] = _instantiate(described, members)
         return copies[position]
 
+    # Causes and contexts can form cycles, so they are linked here and not in ``copy_of``.
     for position, described in enumerate(description):
         error = copy_of(position)
         error.__cause__ = None if described.cause is None else copy_of(described.cause)
         error.__context__ = None if described.context is None else copy_of(described.context)
+        # Assigning ``__cause__`` has set this flag, so restore the original's value.
         error.__suppress_context__ = described.attributes["__suppress_context__"]
         error.__traceback__ = _rebuild_traceback(described.frames)
     return copies[0]
@@ -292,7 +321,9 @@ def rebuild_class(described: ClassDescription) -> Any:
         existing = _find_class(described)
         if existing is not None:
             return existing
-    with suppress(Exception):  # a base may forbid subclasses
+    # Prefer a substitute with the original's bases, so that ``isinstance`` works as before. If Python rejects
+    # those, for example because one forbids subclasses, use only a built-in base.
+    with suppress(Exception):
         bases = tuple(rebuild_class(base) for base in described.bases)
         return _substitute(described, bases)
     return _substitute(described, (_builtin_base(described),))
@@ -306,6 +337,7 @@ def _find_class(described: ClassDescription) -> Any:
         has_same_name = kind.__module__ == described.module and kind.__qualname__ == described.name
         if has_same_name and not _is_substitute(kind):
             matches.append(kind)
+    # If several classes have the name, prefer the one that the module exports under it.
     module = sys.modules.get(described.module)
     exported = getattr(module, "__dict__", {}).get(described.name)
     if exported in matches:
@@ -326,6 +358,8 @@ def _substitute(described: ClassDescription, bases: tuple[Any, ...]) -> Any:
     def message(error: BaseException) -> str:
         return getattr(error, _MESSAGE) or BaseException.__str__(error)
 
+    # The class attribute ``_MESSAGE`` marks the class as a substitute. An instance that copies an exception
+    # overrides it with the original's text.
     namespace = {
         "__module__": described.module,
         "__qualname__": described.name,
@@ -366,6 +400,7 @@ def _instantiate(described: _Error, members: list[BaseException]) -> BaseExcepti
 
 def _create_error(kind: Any, described: _Error, members: list[BaseException]) -> BaseException:
     """Create an exception with the described attributes. Skip ``__init__``, whose arguments are unknown."""
+    # The message and members of an exception group are read-only, so they must be passed to ``__new__``.
     if members:
         message = str(described.attributes["message"])
         error = cast(BaseException, BaseExceptionGroup.__new__(kind, message, members))
@@ -373,9 +408,12 @@ def _create_error(kind: Any, described: _Error, members: list[BaseException]) ->
         error = cast(BaseException, kind.__new__(kind))
     error.args = described.args
     for name, value in described.attributes.items():
-        with suppress(AttributeError, TypeError):  # the attribute is read-only
+        # Skip read-only attributes. ``object.__setattr__`` bypasses the class's own ``__setattr__``, which a
+        # frozen dataclass uses to reject changes.
+        with suppress(AttributeError, TypeError):
             object.__setattr__(error, name, value)
     if _is_substitute(kind):
+        # The ``__str__`` of a substitute class returns this text.
         vars(error)[_MESSAGE] = described.message
     return error
 
@@ -383,9 +421,11 @@ def _create_error(kind: Any, described: _Error, members: list[BaseException]) ->
 def _rebuild_traceback(frames: list[_Frame]) -> TracebackType | None:
     """Return a traceback with these entries, the outermost first. None if there are none."""
     trace = None
+    # Each entry points to the next inner one, so build the chain from the inside.
     for described in reversed(frames):
         frame = _rebuild_frame(described)
-        # Without an instruction, a traceback marks no columns.
+        # Python underlines the source of this instruction when it prints the entry. With -1, it underlines
+        # nothing.
         instruction = -1 if described.span is None else frame.f_lasti
         trace = TracebackType(trace, frame, instruction, described.line)
     return trace
@@ -400,6 +440,7 @@ def _rebuild_frame(described: _Frame) -> FrameType:
     namespace = dict(described.module_globals)
     exec(compile(_stub_module(described), described.file, "exec"), namespace)
     stub = namespace.pop("function")
+    # Set the name only now, because one such as ``<lambda>`` is not an identifier.
     stub.__code__ = stub.__code__.replace(co_name=described.function, co_qualname=described.function)
     generator = stub(**described.arguments, **described.variables)
     next(generator)
@@ -419,8 +460,10 @@ def _stub_module(described: _Frame) -> ast.Module:
     function: Any = module.body[0]
     function.args.args = [ast.arg(name) for name in described.arguments]
     function.args.kwonlyargs = [ast.arg(name) for name in described.variables]
+    # None means that a parameter has no default.
     function.args.kw_defaults = [None] * len(described.variables)
 
+    # Give every node the position of the failing expression, so that the ``yield`` is compiled with it.
     span = described.span or _Span(column=0, last_line=described.line, last_column=0)
     node: Any
     for node in ast.walk(function):
@@ -428,6 +471,7 @@ def _stub_module(described: _Frame) -> ast.Module:
         node.col_offset = span.column
         node.end_lineno = span.last_line
         node.end_col_offset = span.last_column
+    # Only the ``def`` starts where the original function did, because pytest prints the source from there.
     function.lineno = min(described.first_line, described.line)
     function.col_offset = 0
     return module

@@ -1,4 +1,9 @@
-"""The failure report of a simulated test."""
+"""The failure report of a simulated test.
+
+The report shows the *timeline* of the failing run: its faults, the requests of its programs and, if they were
+recorded, their file, lock and SQL calls. A *preemption* is a fault that delays one thread at a line of code.
+A *plan* is the seed and the fault schedule that determine a run.
+"""
 
 from __future__ import annotations
 
@@ -46,6 +51,7 @@ def format_failure(result: SimulationResult, commands: list[str], found: Simulat
     """Return the note that is added to the error: the faults, the timeline and the replay commands.
 
     Args:
+        result: The run to report. It usually repeats ``found``, with the programs' calls recorded.
         commands: The commands that reproduce the run.
         found: An earlier run of the same plan. If ``result`` differs, the test is nondeterministic.
     """
@@ -53,7 +59,9 @@ def format_failure(result: SimulationResult, commands: list[str], found: Simulat
     punctuation = ":" if faults else "."
     lines = ["", f"Fails {count_faults(result.timeline)}{punctuation}"]
     lines += _format_faults(faults)
+    # Say whether the failure needs a power cut, and on which file systems it can happen.
     lines += describe_assumption(result)
+    # The more detailed timeline exists only if the run has recorded calls.
     events = result.timeline_with_calls or result.timeline
     lines += _format_waits(events)
     lines += format_test_timeline(events)
@@ -84,7 +92,12 @@ def _format_faults(faults: Sequence[FaultEvent]) -> list[str]:
 
 
 def format_failure_list(failures: Sequence[DistinctFailure], command: Callable[[TestPlan], str]) -> str:
-    """Return the note that lists the failures of a long search. ``command`` returns the replay of a plan."""
+    """Return the note that lists the failures of a search that has continued after the first one.
+
+    Args:
+        failures: One failing run for each place at which an error was raised.
+        command: Returns the shell command that replays a plan.
+    """
     noun = "failure" if len(failures) == 1 else "failures"
     lines = ["", f"The search went on, and found {len(failures)} distinct {noun}:"]
     for number, failure in enumerate(failures, 1):
@@ -111,7 +124,10 @@ def _headline(error: BaseException) -> str:
 
 
 def pending_waits(events: Sequence[TimelineEvent]) -> list[RequestEvent]:
-    """Return up to 3 requests that were still blocked when the test ended, each with different advice."""
+    """Return up to 3 requests that were still blocked when the test ended, each with different advice.
+
+    Only such a request has ``advice``: a hint at why it may have been waiting.
+    """
     by_advice: dict[str, RequestEvent] = {}
     for event in events:
         if isinstance(event, RequestEvent) and event.advice:
@@ -135,6 +151,7 @@ def format_source(events: Sequence[TimelineEvent]) -> list[str]:
     previous_file = ""
     for file, number in sorted(_lines_to_quote(events)):
         text = linecache.getline(file, number).rstrip()
+        # Skip blank lines, and context lines beyond the start or the end of the file.
         if not text:
             continue
         if file != previous_file:
@@ -146,9 +163,12 @@ def format_source(events: Sequence[TimelineEvent]) -> list[str]:
 
 def _lines_to_quote(events: Sequence[TimelineEvent]) -> list[tuple[str, int]]:
     """Return the file and number of up to 60 source lines to quote, the most important first."""
+    # These are the events that the report's timeline includes.
     shown = [events[index] for index in sorted(relevant_events(events, _TIMELINE_LINES_MAX))]
     preemptions = [event.line for event in shown if isinstance(event, PreemptionEvent)]
     latest_calls = [event.line for event in reversed(shown) if isinstance(event, ProgramCallEvent)]
+    # The list is cut off below, so its order is the priority: the preempted lines with their surroundings,
+    # then the lines of the calls, and only then the surroundings of those.
     candidates = [
         *_with_context(preemptions, _CONTEXT_LINES),
         *_with_context(latest_calls, 0),

@@ -26,8 +26,14 @@ class Fixtures:
         self._is_used = False  # a run has received the current values
 
     def add(self, definition: Any, request: Any) -> None:
-        """Note that pytest sets up a function-scoped fixture for the item."""
-        # A new ``tmp_path`` would have another name, so two runs of one plan could differ.
+        """Note that pytest sets up a function-scoped fixture for the item.
+
+        Args:
+            definition: pytest's ``FixtureDef``.
+            request: The ``SubRequest`` with which pytest sets it up, and which its teardown needs.
+        """
+        # ``tmp_path`` is emptied between runs instead of being set up again. A new one would have another
+        # name, which could make two runs with the same seed and faults differ.
         if definition.argname == "tmp_path" and definition.func.__module__ == "_pytest.tmpdir":
             self._tmp_path = definition
         else:
@@ -44,21 +50,26 @@ class Fixtures:
     def _renew(self) -> None:
         """Tear the fixtures down in reverse order, empty ``tmp_path``, and let pytest set them up again."""
         item = self._item
-        resolved = item._request._fixture_defs  # pytest skips the setup of a fixture that is listed here
+        # pytest skips the setup of a fixture that is in this dictionary or in ``funcargs``, so each fixture
+        # is removed from both.
+        resolved = item._request._fixture_defs
         has_fixtures = bool(self._active)
         while self._active:
             definition, request = self._active.pop()
             resolved.pop(definition.argname, None)
             item.funcargs.pop(definition.argname, None)
+            # Run the fixture's teardown, and drop its cached value.
             definition.finish(request)
         if has_fixtures:
-            # A fixture such as ``monkeypatch`` may have restored one of the simulator's patches.
+            # During a run, the simulator replaces functions such as ``time.time``. If the test used
+            # ``monkeypatch`` on one, the teardown has just put the simulator's replacement back.
             patches.remove_leftovers()
         if self._tmp_path is not None:
             directory = self._tmp_path.cached_result[0]  # the fixture's value
             _empty(directory)
         item._request._fillfixtures()  # the plugin calls ``add`` for each new fixture
-        if "caplog" in resolved:  # its handler belongs to the item, not to the fixture
+        # A new ``caplog`` still has the previous run's records, because pytest keeps them with the item.
+        if "caplog" in resolved:
             item._request.getfixturevalue("caplog").clear()
 
 

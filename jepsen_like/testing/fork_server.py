@@ -6,6 +6,9 @@ second process, which has set up the test's fixtures and calls ``serve``.
 
 The server has a session of its own, so Ctrl-C does not reach it. It exits when its connection closes, however
 the user's process has ended. It then kills the run in progress and removes its directory.
+
+A *command* is a Python program that the test starts as a simulated process, with its own copies of the
+modules that it imports. A *plan* is the seed and the fault schedule of one run.
 """
 
 from __future__ import annotations
@@ -83,6 +86,7 @@ class ForkServer:
         self._environment = {
             name: value for name, value in environment.items() if not name.startswith(_COVERAGE_VARIABLES)
         }
+        # Always give the server a fixed hash seed, so that the command to replay a failure can name it.
         own_seed = environment.get("PYTHONHASHSEED", "")
         #: The server's PYTHONHASHSEED.
         self.hash_seed = int(own_seed) if own_seed.isdigit() else 0
@@ -116,9 +120,12 @@ class ForkServer:
                 response: Response = connection.recv()
             except (EOFError, ConnectionError):
                 raise self._failure() from None
-        except BaseException:  # after Ctrl-C, the next response would belong to this request
+        # If Ctrl-C interrupts the wait, the server still sends its response, and the next request would
+        # receive that instead of its own. So stop the server; the next request starts a new one.
+        except BaseException:
             self.close()
             raise
+        # The budget of a search is in CPU time, which must include the work of the other processes.
         ForkServer.total_cpu_seconds += response.cpu_seconds
         return response
 
@@ -137,10 +144,13 @@ class ForkServer:
         resources.callback(shutil.rmtree, directory, ignore_errors=True)
         connection, other_end = Pipe()
         resources.callback(connection.close)
+        # Close our copy of the server's end afterward. Otherwise we would see no EOF if the server died.
         with other_end:
             options = [
                 f"--tercet-fork-server={other_end.fileno()}:{directory}",
+                # This process divides the search into shards. The server needs the test only once.
                 "--tercet-shards=1",
+                # Each child redirects its own output, which pytest's capture would intercept.
                 "--capture=no",
                 # pytest would clear the directories of the user's session.
                 f"--basetemp={directory}/tmp",
@@ -154,6 +164,7 @@ class ForkServer:
                 cwd=self._working_directory,
                 env=self._environment,
                 pass_fds=[other_end.fileno()],
+                # Keep Ctrl-C in the user's terminal from reaching the server.
                 start_new_session=True,
             )
         resources.callback(_stop, process, connection)
@@ -175,6 +186,7 @@ def _stop(process: subprocess.Popen[bytes], connection: Connection) -> None:
     try:
         process.wait(_EXIT_SECONDS)
     except subprocess.TimeoutExpired:
+        # The server leads its own process group, so this also kills what its fixtures have started.
         os.killpg(process.pid, signal.SIGKILL)
         process.wait()
 
@@ -195,18 +207,28 @@ Handler = Callable[[Any], tuple[object, object]]
 def serve(connection: Connection, handle: Handler, inherit: Callable[[Any], None]) -> None:
     """Fork a child for each request, until the connection closes.
 
+    A child's memory is lost when it exits, so it writes two pickled values to files: the response for the
+    user's process, and state that later children should start with, such as the modules to import in advance.
+
     Args:
-        inherit: Called in the server with the second value of ``handle``. Later children see its changes.
+        connection: Leads to the user's process.
+        handle: Called in the child with the request. Returns those two values.
+        inherit: Called in the server with the second value. Later children are forked from the server, so
+            they see whatever this function changes.
     """
+    # Turn SIGTERM into KeyboardInterrupt, so that the child is killed and the fixtures are torn down.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     _adopt_orphans()
     _freeze_objects()
+    # Each response reports the CPU time that has been used since the previous one.
     cpu_reported = _cpu_seconds_with_children()
+    # These errors mean that the user's process has closed the connection, which is the normal way to stop.
     with suppress(EOFError, ConnectionError):
         while True:
             request = connection.recv_bytes()
             with _temporary_files() as files:
                 exit_code = _run_child(connection, handle, request, files)
+                # A child that has died may have written only a part of its files, so they are ignored.
                 value = _contents(files.response) if exit_code == 0 else b""
                 inherited = _contents(files.inherited) if value else b""
                 stdout = _tail(files.stdout, _OUTPUT_BYTES_MAX)
@@ -214,9 +236,10 @@ def serve(connection: Connection, handle: Handler, inherit: Callable[[Any], None
             cpu_used = _cpu_seconds_with_children() - cpu_reported
             cpu_reported += cpu_used
             connection.send(Response(value, exit_code, stdout, stderr, cpu_used))
+            # Do this after responding, so that the user's process does not wait for it.
             if inherited:
                 inherit(pickle.loads(inherited))
-                _freeze_objects()
+                _freeze_objects()  # also those that ``inherit`` has just created
 
 
 def _adopt_orphans() -> None:
@@ -268,20 +291,26 @@ def _run_child(connection: Connection, handle: Handler, request: bytes, files: _
     Raises:
         EOFError: The connection has closed meanwhile.
     """
+    # The child would inherit buffered output, and print it as its own.
     sys.stdout.flush()
     sys.stderr.flush()
-    older_children = _children()  # those of fixtures
+    # Fixtures may have started processes. Those must survive the cleanup after this run.
+    older_children = _children()
     # Only the child keeps the write end open, so the read end becomes ready when the child exits.
     with _pipe() as (exit_signal, held_by_child):
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore", DeprecationWarning)  # a fixture has started a thread
+            # Python warns about a fork in a process with threads, which a fixture may have started.
+            warnings.simplefilter("ignore", DeprecationWarning)
             pid = os.fork()
         if pid == 0:
+            # If the server dies, the user's process must see EOF, which the child's copy would prevent.
             connection.close()
-            _child_main(handle, request, files)
+            _child_main(handle, request, files)  # never returns
         try:
             held_by_child.close()
-            with suppress(OSError):  # the child does this too, in case it is faster
+            # Give the child its own process group, so that one signal kills all that it starts. Both
+            # processes make this call, because either may run first. It may fail if the child has exited.
+            with suppress(OSError):
                 os.setpgid(pid, pid)
             return _wait_for_child(pid, connection, exit_signal)
         finally:
@@ -310,9 +339,11 @@ def _wait_for_child(pid: int, connection: Connection, exit_signal: IO[bytes]) ->
     poller.register(exit_signal, select.POLLIN)
     while True:
         ready = dict(poller.poll(_POLL_SECONDS * 1000))
-        if connection.fileno() in ready:  # no request arrives before the response, so it has closed
+        # The user's process sends nothing while it awaits a response, so this can only be EOF.
+        if connection.fileno() in ready:
             raise EOFError
-        # Check after a timeout too, because a process that the child has forked may keep the pipe open.
+        # If the pipe has closed, the child is exiting, so a blocking wait is short. Otherwise check without
+        # blocking: the child may be dead while a process that it forked keeps the pipe open.
         is_exiting = exit_signal.fileno() in ready
         exited_pid, status = os.waitpid(pid, 0 if is_exiting else os.WNOHANG)
         if exited_pid:
@@ -329,9 +360,16 @@ def _children() -> set[int]:
 
 
 def _kill_descendants(pid: int, older_children: set[int]) -> None:
-    """Kill a child's process group, and then the processes that have left it, as those of PostgreSQL do."""
+    """Kill a child's process group, and then the processes that have left it, as those of PostgreSQL do.
+
+    Args:
+        pid: The child, whose ID is also that of its process group.
+        older_children: The server's children from before the run, which stay alive.
+    """
+    # The group may be empty by now. macOS reports a group of zombies as a ``PermissionError``.
     with suppress(ProcessLookupError, PermissionError):
         os.killpg(pid, signal.SIGKILL)
+    # The child has already been reaped, unless the wait for it was interrupted.
     with suppress(ChildProcessError):
         os.waitpid(pid, 0)
     # The server adopts the children of each process that it kills, so repeat until none is left.
@@ -345,11 +383,15 @@ def _child_main(handle: Handler, request: bytes, files: _Files) -> NoReturn:
     """In the forked child, handle the request, write the results and all output to ``files``, and exit."""
     exit_code = 1
     try:
+        # Lead a new process group, which the server kills as a whole after the run.
         os.setpgid(0, 0)
+        # Undo the server's handler, which raises KeyboardInterrupt.
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         os.dup2(files.stdout.fileno(), 1)
         os.dup2(files.stderr.fileno(), 2)
+        # If the interpreter crashes, print the Python stack to the redirected stderr.
         faulthandler.enable(2)
+        # The response goes to the user's process. The server keeps ``inherited`` for later children.
         response, inherited = handle(pickle.loads(request))
         pickle.dump(response, files.response, pickle.HIGHEST_PROTOCOL)
         pickle.dump(inherited, files.inherited, pickle.HIGHEST_PROTOCOL)
@@ -359,6 +401,7 @@ def _child_main(handle: Handler, request: bytes, files: _Files) -> NoReturn:
     except BaseException:
         traceback.print_exc()
     finally:
+        # ``os._exit`` flushes nothing. No error may skip it, or the child would go on as a second server.
         with suppress(BaseException):
             sys.stdout.flush()
             sys.stderr.flush()

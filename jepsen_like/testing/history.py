@@ -3,6 +3,11 @@
 Invocations and returns are numbered in the order in which they happen. A simulation runs one task or thread
 at a time, so that order is the real-time order. This module adapts calls to ``checkers.linearizable`` for a
 built-in model, and to ``checkers.greedy`` for an ordinary Python class.
+
+A history is *linearizable* if the calls can be put in one sequential order that respects real time and in
+which the model returns every recorded result. As in Jepsen, the outcome of a call is "ok" if it returned,
+"fail" if it certainly had no effect, and "info" if that is unknown. The checkers take each call as an
+``Operation``, in which ``f`` is its name and ``invoke`` and ``returned`` are the numbers of its two ends.
 """
 
 from __future__ import annotations
@@ -84,6 +89,8 @@ class _Call:
     event: CallEvent | None = None  # in the timeline; None outside a simulated test
 
     def __str__(self) -> str:
+        """Return the call's start and end, its host, its arguments and its result."""
+        # Outside a simulation there is no virtual time, so show the positions in the history instead.
         if self.event is None:
             span = f"{self.invoke}..{self.returned or ''}"
         else:
@@ -147,11 +154,14 @@ class History:
         if args and isinstance(args[0], Method):  # record ``db.call(Counter.add, 1)`` as ``add(1)``
             name = args[0].name
             recorded_args = args[1:]
+        # This is the simulated process that makes the call, or None outside a simulated host.
         process = CURRENT_PROCESS.get(None)
         host = "" if process is None else process.host.name
+        # Copy the arguments, because the program may change them before the history is checked.
         call = _Call(host, name, deepcopy(recorded_args), deepcopy(kwargs), invoke=next(self._clock))
         self._calls.append(call)
 
+        # Also show the call in the timeline of a failure report.
         with report_call(function, args, kwargs) as (event, finish_event):
             call.event = event
 
@@ -162,6 +172,8 @@ class History:
                 call.outcome = "ok"
                 finish_event(f"-> {format_value(result)}")
 
+            # Only ``Rejected`` proves that the call had no effect. After any other error, the outcome stays
+            # "info" (unknown), with no return.
             try:
                 yield record_result
             except Rejected:
@@ -199,6 +211,8 @@ class History:
         """
         if not self._calls:
             raise ValueError("the history is empty: make the calls with `await history.record(...)`")
+        # Such a history is trivially linearizable, so a pass would mean nothing. A search discards the run
+        # when it sees this ``ValueError``.
         if not any(call.outcome == "ok" for call in self._calls):
             raise NothingToCheck(
                 f"none of the {len(self)} recorded calls has succeeded, so there is nothing to check: "
@@ -213,10 +227,12 @@ class History:
         """Check the history against the built-in model of this name. See ``check``."""
         if model not in MODELS:
             raise ValueError(unknown_name_message("model", model, MODELS))
+        # The checker needs hashable values. All calls share this list, which numbers those that are not.
         unhashable: list[object] = []
         operations = [_builtin_operation(model, call, unhashable) for call in self._calls]
         verdict = check_linearizable(operations, MODELS[model])
         if verdict.verdict == "invalid":
+            # ``core`` is the part of the history that suffices to show the contradiction.
             raise _violation(model, self._calls_of(verdict.core), notes=[])
         require_decided(verdict)
 
@@ -227,8 +243,11 @@ class History:
         operations = [model.operation(call) for call in self._calls]
         for operation in operations:
             model.validate(operation)
+        # A rejected call had no effect, so it needs no place in the order.
         operations = [operation for operation in operations if operation.outcome != "fail"]
         hints = _probable_readers(self._calls_of(operations))
+        # If the search finds no valid order, ``blocked`` is the call at which its best order got stuck, and
+        # ``context`` has a few calls that show why.
         finding = search_greedily(operations, model, budget, hints)
         if finding.blocked is None:  # some order explains every call
             return
@@ -238,6 +257,8 @@ class History:
                 f"the history could not be checked: {finding.reason}; use fewer concurrent calls, or fewer "
                 f"with unknown outcomes. No order that was tried explains this call:\n{blocked}"
             )
+        # No order exists, but the model may be to blame, for example because it is random. In that case, do
+        # not report a bug in the system under test.
         if model.limitation:
             raise ValueError(
                 f"the history cannot be checked against {model.name}, because {model.limitation}. "
@@ -254,6 +275,7 @@ class History:
                 f"The order that gets furthest cannot explain:\n{blocked}"
             )
             suspects = list(finding.context)
+        # An exception in the model rules out an order, so a bug in the model can look like a violation.
         if model.error:
             notes.append(f"In some order, the model raised {model.error}")
         raise _violation(model.name, self._calls_of(suspects), notes)
@@ -265,7 +287,13 @@ class History:
 
 
 def _violation(model: str, suspects: list[_Call], notes: list[str]) -> PropertyViolation:
-    """Highlight the calls that conflict in the timeline, and return an error that lists them."""
+    """Highlight the calls that conflict in the timeline, and return an error that lists them.
+
+    Args:
+        model: The name of the model.
+        suspects: The calls that no order explains.
+        notes: Lines to append to the message.
+    """
     events = [call.event for call in suspects if call.event is not None]
     for event in events:
         event.is_suspect = True
@@ -292,6 +320,7 @@ def _probable_readers(calls: list[_Call]) -> dict[int, int]:
         return {}
     writer_of_word = _unique_argument_words(calls)
     readers: dict[int, int] = {}
+    # Calls that never returned sort first, and the loop skips them.
     in_order_of_return = sorted(range(len(calls)), key=lambda index: calls[index].returned or 0)
     for reader_index in in_order_of_return:
         reader = calls[reader_index]
@@ -302,6 +331,7 @@ def _probable_readers(calls: list[_Call]) -> dict[int, int]:
             if writer_index is None:
                 continue
             writer = calls[writer_index]
+            # Only an unknown outcome needs a hint, and a call cannot read a write that began after it ended.
             if writer.outcome == "info" and writer.invoke < reader.returned:
                 readers.setdefault(writer_index, reader_index)
     return readers
@@ -328,6 +358,7 @@ def _builtin_operation(model: str, call: _Call, unhashable: list[object]) -> Ope
             f"the {model} model does not support {format_call(call.name, call.args, call.kwargs)}"
         )
     name = call.name
+    # The built-in models check the results of only these operations.
     result = call.result if name in ("read", "get", "cas", "add") else None
     if model == "kv":
         key = repr(call.args[0])
@@ -336,11 +367,13 @@ def _builtin_operation(model: str, call: _Call, unhashable: list[object]) -> Ope
             name = "put"
             values = ("",)
     else:
+        # A register or a counter is a single object, so all arguments are values.
         key = ""
         values = tuple(_register_value(argument, unhashable) for argument in call.args)
         if name == "read":
             result = _register_value(result, unhashable)
 
+    # An ``Operation`` has one field for all arguments except the key.
     value: Any
     if not values:
         value = None
@@ -349,7 +382,7 @@ def _builtin_operation(model: str, call: _Call, unhashable: list[object]) -> Ope
     else:
         value = values  # such as the expected and the new value of "cas"
     return Operation(
-        process=0,
+        process=0,  # the check does not depend on who made the call
         f=name,
         invoke=call.invoke,
         returned=call.returned,
@@ -383,7 +416,9 @@ def _register_value(value: Any, unhashable: list[object]) -> State:
     except TypeError:
         if value not in unhashable:
             unhashable.append(value)
+        # A ``Term`` is a symbol, so it cannot equal a string that the test has written.
         return Term(f"<value {unhashable.index(value)}>")
+    # This keeps True and 1 apart, which Python considers equal.
     return register_state(value)
 
 
@@ -431,6 +466,12 @@ class _ClassModel:
     operations: tuple[str, ...] = ()
 
     def __init__(self, factory: Callable[[], object], budget: Budget) -> None:
+        """Create the model's initial instance.
+
+        Args:
+            factory: The user's class, or a function that returns an instance.
+            budget: The limits of the search, which count memory in cached states.
+        """
         self.name = getattr(factory, "__name__", repr(factory))
         #: The last exception that a method raised, as text, or "".
         self.error = ""
@@ -456,13 +497,18 @@ class _ClassModel:
         self._key_of_copy = lru_cache(maxsize=_CACHED_COPIERS)(lambda state: _key_of(self._copier(state)()))
 
     def operation(self, call: _Call) -> Operation:
-        """Convert a call. Equal calls share an index, so the search treats them as interchangeable."""
+        """Store a call, and return the ``Operation`` that stands for it in the search.
+
+        The operation's ``value`` is an index into ``_calls``. Calls with equal names, arguments and results
+        all get the index of the first one, so the search treats them as interchangeable.
+        """
         key = _Hashed((call.name, call.args, call.kwargs, call.result))
         index = self._indexes.setdefault(key, len(self._calls))
         self._calls.append(call)
+        # The search runs a call many times, and the model may change its arguments, so each run gets a copy.
         self._copy_arguments.append(copier([list(call.args), dict(call.kwargs)]))
         return Operation(
-            process=0,
+            process=0,  # the check does not depend on who made the call
             f=call.name,
             invoke=call.invoke,
             returned=call.returned,
@@ -489,7 +535,9 @@ class _ClassModel:
             # ``explore`` runs the call once for each combination of its choices.
             for after in explore(partial(self._apply, before, operation)):
                 outcome_count += 1
-                # The search never reconsiders a query of a state machine, so that must not choose.
+                # A second outcome means that a method has called ``History.choose``. The search assumes that
+                # a query of a state machine changes nothing, and never reconsiders it. A choice in a query
+                # would break that assumption.
                 if outcome_count > 1 and isinstance(self._initial, StateMachine):
                     raise ValueError(
                         f"{self.name} is a StateMachine, but only a plain class may use History.choose"
@@ -507,7 +555,11 @@ class _ClassModel:
         """Set ``limitation`` if a call is nondeterministic other than through ``History.choose``.
 
         This runs the call several times on copies of ``state``, and compares the outcomes. That does not
-        reveal ``set.pop``, and reveals a random choice only by chance. So a profiler watches the first run.
+        reveal ``set.pop``, which returns the same arbitrary item each time, and reveals a random choice only
+        by chance. So a profiler also watches the first run for calls of such built-in functions.
+
+        Args:
+            index: The position of the call in ``_calls``.
         """
         limitation = f"{self._calls[index].name} is not deterministic"
         make_copy = self._copier(state)
@@ -536,6 +588,9 @@ class _ClassModel:
     def _apply(self, state: _Instance, operation: Operation) -> State | Impossible:
         """Run an operation on a copy of an instance.
 
+        The search tries many orders from one instance, so ``state`` itself must not change. This also sets
+        ``error`` and ``limitation`` if it sees a reason to.
+
         Returns:
             The instance after the call, or IMPOSSIBLE if the call does not produce the recorded result.
         """
@@ -544,8 +599,10 @@ class _ClassModel:
         call = self._calls[index]
         make_copy = self._copier(state)
         instance = make_copy()
+        # Examine each call once. If the model raises, try again when the call next runs in some state.
         if index not in self._checked_for_randomness:
-            with suppress(Exception):  # the run below reports it
+            # The call is made again below, where its exception is handled.
+            with suppress(Exception):
                 self._detect_randomness(state, index)
                 self._checked_for_randomness.add(index)
 
@@ -553,6 +610,7 @@ class _ClassModel:
             result = self._run(instance, index)
         except Exception as error:  # as in a cluster, a failed command changes nothing
             self.error = f"{error!r} in {call.name}"
+            # A call with an unknown outcome may have failed like this. One that returned has not.
             return state if operation.outcome == "info" else IMPOSSIBLE
         if operation.outcome == "ok" and result != call.result:
             # The results of a state machine travel as JSON, which turns an undeclared tuple into a list.
@@ -562,11 +620,15 @@ class _ClassModel:
             if not is_equal_as_json:
                 return IMPOSSIBLE
 
+        # A query cannot change the instance, so skip the cost of hashing and comparing it.
         if self.observes(operation):
             return state
         after = _Instance(instance)
-        if after == state or after.key == self._key_of_copy(state):  # the call has changed nothing
+        # Check whether the call has changed nothing. Copying alone can reorder a set and so change the key,
+        # so also compare with the key of an untouched copy.
+        if after == state or after.key == self._key_of_copy(state):
             return state
+        # Keep one object for equal instances, and charge its estimated memory to the search's limit.
         if after not in self._instances:
             self._instances[after] = after
             self._budget.states += _STATES_PER_INSTANCE + _count_items(instance) // _ITEMS_PER_STATE
@@ -579,6 +641,8 @@ class _ClassModel:
             method = getattr(instance, self._calls[index].name)
             return method(*args, **kwargs)
         finally:
+            # ``_standalone`` returns the context of a state machine that runs outside a cluster. It notes
+            # whether the method has read the clock or used a timer, even if the method raised.
             if isinstance(instance, StateMachine) and instance._standalone().uses_time:
                 self.limitation = "it uses the replicated time or timers, which a history does not record"
 

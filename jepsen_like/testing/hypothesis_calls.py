@@ -36,6 +36,9 @@ def observe_calls() -> Iterator[Calls]:
 
     The run starts without scores, because Hypothesis rejects a second ``target`` call for the same label.
     Afterward, the example has the highest score of any of its runs for each label.
+
+    A *score* is a number that the test passes to ``target`` under a label, and that Hypothesis tries to
+    maximize. An *example* is one set of generated values; its state is in Hypothesis's ``BuildContext``.
     """
     calls = Calls()
     with ExitStack() as stack:
@@ -44,9 +47,12 @@ def observe_calls() -> Iterator[Calls]:
             stack.enter_context(BuildContext(no_data, is_final=True, wrapped_test=observe_calls))
         context = _current_build_context.value
         assert context is not None
+        # Hypothesis prints notes only in the final run of an example, the one that it reports. Collect them
+        # instead, so that they can be attached to the failure.
         if context.is_final:
             stack.enter_context(with_reporter(lambda text: calls.notes.append(str(text))))
         data = context.data
+        # Each ``data.draw`` appends to ``choices``, so a longer list afterward shows that the run has drawn.
         choices_before = len(data.choices)
         scores = data.target_observations
         earlier_scores = dict(scores)
@@ -79,6 +85,8 @@ def draw_integer(low: int, high: int) -> int:
 def is_rejection(error: BaseException) -> bool:
     """Return whether ``assume`` or ``History.check`` has discarded the run, in whichever task.
 
+    The errors of tasks arrive in exception groups. A group is a rejection only if all of its members are.
+
     Raises:
         StopTest: Hypothesis ended the example in a draw. It must receive this exception unwrapped.
     """
@@ -92,7 +100,11 @@ def is_rejection(error: BaseException) -> bool:
 
 
 def target_coverage(marks: Iterable[str]) -> None:
-    """Steer Hypothesis toward runs that reach more coverage marks. Only an example's first run counts."""
+    """Steer Hypothesis toward runs that reach more coverage marks. Only an example's first run counts.
+
+    Args:
+        marks: The names of the notable places in the members' code that the run has reached.
+    """
     if currently_in_test_context():
         with suppress(InvalidArgument):  # the label has been used
             target(len(set(marks)), label="coverage marks")

@@ -65,12 +65,15 @@ class LocalCluster:
         self._killed: set[str] = set()
 
     def __enter__(self) -> LocalCluster:
+        """Start the members, and wait until all of them serve requests."""
         with ExitStack() as stack:
             directory = Path(stack.enter_context(TemporaryDirectory(prefix="tercet-")))
             self._loop = stack.enter_context(TrioThread())
             self._processes = stack.enter_context(
                 ProcessCluster(directory, len(self.members), self._flags, self._program)
             )
+            # Each member advertises the port of a TCP relay to its peers instead of its own port. All traffic
+            # between members then passes through the relays, where ``cut`` can block it.
             for name in self.members:
                 relay = self._network.peer_relay(name, self._processes.peer_ports[name])
                 self._processes.advertised[name] = relay.port
@@ -78,6 +81,7 @@ class LocalCluster:
             for name in self.members:
                 self._processes.start(name, self.members)
             self._wait_for(self.members)
+            # Everything has started, so leave the cleanup to ``close``. After an error, it happens here.
             self._stack = stack.pop_all()
         return self
 
@@ -120,6 +124,7 @@ class LocalCluster:
         """
         one_side = [self._check_member(member)]
         other_side = [self._check_member(name) for name in others or self.members]
+        # A link has one direction, so both directions are cut.
         links = self._network.links(one_side, other_side) + self._network.links(other_side, one_side)
         for link in links:
             link.cut += 1  # a count, because partitions may overlap
@@ -179,6 +184,7 @@ class LocalCluster:
     async def _clear(self) -> bool:
         """Delete all keys and revoke all leases. Return whether the number of members is unchanged."""
         async with self._processes.client() as client:
+            # In etcd's API, the range from "\0" to "\0" means all keys.
             await client.delete(_ALL_KEYS, range_end=_ALL_KEYS)
             response = await client.call(
                 "/etcdserverpb.Lease/LeaseLeases",
@@ -231,6 +237,7 @@ class SpareCluster:
     @contextmanager
     def lend(self) -> Iterator[LocalCluster]:
         """Yield an empty cluster. On exit, raise the errors of ``LocalCluster.finish``."""
+        # The cluster may outlive this block, so it is started without ``with`` and closed explicitly.
         cluster = self._spare or LocalCluster().__enter__()
         self._spare = None
         try:
@@ -242,6 +249,7 @@ class SpareCluster:
             if is_reusable:
                 self._spare = cluster
         finally:
+            # The cluster was not put back: an error was raised, or the test has left it unfit for reuse.
             if self._spare is None:
                 cluster.close()
 

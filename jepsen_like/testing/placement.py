@@ -11,6 +11,20 @@ with the kinds of fault that suit it. Three more rules raise the yield:
   crashes would keep most runs from reaching the states in which a late message matters.
 
 All choices come from a ``Random``, which is either seeded or backed by Hypothesis.
+
+These terms describe a ``Fault``:
+
+- Its *kind* is a name such as "kill". ``KINDS`` gives the family, the traits and the form of the targets of
+  each kind. A "pair" of targets is the source and the destination of a link.
+- Its *amount* is its strength in a unit that depends on the kind, such as the ms by which it delays a
+  message.
+- A *trigger* makes it start at an operation instead of at a time: at the ``count``-th ``event`` on ``host``,
+  counted from the time ``at``.
+- An *armed* fault waits for ``amount`` more operations by itself, and takes effect only then.
+- ``CALL_FAULTS`` are the kinds that make one file call fail.
+
+A *scenario* is a group of kinds and roles that aim at one class of bugs. *Members* are the servers of a
+Tercet cluster in the test, as opposed to the hosts of the test's own programs.
 """
 
 from __future__ import annotations
@@ -118,6 +132,8 @@ _COUNT_MAX: Final = 8  # a trigger with a start time waits for at most this many
 #: The weights of fault families other than 1. Most consistency bugs need a crash, a pause or a partition.
 _WEIGHTS: Final = {"crash": 6, "partition": 2, "pause": 3, "step": 8}
 _ARMED_COUNT_MAX: Final = 64  # of the operations that an armed fault awaits in a test without members
+#: A fault that follows another one starts at one of this many operations after it.
+_FOLLOWING_OPERATIONS: Final = 4
 _LAG_MS_MAX: Final = 32  # between an operation and a fault that starts shortly after it
 
 # The probabilities of the generator's choices.
@@ -158,6 +174,8 @@ class DrawnRandom(random.Random):
         """Return an integer from 0 to ``n - 1``. ``Random`` builds ``choice`` and ``randint`` on this."""
         if n <= _SINGLE_DRAW_MAX:
             return self._draw_integer(0, n - 1)
+        # Split the range into equal parts, and draw first a part and then a position in it. The size of a
+        # part is rounded up, so the sum may exceed the range and is clamped.
         digit_value = n // _DIGIT_BASE + 1
         leading_digit = self._randbelow(_DIGIT_BASE)
         remainder = self._randbelow(digit_value)
@@ -226,13 +244,16 @@ def _classify(activity: Sequence[HostIo]) -> Iterator[tuple[str, _Operation]]:
         if io.event == "receive":
             last_receive[host] = operation
             if host in writers:
+                # Do not lower the count that an earlier write has set.
                 replies_left[host] = max(replies_left[host], 1)
         elif io.event == "write":
             replies_left[host] = 2
         elif io.event == "send":
+            # Only now is the wait since the last receive known, so that receive gets its role here.
             receive = last_receive.pop(host, None)
             if receive is not None:
                 wait_ms = int((io.at - receive.io.at) * 1000)
+                # A host that answers at once leaves no time in which a fault could start.
                 if wait_ms > 1:
                     yield "wait", receive._replace(wait_ms=wait_ms)
             if io.is_datagram:
@@ -284,6 +305,8 @@ class FaultPlacer:
         #: A fault at a uniformly random time starts within this time from the start of the test.
         self._window_ms = max(int(baseline.active_seconds * _MARGIN * 1000), _WINDOW_MS_MIN)
 
+        # DNS faults matter most together with faults that make programs reconnect, so they are added to
+        # finished schedules.
         other_kinds, dns_kinds = split_dns(kinds)
         uses_network = self._has_members or "send" in self._operations
         #: The kinds that ``with_dns_fault`` may add.
@@ -304,14 +327,17 @@ class FaultPlacer:
     def _useful_kinds(self, kinds: Sequence[str]) -> list[str]:
         """Return the kinds of fault that can affect the test. If none can, return all of them."""
         useless: set[str] = set()
+        # This kind kills one program of a host and spares the others, so it needs a host with several.
         if not self._shared_hosts:
             useless.add("kill-process")
         if not self._writers:
             useless.update(_DISK_KINDS)
+        # Only UDP can deliver a message twice.
         if "datagram" not in self._operations:
             useless.add("duplicate-message")
-        # Hardly any program survives a failed fsync that a power cut follows. So by default, calls fail only
-        # at crash points, without other faults.
+        # Hardly any program survives a failed fsync that a power cut follows. So random schedules fail file
+        # calls only if the user has named one of these kinds. Otherwise, the search fails calls only one at a
+        # time, in runs without other faults.
         has_requested_disk_errors = "disk-errors" in kinds or "disk-full" in kinds
         if not self._writers or not has_requested_disk_errors:
             useless.update(CALL_FAULTS)
@@ -335,7 +361,11 @@ class FaultPlacer:
         return 1
 
     def _choices_for(self, options: Sequence[_Option], allowed_kinds: Sequence[str]) -> list[_Choice]:
-        """Return the options of a scenario that apply to the test, each repeated according to its weight."""
+        """Return the options of a scenario that apply to the test, each repeated according to its weight.
+
+        The repetition lets a uniform ``rng.choice`` respect the weights. An option applies if its kind is
+        allowed and the baseline has an operation at which it can start.
+        """
         choices = []
         for option in options:
             if option.kind not in allowed_kinds:
@@ -354,14 +384,17 @@ class FaultPlacer:
                 by_host.append(eligible)
         if option.role != "broadcast":
             return by_host
-        # A server that responds to two clients in a row only seems to broadcast, and does so rarely.
+        # A server that responds to two clients in a row only seems to broadcast, and does so rarely. So keep
+        # only the hosts that broadcast more than half as often as the busiest one.
         highest_count = max(map(len, by_host), default=0)
         return [operations for operations in by_host if len(operations) > highest_count // 2]
 
     def _can_start(self, kind: str, io: HostIo) -> bool:
         """Return whether this kind of fault can start at an operation."""
+        # ``io.faults`` lists the ways in which this call can fail.
         if kind in CALL_FAULTS:
             return kind in io.faults and io.host in self._hosts
+        # The test's own host is not in ``_hosts``, so no fault may break it. But its messages may be late.
         if kind in _DELAYS:
             return True
         if kind == "kill-process":
@@ -371,10 +404,15 @@ class FaultPlacer:
         return io.host in self._hosts
 
     def schedule(self, rng: random.Random) -> Schedule:
-        """Return a schedule of up to 8 faults. It is empty only if no fault can apply."""
+        """Return a schedule of up to 8 faults. It is empty only if no fault can apply.
+
+        Each fault is either *uniform*, which means that it starts at a random time, or *placed* at an
+        operation of the baseline as one of the schedule's scenarios prescribes.
+        """
         if not self._uniform_kinds:
             return ()
         scenarios = self._pick_scenarios(rng)
+        # The probability of a uniform fault is itself random, so that some schedules have only one sort.
         p_uniform = rng.choice(_P_UNIFORM_WITH_MEMBERS if self._has_members else _P_UNIFORM_WITHOUT_MEMBERS)
         size = rng.choice(_SCHEDULE_SIZES)
         faults: list[Fault] = []
@@ -383,6 +421,7 @@ class FaultPlacer:
             if not scenarios or rng.random() < p_uniform:
                 faults.append(self._uniform_fault(rng))
                 continue
+            # Often start near the previous placed fault, because many bugs need faults that overlap.
             predecessor = None
             if last_placed is not None and rng.random() < _P_FOLLOW:
                 predecessor = last_placed
@@ -399,12 +438,15 @@ class FaultPlacer:
         count = rng.randint(1, 2)
         scenarios = [rng.choice(self._scenarios) for _ in range(count)]
         if self._required_scenario:
+            # The stages of a search that test power cuts need "lost writes" in every schedule.
             scenarios[0] = self._required_scenario
         return scenarios
 
     def with_dns_fault(self, schedule: Schedule, seed: int) -> Schedule:
         """Return the schedule, sometimes with a DNS fault added. Only the arguments determine the result."""
-        rng = stream(seed, "dns", repr(schedule))  # Hypothesis repeats both seeds and schedules
+        # Derive a generator from both arguments. Hypothesis often repeats a seed or a schedule, so either one
+        # alone would give many runs the same DNS fault.
+        rng = stream(seed, "dns", repr(schedule))
         if not self._dns_kinds or rng.random() >= _P_ADD_DNS:
             return schedule
         fault = self._dns_fault(rng, rng.choice(self._dns_kinds))
@@ -426,6 +468,7 @@ class FaultPlacer:
         fault = generate_fault(
             rng, kind, self._hosts, self._window_ms, leader=self._has_members, open_ended=True
         )
+        # A DNS fault without targets affects all hosts.
         if not fault.targets and rng.random() < _P_DNS_AT_START:
             return replace(fault, at=0)  # many programs look up names only when they start
         return fault
@@ -435,12 +478,15 @@ class FaultPlacer:
         kind = rng.choice(self._uniform_kinds)
         if KINDS[kind].family == DNS:
             return self._dns_fault(rng, kind)
+        # Aim at the hosts on which this kind can have an effect, if there are any.
         if kind in _DISK_KINDS and self._writers:
             hosts = self._writers
         elif kind == "kill-process" and self._shared_hosts:
             hosts = self._shared_hosts
         else:
             hosts = self._hosts
+        # With members, the target may be whichever is the leader. ``open_ended`` lets the fault start within
+        # the window but end after it.
         fault = generate_fault(rng, kind, hosts, self._window_ms, leader=self._has_members, open_ended=True)
         if Trait.ARMED in KINDS[kind].traits and not self._has_members:
             # The fault waits for ``amount`` operations, and a program makes far fewer than a member.
@@ -454,10 +500,12 @@ class FaultPlacer:
         """Return a fault that starts at one of the choice's operations.
 
         Args:
+            choice: The kind of fault, and the operations of the baseline at which it can start.
             previous: If not None, the new fault starts during or soon after this one.
         """
         operations = rng.choice(choice.operations_by_host)
-        # An operation's number is a position in the protocol, which other seeds and faults rarely change.
+        # Mostly identify the operation by its number, as in "the third send", and otherwise by its time. The
+        # number is a position in the protocol, which other seeds and faults rarely change.
         is_numbered = rng.random() < _P_NUMBERED
         operation = _pick_operation(rng, choice.kind, operations, previous)
         at = operation.io.at
@@ -485,8 +533,9 @@ class FaultPlacer:
 
     def _longest_range_ms(self) -> tuple[int, int]:
         """Return the range of the longest durations and delays for this test."""
+        # A cluster gets faults as long as in Tercet's own randomized tests, the campaigns.
         if self._has_members:
-            return _MEDIUM_MS  # as in a campaign
+            return _MEDIUM_MS
         low, high = _LONG_MS
         if self._window_ms > 2 * high:
             return low, 2 * high  # a long test may have long timeouts
@@ -497,6 +546,7 @@ class FaultPlacer:
         match KINDS[kind].targets:
             case "pair":
                 return io.host, io.peer
+            # The operation's host and up to half of the others, such as one side of a partition.
             case "some":
                 others = [host for host in self._hosts if host != io.host]
                 count = rng.randint(0, len(others) // 2)
@@ -504,6 +554,7 @@ class FaultPlacer:
                 return tuple(sorted(targets))
             case "one":
                 return (io.host,)
+            # The kind affects all hosts, so it names none.
             case _:
                 return ()
 
@@ -511,10 +562,16 @@ class FaultPlacer:
 def _pick_operation(
     rng: random.Random, kind: str, operations: list[_Operation], previous: _PlacedFault | None
 ) -> _Operation:
-    """Return one of a host's operations. With ``previous``, it is among the first 4 after that fault."""
+    """Return the operation at which a fault of this kind starts.
+
+    Args:
+        operations: The candidates of one host, in the order of time.
+        previous: If not None, pick one of the first few operations after the start of this fault, or the last
+            operation if there are too few.
+    """
     if previous is not None:
         first_after = bisect_left(operations, previous.at, key=lambda operation: operation.io.at)
-        index = first_after + rng.randrange(4)
+        index = first_after + rng.randrange(_FOLLOWING_OPERATIONS)
         return operations[min(index, len(operations) - 1)]
     if KINDS[kind].family == "crash" and rng.random() < _P_CRASH_AT_LAST:
         return operations[-1]  # no later operation repairs the damage of this crash
@@ -538,13 +595,17 @@ def _with_trigger(rng: random.Random, fault: Fault, operation: _Operation, *, is
     """
     kind = KINDS[fault.kind]
     io = operation.io
-    lag_ms = operation.wait_ms * rng.randint(2, 3) // 4  # 50% or 75% of the host's wait, if it waits
+    # The lag is the time from the operation to the fault. If the host waits after a receive before it acts,
+    # start 50% or 75% into that wait. For any other operation, ``wait_ms`` is 0.
+    lag_ms = operation.wait_ms * rng.randint(2, 3) // 4
+    # A fault that acts on a message as it is sent would miss that message if it had a lag.
     if lag_ms == 0 and Trait.ON_SEND not in kind.traits and rng.random() < _P_LAG:
         lag_ms = _logarithmic(rng, 1, _LAG_MS_MAX)  # start between two operations
         if rng.random() < _P_UNTRIGGERED:
             # Only a fault without a trigger also starts while the test waits for healing.
             return replace(fault, at=fault.at + lag_ms)
 
+    # A fault on a link counts only the messages on that link. "" counts those of all peers.
     peer = io.peer if kind.targets == "pair" else ""
     if is_numbered:
         count_from_ms = 0
@@ -552,6 +613,7 @@ def _with_trigger(rng: random.Random, fault: Fault, operation: _Operation, *, is
     else:
         count_from_ms = fault.at
         count = _logarithmic(rng, 1, _COUNT_MAX)
+    # Only a write or sync has a call site, and only there can a fault start before the call takes effect.
     is_file_call = io.site is not None
     is_before = is_file_call and lag_ms == 0 and rng.random() < _P_BEFORE_CALL
     return replace(
@@ -567,8 +629,14 @@ def _with_trigger(rng: random.Random, fault: Fault, operation: _Operation, *, is
 
 
 def _with_length(rng: random.Random, fault: Fault, long_ms: tuple[int, int], *, is_broadcast: bool) -> Fault:
-    """Return the fault with a random duration and amount. ``long_ms`` is the range of the longest ones."""
+    """Return the fault with a random duration and amount.
+
+    Args:
+        long_ms: The lowest and the highest value of the longest class of durations.
+        is_broadcast: The fault starts in the middle of a series of sends to several hosts.
+    """
     kind = KINDS[fault.kind]
+    # Choose among short, medium and long faults. A range that is listed twice is twice as likely.
     if kind.family in ("crash", "process") and Trait.ARMED not in kind.traits:
         # Mostly short, so that the workload sees the host again.
         ranges = [_SHORT_MS, _SHORT_MS, _MEDIUM_MS, long_ms]
@@ -579,12 +647,14 @@ def _with_length(rng: random.Random, fault: Fault, long_ms: tuple[int, int], *, 
     low_ms, high_ms = rng.choice(ranges)
     length_ms = _logarithmic(rng, low_ms, high_ms)
 
+    # An instantaneous kind, such as the loss of one message, has a maximum duration of 0.
     _, duration_max = kind.durations
     duration = length_ms if duration_max > 0 else 0
     if is_broadcast and rng.random() < _P_ONLY_BROADCAST:
         duration = _BROADCAST_MS  # the sender's later messages may overtake the broadcast
 
-    # The amount of "terminate" is a grace period. A few ms would be a kill, and fail correct shutdown code.
+    # If the amount is a delay, it is the length that was just drawn. The amount of "terminate" is in ms too,
+    # but it is a grace period: a few ms would amount to a kill, and fail correct shutdown code.
     is_delay = kind.unit == "ms" and fault.kind != "terminate"
     amount = length_ms if is_delay else rng.randint(*kind.amounts)
     return replace(fault, duration=duration, amount=amount)

@@ -8,6 +8,11 @@ that line for the third time. ``stall-thread:`` and ``stall-process:`` have the 
 ``7,preempt=calls+code+delays+stalls`` lets the seed choose the preemptions.
 
 With ``7,posix``, a power cut may lose everything that POSIX allows, and not only what ext4 or XFS can lose.
+
+A *preemption* is stored as a ``Fault`` and reuses its fields. ``amount`` is the delay in µs, and ``count``
+says at which visit of the line it happens. ``duration`` is not a time but a number of *rounds*: how many more
+times the other threads run before the preempted one continues. ``+2`` after the thread's number means two
+rounds.
 """
 
 from __future__ import annotations
@@ -31,7 +36,7 @@ FileSystem: TypeAlias = Literal["common", "posix"]
 
 _PREEMPTION = re.compile(
     r"(?P<kind>[\w-]+):(?P<host>[^/]+)/(?P<thread>[1-9]\d*)(\+(?P<rounds>\d+))?"
-    r"(=(?P<stall>\d+))?~(?P<site>[\w.:-]+)(\*(?P<count>[1-9]\d*))?"
+    r"(=(?P<microseconds>\d+))?~(?P<site>[\w.:-]+)(\*(?P<visit>[1-9]\d*))?"
 )
 _MODES = {str(mode.name).lower(): mode for mode in Preempt}
 _CODE_SHARE = 0.2  # of the runs, which also preempt inside Python code
@@ -51,6 +56,7 @@ class TestPlan(msgspec.Struct, frozen=True):
     file_system: FileSystem = "common"
 
     def __str__(self) -> str:
+        """Return the text form, which ``read_plan`` parses. It omits the parts that have default values."""
         parts = [str(self.seed)]
         if self.pct:
             parts.append("pct")
@@ -64,12 +70,20 @@ class TestPlan(msgspec.Struct, frozen=True):
 
 
 def choose_preemption(rng: random.Random, kinds: Collection[str], *, may_delay: bool) -> Preempt:
-    """Return ``TestPlan.preempt`` for a run of the search, which may have these ``kinds`` of fault."""
+    """Choose where and how the threads of a random run are preempted.
+
+    Args:
+        kinds: The kinds of fault that the run may have.
+        may_delay: Whether every preemption may take virtual time. False if the test allows no faults.
+    """
+    # Every run preempts at the calls of locks, queues, files and sockets.
     mode = Preempt.CALLS
+    # Preempting inside Python code is several times slower, so only some runs do it.
     if rng.random() < _CODE_SHARE:
         mode |= Preempt.CODE
     if may_delay and rng.random() < _DELAY_SHARE:
         mode |= Preempt.DELAYS
+    # A stall stops a thread or a process for seconds, so it needs a test that allows pauses.
     if "pause" in kinds and rng.random() < _STALL_SHARE:
         mode |= Preempt.STALLS
     return mode
@@ -102,6 +116,7 @@ def read_plan(text: str) -> TestPlan:
     for part in parts:
         if part.startswith("preempt="):
             preempt |= _parse_modes(part.removeprefix("preempt="))
+        # These two flags are looked up below. Any other part must be a fault.
         elif part not in ("pct", "posix"):
             fault_texts.append(part)
     if not seed.isdecimal():
@@ -127,19 +142,27 @@ def _parse_modes(text: str) -> Preempt:
 
 
 def _parse_preemption(text: str) -> Preemption:
-    """Parse a preemption, such as "preempt:a/2=50~jobs.py:31:acquire*3"."""
+    """Parse a preemption, such as "preempt:a/2=50~jobs.py:31:acquire*3".
+
+    The example delays thread 2 of host a for 50 µs at its third visit of ``jobs.py:31:acquire``. The rounds,
+    the delay and the visit are optional.
+    """
     match = _PREEMPTION.fullmatch(text)
     if match is None:
         raise ValueError(
             f"expected preempt:HOST/THREAD+ROUNDS=MICROSECONDS~FILE:LINE:CALL*VISIT, got {text!r}"
         )
+    rounds = int(match["rounds"] or 0)
+    microseconds = int(match["microseconds"] or 0)
+    visit = int(match["visit"] or 1)
+    # A preemption inherits the general fields of ``Fault``, and gives three of them its own meaning.
     return Preemption(
-        at=0,
+        at=0,  # unused, because a preemption starts at a place in the code and not at a time
         kind=match["kind"],
-        duration=int(match["rounds"] or 0),
+        duration=rounds,
         targets=(match["host"],),
-        amount=int(match["stall"] or 0),
-        count=int(match["count"] or 1),
+        amount=microseconds,
+        count=visit,
         thread=int(match["thread"]),
         site=match["site"],
     )

@@ -47,7 +47,11 @@ class ProgressLine:
         self.refresh()
 
     def refresh(self) -> None:
-        """Draw the line if that is due. No run may be in progress in this process."""
+        """Draw the line, unless it was drawn a moment ago or the test has only just begun.
+
+        Call it only between the runs of this process, because a run replaces the real clock with a simulated
+        one.
+        """
         if self._terminal is None:
             return
         now = self._clock()
@@ -57,6 +61,8 @@ class ProgressLine:
         seconds = now - self._begun
         runs = "1 run" if self._runs == 1 else f"{self._runs:,} runs"
         text = f" [{self.phase}: {runs} in {seconds:.0f} s, {self._runs / seconds:.1f} runs/s]"
+        # Write to the terminal directly, because pytest captures ``sys.stdout``. The escape codes put the
+        # cursor back, so pytest's next output continues its own line.
         os.write(self._terminal, _AT_CURSOR.format(text).encode())
         self._is_shown = True
 

@@ -1,4 +1,18 @@
-"""Make the runs of one test, in this process or in the children of its ``fork_server``."""
+"""Make the runs of one test, in this process or in the children of its ``fork_server``.
+
+A *run* executes the test once in a new simulated world, and a *plan* (a seed and a fault schedule) determines
+it. Runs happen in the user's pytest process, unless the test has one of these:
+
+- A *command*: a Python program that runs as a simulated process with its own copies of modules. Those cannot
+  be unloaded.
+- A *real server*, such as PostgreSQL.
+- A *set-up*: a function that runs once, and whose files and server data each run starts from. It is unrelated
+  to the class ``Setup``, which is the configuration of the world.
+
+Under pytest, such a test gets a *fork server*: a second pytest process that forks a child for each run. Both
+processes have a ``Runner``. In the methods that make runs, ``trace`` receives the binary trace of the
+cluster's members, and ``records_calls`` adds the programs' file, lock and SQL calls to the result.
+"""
 
 from __future__ import annotations
 
@@ -92,9 +106,8 @@ class _Warning(NamedTuple):
 class _Outcome(NamedTuple):
     """The response to a ``_Request``."""
 
-    result: (
-        SimulationResult | None
-    )  # without its error. None if the run raised ``error`` instead of returning
+    #: The result without its error. None if the run raised ``error`` instead of returning.
+    result: SimulationResult | None
     error: ErrorDescription | None
     trace: bytes
     log: str
@@ -138,6 +151,7 @@ class Runner:
         self._session = session
         #: Shows the phase and the number of runs on the terminal.
         self.progress = ProgressLine(None) if session is None else session.progress
+        # These two needs are known in advance. A command is noticed only when the test starts one.
         if session is not None and (set_up is not None or setup.servers):
             session.fork_server.is_needed = True
         #: The result of the set-up, in the process that makes or forks the runs.
@@ -178,11 +192,13 @@ class Runner:
         if generated:
             raise TypeError(f"the set-up runs only once, so it cannot receive {min(generated)} from @given")
         self.progress.phase = "set-up"
+        # This special plan makes ``_run`` call the set-up instead of the test, and save the world afterward.
         result = self._play(_SET_UP_PLAN, None, records_calls=False)
         if result.is_rejected:
             raise ValueError("assume() has discarded the set-up, which runs only once")
         if result.error is not None:
-            # Repeat the run to record its calls for the report.
+            # Repeat the run to record its calls for the report, which is too slow to do every time. If the
+            # repetition happens to pass, report the original failure.
             repeated = self._play(_SET_UP_PLAN, None, records_calls=True)
             return result if repeated.error is None else repeated
         if server is not None:
@@ -192,7 +208,10 @@ class Runner:
     def _play(
         self, plan: TestPlan, trace: Callable[[bytes], None] | None, records_calls: bool
     ) -> SimulationResult:
-        """Make a run in this process, or in the fork server once the test has turned out to need it."""
+        """Make a run in this process, or in the fork server once the test has turned out to need it.
+
+        If a run hangs because a thread was preempted, ``avoiding_hangs`` repeats it without that preemption.
+        """
         if self.fork_server is None:
             try:
                 return avoiding_hangs(plan, lambda: self._play_here(plan, trace, records_calls))
@@ -222,10 +241,13 @@ class Runner:
         """
         session = self._session
         fixtures = {} if session is None else session.fixtures.for_next_run()
+        # ``_arguments`` has the fixture values of the first run. Replace them with the new ones.
         arguments = {name: fixtures.get(name, value) for name, value in self._arguments.items()}
         for name in self._generated:  # one example runs in several worlds, and each may consume its input
             arguments[name] = _copy_containers(self._arguments[name])
 
+        # The simulator calls this just before it starts a command. Without pytest, there is no fork server,
+        # so the command runs here.
         def on_command() -> None:
             if session is not None:
                 session.fork_server.is_needed = True
@@ -244,12 +266,20 @@ class Runner:
         records_calls: bool,
         on_command: Callable[[], None] = lambda: None,
     ) -> SimulationResult:
-        """Run the test or its set-up in this process."""
+        """Run the test or its set-up in this process.
+
+        The plan ``_SET_UP_PLAN`` selects the set-up. If that succeeds, its world is saved for later runs.
+
+        Args:
+            arguments: The test's arguments by name, except for ``world``.
+            on_command: Called just before the run starts a command. It may raise to abandon the run.
+        """
         function = self._test
         is_set_up = self._set_up is not None and plan == _SET_UP_PLAN
         if self._set_up is not None and is_set_up:
             function = self._set_up
             parameters = inspect.signature(function).parameters
+            # The set-up may take only some of the test's fixtures.
             arguments = {name: value for name, value in arguments.items() if name in parameters}
         worlds: list[SimulatedWorld] = []  # receives the world that ``run_once`` creates
 
@@ -257,6 +287,7 @@ class Runner:
             worlds.append(world)
             world._kernel.on_command = on_command
             world._server_directory = self._directory
+            # The data that the set-up leaves in the real servers becomes their initial data in later runs.
             world._saves_servers = is_set_up
             if self._saved_world is not None:
                 world._continue_from(self._saved_world)
@@ -281,24 +312,30 @@ class Runner:
             has_trace=trace is not None,
             records_calls=records_calls,
             generated=self._pickle_generated(),
+            # These are the lines at which a preemption has hung an earlier run. The child must avoid them.
             unsafe_sites=Preemptor.unsafe_sites,
         )
         try:
             response = self._session.fork_server.request(request, self.progress.refresh)
         except BaseException as interruption:
+            # If pytest-timeout has interrupted the wait, say which plan was running.
             raise_if_timeout(interruption, plan)
             raise
+        # An empty response means that the child has died. Its output is the only clue to the reason.
         if not response.value:
             self._print(Output(response.stdout, response.stderr))
             raise _death_of_child(response, plan)
         outcome: _Outcome = pickle.loads(response.value)
         output = Output(response.stdout, response.stderr, outcome.log)
+        # Normally only the output of the reported run is printed, later. But a run without a result raises
+        # below and ends the search, so print its output now.
         if self._session.shows_all_output or outcome.result is None:
             self._print(output)
         self._repeat_warnings(outcome.warnings)
         if trace is not None and outcome.trace:
             trace(outcome.trace)
         error = None if outcome.error is None else rebuild_error(outcome.error)
+        # The error is not a failure of the test but has aborted the run, as a hang does.
         if outcome.result is None:
             assert error is not None
             raise error
@@ -316,6 +353,7 @@ class Runner:
         """Pickle the arguments from ``@given`` for the fork server, or raise ``TypeError``."""
         values = {name: self._arguments[name] for name in self._generated}
         reason = "a test with commands, servers or a set-up runs in another process"
+        # ``st.data()`` draws from Hypothesis during the run, but Hypothesis stays in this process.
         if any(isinstance(value, DataObject) for value in values.values()):
             raise TypeError(f"{reason}, where data.draw cannot work; pass the strategies to @given instead")
         try:
@@ -327,7 +365,9 @@ class Runner:
 
     def serve(self, connection: Connection) -> None:
         """Make the runs that the user's process requests, until it closes the connection."""
+        # No run has happened yet, so the user's process has these classes too.
         self._shared_classes = exception_classes()
+        # Let the commands of all runs share one cache of imported modules.
         Commands.lasting_cache = self._import_cache
         patches.prepare()  # otherwise each child would search the modules that fixtures have imported
         serve(connection, self._run_in_child, self._inherit)
@@ -335,8 +375,12 @@ class Runner:
     def _run_in_child(self, request: _Request) -> tuple[_Outcome, _Inherited]:
         """Make a run in a forked child. Return the response, and the state that the server inherits."""
         assert self._session is not None
+        # This process exits after one run, so the simulator may skip its cleanup.
         Kernel.is_disposable = True
+        # With ``@given``, the server was started from inside a Hypothesis example of its own. Drop that, and
+        # use the generated arguments from the request instead.
         leave_example()
+        # Do not preempt at the lines at which that has hung an earlier run.
         Preemptor.unsafe_sites.update(request.unsafe_sites)
         arguments = self._arguments | pickle.loads(request.generated)
         log = _capture_log()
@@ -348,6 +392,8 @@ class Runner:
                 result = self._run(arguments, request.plan, trace, request.records_calls)
                 error = result.error
                 result = replace(result, error=None)  # pickle cannot transfer the error
+            # A failing test returns a result. This is an error that aborts the run, such as a hang. It is
+            # sent without a result, and the user's process raises it.
             except BaseException as raised:
                 error = raised
         described_error = None
@@ -362,6 +408,7 @@ class Runner:
             log=log.getvalue(),
             warnings=[self._describe_warning(warning) for warning in caught],
         )
+        # The server keeps the result of the set-up and the new imports, so that later children have them.
         saved_world = self._saved_world if request.plan == _SET_UP_PLAN else None
         return outcome, _Inherited(saved_world, self._import_cache.added)
 
@@ -379,7 +426,10 @@ class Runner:
 
 
 def _capture_log() -> io.StringIO:
-    """Redirect the log handler of pytest's report to a new stream, and return that stream."""
+    """Redirect the log handler of pytest's report to a new stream, and return that stream.
+
+    A forked child writes no report, so it sends the text of the stream to the user's process instead.
+    """
     stream = io.StringIO()
     # pytest installs two handlers of this class. The first is for ``caplog``, and the last for the report.
     for handler in reversed(logging.root.handlers):

@@ -1,4 +1,9 @@
-"""Run a test once in a simulated world and collect the result."""
+"""Run a test once in a simulated world and collect the result.
+
+A *plan* is the seed and the fault schedule that determine a run. A *preemption* delays one thread at a line
+of code, so that others run first. A run is *rejected* if ``hypothesis.assume`` discards it, which is neither
+a pass nor a failure.
+"""
 
 from __future__ import annotations
 
@@ -117,7 +122,12 @@ def raise_if_timeout(error: BaseException, plan: TestPlan) -> None:
 
 
 def _find_unawaited(caught: list[warnings.WarningMessage]) -> NotAwaited | None:
-    """Return an error for the first coroutine that was never awaited. Re-emit all other warnings."""
+    """Return an error for the first coroutine that was never awaited. Re-emit all other warnings.
+
+    Args:
+        caught: The warnings that were intercepted during a run. Without the re-emission, pytest would never
+            show the others.
+    """
     first_error = None
     for warning in caught:
         text = str(warning.message)
@@ -145,16 +155,25 @@ def run_test(
 
 
 def avoiding_hangs(plan: TestPlan, run: Callable[[], SimulationResult]) -> SimulationResult:
-    """Return ``run()``. If it hangs during a preemption, repeat it without preemptions in that line."""
+    """Return ``run()``. If it hangs during a preemption, repeat it without preemptions in that line.
+
+    The loop ends, because each repetition excludes at least one more line.
+
+    Args:
+        plan: The plan that ``run`` executes.
+    """
     while True:
         try:
             return run()
         except ProgramHung as hung:
+            # ``preempted_at`` has the lines at which threads were preempted when the run hung. The simulator
+            # no longer chooses preemptions at the ``unsafe_sites``, in any later run.
             new_sites = hung.preempted_at - Preemptor.unsafe_sites
             if not plan.preempt or not new_sites:  # no preemption explains the hang
                 hung.add_note(f"To reproduce: --tercet-replay '{plan}'")
                 raise
-            # A preempted thread may hold a lock in C code, or be the one for which a busy loop waits.
+            # The simulator itself may have caused the hang: a preempted thread may hold a lock in C code, or
+            # be the one for which a busy loop waits.
             Preemptor.unsafe_sites.update(hung.preempted_at)
 
 
@@ -168,7 +187,11 @@ def run_once(
 ) -> SimulationResult:
     """Run the test once in a new world, like ``run_test`` but without repeating a run that hangs.
 
+    An error of the test is returned in the result, not raised.
+
     Args:
+        trace: Receives the binary trace of the cluster's members, if it is not None.
+        records_calls: Also record the programs' file, lock and SQL calls, which is slow.
         prepare: Called with the world before the test starts.
     """
     world = SimulatedWorld(
@@ -185,18 +208,23 @@ def run_once(
         machines=setup.machines,
         trace=trace,
     )
+    # The search has derived the schedule from another run, so it may name a host that this run does not
+    # create. This flag keeps the world from rejecting that.
     world._is_generated = True
     prepare(world)
     call_log = world._record_calls() if records_calls else None
     error: BaseException | None = None
     with observe_calls() as calls, warnings.catch_warnings(record=True) as caught:
+        # A forgotten ``await`` fails the test below, so catch that warning even if it was shown before.
         warnings.filterwarnings("always", message=_NEVER_AWAITED, category=RuntimeWarning)
+        # urllib3 warns if the date is long ago, as that of a simulated host may be.
         warnings.filterwarnings("ignore", message=_OLD_DATE)
         try:
             world.run(test)
         except (KeyboardInterrupt, SystemExit, ProgramHung):
             raise  # a hang ends the search, because shrinking it would be too slow
         except BaseException as raised:  # pytest.fail raises a BaseException
+            # A timeout of pytest ends the search too, and is no failure of this plan.
             raise_if_timeout(raised, plan)
             error = raised
     is_rejected = error is not None and is_rejection(error)
@@ -204,6 +232,7 @@ def run_once(
         error = None
     elif not error:
         error = _find_unawaited(caught)
+    # These are the time until the test began to wait for faults to heal, and the programs' I/O.
     active_seconds, activity = world._activity()
     return SimulationResult(
         plan=plan,
@@ -224,6 +253,7 @@ def run_once(
         has_commands=world._kernel.has_commands,
         fired=world._fired(),
         trusted=world._trusted(),
+        # Only writes and syncs have a call site.
         uses_files=any(io.site is not None for io in activity),
         notes=tuple(calls.notes),
         is_rejected=is_rejected,

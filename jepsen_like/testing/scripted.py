@@ -67,7 +67,9 @@ class ClusterConfig:
         Raises:
             ValueError: A fault is malformed, or names a host other than n1 to n9, c1 to c9 and "leader".
         """
-        schedule = tuple(_wrap_targets(faults, self.members, len(workload) + 1))
+        client_count = len(workload) + 1  # one more client makes the final reads
+        schedule = tuple(_wrap_targets(faults, self.members, client_count))
+        # The run lasts until shortly after the last fault has ended and the last step is due.
         end_times_ms = [fault.at + fault.duration for fault in schedule]
         for steps in workload:
             end_times_ms += [step.at for step in steps]
@@ -77,9 +79,11 @@ class ClusterConfig:
             seconds=(max(end_times_ms, default=0) + _TAIL_MS) / 1000,
             script=Script(tuple(map(tuple, workload)), self.lease_reads),
             schedule=schedule,
+            # Knobs override the members' internal limits, such as the size of a log segment.
             knobs=generate_knobs(self.seed) if self.small_limits else dict(_BASE_KNOBS),
         )
         outcome, record = run_plan(plan)
+        # ``points`` names the notable places in the members' code that the run has reached.
         target_coverage(outcome.points)
         return Run(outcome, record)
 
@@ -89,9 +93,11 @@ def _wrap_targets(faults: Iterable[Fault], members: int, clients: int) -> Iterat
 
     Omit a fault on a link if both of its ends map to the same host.
     """
+    # Map each possible name to a host by cycling through those that exist: n1, n2, n3, n1, and so on.
     existing_host = dict(zip(member_names(_HOSTS_MAX), cycle(member_names(members))))
     existing_host |= dict(zip(client_names(_HOSTS_MAX), cycle(client_names(clients))))
     for fault in faults:
+        # Other names, such as "leader", stay as they are.
         mapped_targets = [existing_host.get(name, name) for name in fault.targets]
         distinct_targets = tuple(dict.fromkeys(mapped_targets))
         is_on_link = fault.kind in KINDS and KINDS[fault.kind].targets == "pair"
@@ -132,6 +138,8 @@ class Run:
             PropertyViolation: A check failed. The message names the property and shows the timeline.
             RuntimeError: The checker reached its limits without a verdict.
         """
+        # The checks have already run. ``verdict`` is that of the linearizability checker alone, and
+        # ``_outcome.violations`` has the findings of all checks.
         verdict = self._timeline.verdict
         if internals:
             violations = self._outcome.violations
@@ -140,8 +148,10 @@ class Run:
         else:
             violations = []
         if not violations:
+            # Finding no violation is not a pass if the checker has given up.
             require_decided(verdict)
             return
+        # This is a sentence that describes the first violated property.
         _, guarantee = explain_verdict("invalid", violations)
         timeline = replace(self._timeline, found=violations)
         details = [guarantee, *map(str, violations), self._describe(timeline)]

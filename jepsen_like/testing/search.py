@@ -8,6 +8,19 @@ of seeds.
 
 A failure is shrunk by delta debugging. Hypothesis's shrinker needs hundreds or thousands of runs, because it
 does not know which faults fired, or that another seed may need fewer of them.
+
+This module uses these terms:
+
+- A *plan* is the seed and the fault schedule that determine a run.
+- A *crash point* is the moment just before or after a write, sync or send of a program.
+- A *stage* is a part of the search with its own kinds of fault and its own share of the budget.
+  ``budget.spent`` goes from 0 to 1 over the whole search, and limits within it are values on that scale.
+- A *shard* is one of several processes that divide a search.
+- A fault with a *trigger* starts at the ``count``-th ``event`` of a host, ``lag`` ms later, instead of at a
+  fixed time. The events are counted from the time ``at``. A fault has *fired* if it has taken effect.
+- A *preemption* delays one thread at a line of code. *PCT* (probabilistic concurrency testing) schedules
+  tasks by random priorities.
+- *Members* are the servers of a Tercet cluster in the test, as opposed to the test's own programs.
 """
 
 from __future__ import annotations
@@ -207,10 +220,14 @@ class Search:
         #: The user has set no budget, so the search may exceed the default one to crash at every line.
         self._covers_all_lines = False
 
-        program_hosts = baseline.hosts[members:]  # the members come first; campaigns crash those
+        # The members come first in ``hosts``. Their crash points are left out, because Tercet's own tests
+        # cover those.
+        program_hosts = baseline.hosts[members:]
         all_points = crash_points(baseline, program_hosts)
         #: The baseline's crash points at which a fault can start, in the order of time.
         self._points = _before_healing(all_points, baseline)
+        # Once the test has called ``wait_until_healed``, no fault can start. The summary tells the user about
+        # the code that therefore goes untested.
         points_after_healing = all_points[len(self._points) :]
         summary.add_late_points(points_after_healing)
 
@@ -226,6 +243,7 @@ class Search:
             seed: The argument of ``hypothesis.seed``, or None.
             seconds: The wall time of the search, > 0. With None, the settings determine its length.
         """
+        # If the user has set no budget, crash at every source line even if that exceeds the default one.
         self._covers_all_lines = seconds is None and user_settings.max_examples == _HYPOTHESIS_EXAMPLES
         budget = self._choose_budget(user_settings.max_examples, seconds)
         may_shrink = Phase.shrink in user_settings.phases
@@ -244,14 +262,18 @@ class Search:
             for distinct in failures:
                 # If only the types of errors were compared, one failure could shrink into another.
                 distinct.result = self._shrink(distinct.result, signature)
+        # The caller raises the first failure, and lists the others from ``_failures`` in a note.
         return failures[0].result
 
     def _choose_budget(self, max_examples: int, seconds: float | None) -> _Budget:
         """Return the budget that the user has set. By default, a test with cheap, varied runs gets more."""
         if seconds is not None:
             return _Budget(runs=inf, seconds=seconds)
+        # More runs help only if they differ: in the order of threads, or in where faults hit the I/O.
         has_io_and_faults = bool(self._kinds and self._baseline.activity)
         has_varied_runs = self._baseline.has_threads or has_io_and_faults
+        # Runs with a cluster are too slow for the larger budget. A ``max_examples`` that equals Hypothesis's
+        # default is taken to mean that the user has not set it.
         if has_varied_runs and not self._members and max_examples == _HYPOTHESIS_EXAMPLES:
             return _Budget(
                 runs=_EXAMPLES_MAX,
@@ -265,9 +287,13 @@ class Search:
         """Make one random run for each seed, and at most as many at crash points. Odd seeds use PCT.
 
         A failure that depends on drawn data is not shrunk here, because each run would draw other values.
+
+        Args:
+            tries_crash_points: Whether each stage begins with runs at crash points.
         """
         own_seeds = self._shard.share_of(list(seeds))
         stage_of = {seed: self._stage_for_seed(seed) for seed in own_seeds}
+        # Only the runs at crash points are charged to this budget. It must not be 0, which is a divisor.
         crash_budget = _Budget(runs=max(len(own_seeds), 1))
         runs_before = self._summary.runs
         for stage, stage_end in self._stage_ends():
@@ -280,6 +306,8 @@ class Search:
             if failure is not None:
                 return failure if failure.has_drawn else self._shrink(failure)
 
+        # The summary counts only runs that ``assume`` has not discarded. If there are none, the test has
+        # checked nothing, and must not pass.
         were_all_runs_discarded = self._baseline.is_rejected and self._summary.runs == runs_before
         if were_all_runs_discarded:
             if currently_in_test_context():
@@ -317,6 +345,7 @@ class Search:
         """
         result = self._run(plan)
         self._summary.add_run(result)
+        # As in Hypothesis, a run that ``assume`` has discarded does not count.
         if budget is not None and not result.is_rejected:
             budget.runs_made += 1
         if result.error is not None and self._failures is not None:
@@ -333,15 +362,21 @@ class Search:
             stage_end: The value of ``budget.spent`` at which the stage ends. This uses only a share of that.
         """
         points_by_kind = self._crash_points_by_kind(stage)
+        # Faults that fail a file call, such as a full disk, do not depend on what a power cut loses. So only
+        # one stage tries them: the one that kills processes.
         call_faults = []
         if stage.crash == "kill":
             call_faults = [kind for kind in CALL_FAULTS if kind in stage.kinds]
 
+        # ``allowance`` is the fraction of the whole budget that goes to crashes, and ``end`` is the value of
+        # ``budget.spent`` at which this method stops. If there are calls to fail, the crashes get less, and
+        # the calls get whatever is left until ``end``.
         allowance = (stage_end - budget.spent) * self._crash_share()
         end = budget.spent + allowance
         if call_faults and self._baseline.uses_files:
             allowance *= 1 - _FAILED_CALL_SHARE
 
+        # The kinds of crash share the allowance equally.
         for kind, points in points_by_kind.items():
             sweep = _CrashSweep(
                 stage._replace(crash=kind),
@@ -363,7 +398,8 @@ class Search:
         """Return the points to try for each kind of crash that the stage allows and that has any."""
         by_kind = {stage.crash: self._points}
         if stage.crash == "kill":
-            # Also kill only one of a host's programs. The others may see the files that it has left.
+            # On a host with several programs, also kill only the one that makes the call. The others keep
+            # running, and may see the files that it has left.
             shared_points = crash_points(self._baseline, self._baseline.shared_hosts)
             by_kind["kill-process"] = _before_healing(shared_points, self._baseline)
         return {kind: points for kind, points in by_kind.items() if points and kind in stage.kinds}
@@ -384,6 +420,9 @@ class Search:
         """Fail one file call in each run, until ``budget.spent`` reaches ``end``. Return the first failure.
 
         If the search covers all lines, it tries one call of each source line even beyond the budget.
+
+        Args:
+            kinds: The ways in which a call may fail, such as "no-space".
         """
         one_per_line, other_calls = self._list_failed_calls(kinds)
         runs_required = min(len(one_per_line), _LINES_MAX) if self._covers_all_lines else 0
@@ -394,7 +433,9 @@ class Search:
                 break
             seed = seeds.choose(kind, [point])
             plan = _crash_plan(stage, [point.fault(kind)], seed)
+            # Runs beyond ``end`` are not charged, so that the random runs keep their share of the runs.
             result = self._count(plan, budget if is_in_budget else None)
+            # With another seed than the baseline's, the run may not have reached the call.
             if kind in result.fired:
                 self._summary.add_tried(kind, _identity([point]))
             if result.error is not None:
@@ -410,12 +451,14 @@ class Search:
         one_per_line: list[list[_FailedCall]] = []  # a list for each kind
         other_calls: list[list[_FailedCall]] = []
         for kind in kinds:
+            # The fault must start before the call that it fails. ``io.faults`` lists how the call can fail.
             points = [point for point in self._points if point.is_before and kind in point.io.faults]
             line_points, other_points = lines_first(points)
             line_points = self._shard.share_of(line_points)
             other_points = self._shard.share_of(other_points)
             one_per_line.append([_FailedCall(kind, point) for point in line_points])
             other_calls.append([_FailedCall(kind, point) for point in other_points])
+            # The summary reports how many of these calls the search has had time to fail.
             self._summary.add_seen(kind, [_identity([point]) for point in line_points + other_points])
         return interleaved(one_per_line), interleaved(other_calls)
 
@@ -438,6 +481,7 @@ class Search:
         """Make one random run for each seed, and return the first failure."""
         placer = self._placer(stage)
         for seed in seeds:
+            # ``stream`` derives a random generator from the seed. Half of the runs use PCT.
             plan = self._plan(stage, placer, seed, stream(seed, "schedule"), pct=seed % 2 == 1)
             result = self._count(plan)
             if result.error is not None:
@@ -450,16 +494,24 @@ class Search:
         """Let Hypothesis generate runs until ``budget.spent`` reaches ``end``. Return the first failure.
 
         Hypothesis remembers every example, so a long search restarts it for each batch of runs.
+
+        Args:
+            name: Identifies the test in Hypothesis's database.
+            seed: The user's argument for ``hypothesis.seed``, or None.
         """
         batch_numbers = count()
         while budget.spent < end:
+            # Each batch has its own database key and seed. With one fixed seed, all batches and shards would
+            # generate the same runs.
             batch = f"{stage.name}/{self._shard.number}/{next(batch_numbers)}"
             batch_seed = None if seed is None else f"{seed}/{batch}"
             runs_before = budget.runs_made
             failure = self._generate(stage, budget, end, user_settings, f"{name}/{batch}", batch_seed)
             if failure is not None:
                 return failure
-            if budget.runs_made == runs_before:  # the settings may exclude the phase that generates examples
+            # The settings may exclude Hypothesis's phase that generates examples. A batch then makes no runs,
+            # and this loop would never end.
+            if budget.runs_made == runs_before:
                 break
         return None
 
@@ -467,6 +519,10 @@ class Search:
         self, stage: Stage, budget: _Budget, end: float, user_settings: settings, key: str, seed: str | None
     ) -> SimulationResult | None:
         """Run Hypothesis once, until ``budget.spent`` reaches ``end``. Return the failure, not yet shrunk.
+
+        This builds a Hypothesis test whose examples are plans. It discards the plans that have passed before,
+        and raises ``_StageEnded`` to stop Hypothesis when the budget is spent. After a failure it does not
+        stop, because Hypothesis repeats the failing example.
 
         Args:
             key: Identifies this batch of runs in Hypothesis's database.
@@ -501,14 +557,18 @@ class Search:
             else:
                 passed_seeds.add(plan.seed)
 
-        # Under a shared key, each passing test would delete the stored examples of the failing ones.
+        # Hypothesis derives the database key from the function's source, which is the same for all simulated
+        # tests, plus this attribute. Under a shared key, each passing test would delete the stored examples
+        # of the failing ones.
         test._hypothesis_internal_add_digest = key.encode()  # type: ignore[attr-defined]
         searched = given(plan=plans())(test)
         if seed is not None:
             searched = hypothesis.seed(seed)(searched)
+        # With a budget in seconds, ``budget.runs`` is infinite, so the size of a batch needs its own limit.
         runs_left = budget.runs * end - budget.runs_made
         batch_size = min(runs_left, _EXAMPLES_MAX)
         examples = max(ceil(batch_size), 1)
+        # This attribute is where ``@settings`` stores its argument.
         searched._hypothesis_internal_use_settings = _quiet(user_settings, examples)  # type: ignore[attr-defined]
         try:
             with suppress(_StageEnded):
@@ -570,6 +630,8 @@ class _CrashSweep:
 
     def find_failure(self) -> SimulationResult | None:
         """Make the runs, and return the first one that fails, or None."""
+        # Tell the summary which points exist, so that it can report how many of them were tried: for this
+        # kind of crash, and for all kinds together.
         self._summary.add_seen(self._stage.crash, [_identity([point]) for point in self._own_points])
         self._summary.add_points(self._own_points)
         failure = None
@@ -577,17 +639,20 @@ class _CrashSweep:
             if result.error is not None:
                 failure = result
                 break
+        # The points of recoveries are known only now, because the runs have revealed them.
         self._summary.add_seen(self._recovery_label, self._double_crashes)
         return failure
 
     def _runs(self) -> Iterator[SimulationResult]:
         """Make the runs one at a time, the most promising first, and yield their results."""
+        # Begin with a crash just after each host's last file call, which exposes data that is never synced.
         if self._has_allowance():
             for point in after_last_call(self._points):
                 yield self._crash_shortly_after(point)
 
-        # Crash once at each source line. The required runs are free once the allowance has been spent.
-        # Otherwise a large program would get no random runs.
+        # Crash once at each source line. The iterator yields one point per line first, and each step below
+        # continues where the previous one has stopped. Once the allowance has been spent, the required runs
+        # are not charged to the budget. Otherwise a large program would get no random runs.
         single_crashes = self._single_crashes()
         for points in islice(single_crashes, self._runs_required):
             yield self._crash_at(points, self._budget if self._has_allowance() else None)
@@ -596,8 +661,10 @@ class _CrashSweep:
 
         # Go on with the other points, but reserve some of the allowance for crashes during the recovery.
         yield from self._crash_at_each(single_crashes, share=_FIRST_CRASH_SHARE)
+        # The runs so far have collected the points of their recoveries in ``_double_crashes``.
         double_crashes = most_varied_first(self._double_crashes.values())
         yield from self._crash_at_each(iter(double_crashes))
+        # Spend whatever is left on more single crashes.
         yield from self._crash_at_each(single_crashes)
 
     def _single_crashes(self) -> Iterator[tuple[CrashPoint, ...]]:
@@ -642,6 +709,7 @@ class _CrashSweep:
         fired_faults = [event for event in result.timeline if event.kind == "fault"]
         if len(fired_faults) >= len(points):  # with another seed, a run may not reach a point
             label = kind if is_single_crash else self._recovery_label
+            # The summary counts the points both for each kind of crash and for all kinds together.
             self._summary.add_tried(label, _identity(points))
             self._summary.add_crash(first_point)
         if is_single_crash:
@@ -667,9 +735,14 @@ def _identity(points: Sequence[CrashPoint]) -> tuple[object, ...]:
 
 
 def _quiet(user_settings: settings, examples: int) -> settings:
-    """Return settings without Hypothesis's shrinker and report, because ``simulate`` has its own."""
+    """Return settings without Hypothesis's shrinker and report, because ``simulate`` has its own.
+
+    Args:
+        examples: The number of runs for Hypothesis to generate.
+    """
     adjusted = for_simulations(user_settings)
     verbosity = user_settings.verbosity
+    # Keep a higher verbosity, which the user has asked for.
     if verbosity == Verbosity.normal:
         verbosity = Verbosity.quiet
     return settings(
@@ -684,12 +757,14 @@ def _quiet(user_settings: settings, examples: int) -> settings:
 
 def for_simulations(user_settings: settings) -> settings:
     """Return ``user_settings`` without deadlines, the explain phase, and health checks that do not apply."""
+    # A run simulates a whole system, so it is slow and draws many values by Hypothesis's standards.
     checks = [
         *user_settings.suppress_health_check,
         HealthCheck.too_slow,
         HealthCheck.data_too_large,
         HealthCheck.function_scoped_fixture,  # each run gets new ones
     ]
+    # The explain phase would repeat a failing test many more times.
     phases = [phase for phase in user_settings.phases if phase is not Phase.explain]
     return settings(user_settings, deadline=None, suppress_health_check=checks, phases=phases)
 
@@ -705,6 +780,8 @@ def shrink(
     """Return the simplest run that was found to fail like ``result``: with fewer and weaker faults.
 
     Args:
+        run: Runs the test with a plan.
+        result: The failing run to start from.
         kind_of: Two errors count as the same failure if this function returns equal values for them.
     """
     shrinker = _Shrinker(run, result, kind_of)
@@ -712,9 +789,12 @@ def shrink(
     shrinker.remove_faults()
     shrinker.apply(_with_simpler_triggers)
     if shrinker.smallest.uses_files:
+        # A failure is more convincing if it needs only a kill, or only a common file system.
         shrinker.apply(_with_weaker_assumption)
     else:
-        shrinker.try_plan(replace(shrinker.smallest.plan, file_system="common"))  # shortens the plan's text
+        # The file system is irrelevant. "common" is the default, which the plan's text omits.
+        shrinker.try_plan(replace(shrinker.smallest.plan, file_system="common"))
+    # Prefer the ordinary task scheduler, if the failure does not need PCT.
     if shrinker.smallest.plan.pct:
         shrinker.try_plan(replace(shrinker.smallest.plan, pct=False))
     return shrinker.smallest
@@ -738,6 +818,7 @@ class _Shrinker:
 
     def try_plan(self, plan: TestPlan) -> bool:
         """Run a plan, and make the run ``smallest`` if it fails in the same way. Return whether it does."""
+        # Once the time is up, every variant is refused without a run, which ends all passes quickly.
         if cpu_seconds() > self._deadline:
             return False
         result = self._run(plan)
@@ -761,7 +842,11 @@ class _Shrinker:
             has_shrunk = self.try_variants(variants_of)
 
     def make_preemptions_explicit(self) -> None:
-        """Move the preemptions that the seed chose into the schedule, where they shrink like other faults."""
+        """Move the preemptions that the seed chose into the schedule, where they shrink like other faults.
+
+        ``plan.preempt`` lets the seed choose preemptions during the run, and ``preemptions`` lists those that
+        have fired. This turns the former off. If the failure then disappears, it schedules the latter.
+        """
         failure = self.smallest
         if not failure.plan.preempt:
             return
@@ -776,10 +861,13 @@ class _Shrinker:
 
     def remove_faults(self) -> None:
         """Remove and weaken faults by delta debugging. Then try to remove more with other seeds."""
+        # A run may have many preemptions, so allow more attempts for each, up to a limit.
         extra_runs = _SHRINK_RUNS_PER_PREEMPTION * min(len(self.smallest.preemptions), _SHRINK_RUNS)
+        # ``try_plan`` stores each success in ``smallest``, so the return value is not needed.
         shrink_schedule(self.smallest.plan, self.try_plan, runs=_SHRINK_RUNS + extra_runs)
 
         size_before = len(self.smallest.plan.schedule)
+        # This pass makes several runs for each fault, so it is skipped if many preemptions are left.
         while len(self.smallest.preemptions) <= _PREEMPTIONS_TO_MOVE:
             has_shrunk = self.try_variants(_with_fewer_faults)
             if not has_shrunk:
@@ -808,6 +896,7 @@ def _with_simpler_triggers(plan: TestPlan) -> Iterator[TestPlan]:
     for fault in plan.schedule:
         if not fault.event:  # it has no trigger
             continue
+        # Remove the delay after the event, count events from the start, or wait for half as many.
         variants = [
             replace(fault, lag=0),
             replace(fault, at=0),
@@ -824,17 +913,20 @@ def _with_fewer_faults(plan: TestPlan) -> Iterator[TestPlan]:
     """Yield plans that lack one fault, and have another seed or triggers that have moved a little.
 
     A fault changes the task order and the number of messages, so it may be needed for that reason alone.
-    Even attempts compensate with another seed, and odd attempts also move the triggers.
+    Even attempts compensate with another seed, and odd attempts move the triggers.
     """
     size = len(plan.schedule)
     for attempt in range(_ATTEMPTS_PER_FAULT * size):
         rng = stream(attempt, "shrink")
+        # Leave out each fault in turn.
         for remaining in combinations(plan.schedule, size - 1):
             if not remaining:  # there is no trigger to move, so every attempt takes a new seed
                 yield replace(plan, seed=attempt, schedule=())
             elif attempt % 2 == 0:
+                # The even attempts try the seeds 0, 1, 2 and so on.
                 yield replace(plan, seed=attempt // 2, schedule=remaining)
             else:
+                # Keep the seed in about half of these attempts.
                 seed = rng.choice((plan.seed, attempt))
                 moved = [_with_moved_trigger(rng, fault) for fault in remaining]
                 yield replace(plan, seed=seed, schedule=in_order(moved))

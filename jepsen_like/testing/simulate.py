@@ -2,6 +2,12 @@
 
 The decorated test is a synchronous function, so it does not interact with pytest-trio, pytest-asyncio or
 anyio's plugin. The pytest plugin passes the replay option and the trace directory through ``DecoratedTest``.
+
+A *run* executes the test once, and a *plan* (a seed and a fault schedule) determines it. A *search* makes
+many runs, and a *replay* runs only the plan that ``--tercet-replay`` gives. A *shard* is one of several
+processes that divide a search. If the test also has Hypothesis's ``@given``, it is called once for each
+*example* (a set of generated arguments), and each call makes a small search. Some tests make their runs in
+the children of a second pytest process, the *fork server*.
 """
 
 from __future__ import annotations
@@ -128,11 +134,13 @@ def simulate(
         )
     if file_system not in ("common", "posix"):
         raise ValueError(unknown_name_message("file system", file_system, ("common", "posix")))
+    # ``environment`` says what the test contains, which decides the kinds of fault that "all" stands for.
     environment = Environment.SIMULATOR | Environment.PROGRAMS
     if members:
         environment |= Environment.MEMBERS
     kinds = parse_kinds(faults, environment)
     require_valid_servers(servers or {})
+    # A string is iterable too, and each of its characters would count as a package.
     if isinstance(shared_packages, str):
         raise ValueError(f"shared_packages must be a list of names, such as [{shared_packages!r}]")
     if setup is not None and members:
@@ -216,16 +224,26 @@ class DecoratedTest:
         self.is_registered = False  # with Hypothesis
 
     def run(self, test: AsyncTest, arguments: dict[str, Any], settings: hypothesis.settings) -> None:
-        """Search for a failure and raise its error, with the failure report in its notes."""
+        """Search for a failure and raise its error, with the failure report in its notes.
+
+        The fork server runs the same test, and so gets here too. It serves runs instead of searching.
+
+        Args:
+            arguments: The test's fixtures and generated values, by name.
+        """
         session = self.session
         with ExitStack() as stack:
+            # Real servers need a real directory for their data. Under pytest, the fork server has one.
+            # Without pytest, this process makes the runs, so it creates one.
             directory = None if session is None else session.directory
             if session is None and self.setup.servers:
                 directory = Path(stack.enter_context(TemporaryDirectory(prefix="tercet-")))
             runner = Runner(test, self.set_up, self.setup, arguments, self.generated, session, directory)
             if session is not None and session.connection is not None:  # this process is the fork server
                 runner.serve(session.connection)
-                raise KeyboardInterrupt  # ends the session, whereas Hypothesis would catch ``pytest.exit``
+                # The user's process has disconnected, so end this pytest session. ``pytest.exit`` would not
+                # do that, because Hypothesis would catch it.
+                raise KeyboardInterrupt
             failed_set_up = runner.set_up()
             if failed_set_up is not None:
                 runner.show_output(failed_set_up)
@@ -240,10 +258,13 @@ class DecoratedTest:
         try:
             failure = self._find_failure(runner, settings, summary, failures)
         except BaseException as interruption:  # such as Ctrl-C, or a program that hangs
+            # A long search may already have collected failures, which must not be lost.
             self._list_failures(failures, interruption)
             raise
         is_example = hypothesis.currently_in_test_context()  # ``@given`` has called the test
         if failure is None:
+            # The pytest plugin prints the summary if it has supplied one. With ``@given``, there would be a
+            # line for each example.
             if self.summary is None and not is_example:
                 print(f"{self.name} passed: {summary}", file=sys.stderr)
             return
@@ -252,8 +273,11 @@ class DecoratedTest:
         error = self._error_with_report(runner, failure)
         self._list_failures(failures, error)
         error = error.with_traceback(_trim_traceback(error))
-        # A new interpreter would generate another example. A replay or a forked run has no earlier run.
+        # Check whether the failure only comes from state that an earlier run has left in this interpreter. A
+        # replay or a forked run has no earlier run. With ``@given``, the check cannot work, because the new
+        # interpreter that it starts would generate another example.
         if self.replay is None and not is_example and runner.fork_server is None:
+            # The first run is counted only if it has passed.
             has_passed = summary.runs > 0
             leak = find_leak(failure, has_passed, runner.play, self.pytest_command)
             if leak is not None:
@@ -262,11 +286,13 @@ class DecoratedTest:
 
     def _error_with_report(self, runner: Runner, failure: SimulationResult) -> BaseException:
         """Reproduce a failure and show its output. Return its error, with the report in its notes."""
+        # ``shown`` is the run whose timeline the report shows. It usually repeats ``failure`` in more detail.
         shown, trace, tries = self._reproduce(runner, failure)
         # A nondeterministic test may have passed when it was repeated.
         failed_run = shown if shown.error else failure
         error = failed_run.error
         assert error is not None
+        # The user may have mistyped the plan. Mention that, but do not let it replace the test's error.
         if self.replay is not None:
             try:
                 _require_faults_can_fire(shown)
@@ -275,6 +301,7 @@ class DecoratedTest:
         if tries > 1:
             error.add_note(f"A real server does not always repeat a run: the report took {tries} tries.")
         runner.show_output(failed_run)
+        # These come from the test's calls of ``hypothesis.note`` and ``data.draw``.
         for note in shown.notes:
             error.add_note(note)
         commands = self._save_artifacts(shown, error, trace)
@@ -284,12 +311,17 @@ class DecoratedTest:
     def _reproduce(self, runner: Runner, failure: SimulationResult) -> _Reproduction:
         """Run a failing plan again, to record the calls and the trace for its report."""
         trace: list[bytes] = []
-        # Under ``@given``, many examples fail while Hypothesis shrinks, and a repeat would draw other data.
-        is_one_of_many = hypothesis.currently_in_test_context() and (self.replay is None or failure.has_drawn)
-        result = failure if is_one_of_many else _repeat(runner.play, failure, trace)
+        # Under ``@given``, do not repeat the run during a search, because many examples fail while Hypothesis
+        # shrinks. Do not repeat a run that has called ``data.draw`` either, because it would draw other
+        # values.
+        is_example = hypothesis.currently_in_test_context()
+        skips_repetition = is_example and (self.replay is None or failure.has_drawn)
+        result = failure if skips_repetition else _repeat(runner.play, failure, trace)
         if not self.setup.servers:
             return _Reproduction(result, trace)
 
+        # A real server, such as PostgreSQL, is not fully deterministic. Try a few times to get a run that
+        # fails just like the original.
         tries = 1
         while tries < _SERVER_TRIES:
             if result.error and result.repeats(failure):
@@ -316,7 +348,10 @@ class DecoratedTest:
         return test_id
 
     def _replay_command(self, plan: TestPlan) -> str:
-        """Return the shell command that runs this test with only this plan, and the same hash seed."""
+        """Return the shell command that runs this test with only this plan, and the same hash seed.
+
+        Python's hash seed decides the order of sets, so a failure may depend on it.
+        """
         if self.session is not None and self.session.fork_server.is_needed:
             hash_seeds = str(self.session.fork_server.hash_seed)
         else:
@@ -326,7 +361,13 @@ class DecoratedTest:
     def _save_artifacts(
         self, result: SimulationResult, error: BaseException, trace: list[bytes]
     ) -> list[str]:
-        """Save the page and the trace of a failure, and return the commands that replay and open it."""
+        """Save the page and the trace of a failure, and return the commands that replay and open it.
+
+        The page is an HTML view of the run. Without a ``folder``, nothing is saved.
+
+        Args:
+            trace: The chunks of the cluster members' binary trace. It may be empty.
+        """
         commands = [self._replay_command(result.plan)]
         if self.folder is None:
             return commands
@@ -363,6 +404,7 @@ class DecoratedTest:
         baseline = _run_baseline(runner, may_retry=not is_example)
         if baseline.error is not None:
             return baseline
+        # The run without faults has passed. The search uses its operations to decide where faults go.
         summary.add_run(baseline)
 
         def on_shrink() -> None:
@@ -381,10 +423,13 @@ class DecoratedTest:
             failures=failures if collects_failures else None,
             on_shrink=on_shrink,
         )
+        # Hypothesis cannot search for faults inside its own search for data, so use a few fixed seeds.
         if is_example:
             return search.with_seeds(self._seeds_for_example(), tries_crash_points=False)
+        # A time limit from the command line overrides the test's list of seeds.
         if self.seeds is not None and self.seconds is None:
             return search.with_seeds(self.seeds, tries_crash_points=True)
+        # The test's own ``@seed`` takes precedence over ``--hypothesis-seed``.
         seed = self.forced_seed if self.hypothesis_seed is None else self.hypothesis_seed
         return search.with_hypothesis(settings, self.name, seed, self.seconds)
 
@@ -394,8 +439,10 @@ class DecoratedTest:
         Raises:
             ValueError: A fault of the plan is invalid, or cannot fire in this test.
         """
+        # Preemptions of threads are in the schedule too, but this validation knows only ordinary faults.
         faults = [fault for fault in plan.schedule if not isinstance(fault, Preemption)]
         require_valid_schedule(faults, seconds=self.setup.limit)
+        # A real server is not fully deterministic, so one pass does not show that the failure is gone.
         tries_max = _SERVER_TRIES if self.setup.servers else 1
         for tries in range(1, tries_max + 1):
             result = runner.play(plan)
@@ -403,6 +450,7 @@ class DecoratedTest:
                 if tries > 1:
                     print(f"The replay failed only in try {tries}: a real server varies.", file=sys.stderr)
                 return result
+            # The hosts and the duration of the test are known only after a run.
             _require_faults_can_fire(result)
             summary.add_run(result)
         return None
@@ -439,7 +487,14 @@ def _set_up_error(result: SimulationResult) -> BaseException:
 def _repeat(
     play: Callable[..., SimulationResult], failure: SimulationResult, trace: list[bytes]
 ) -> SimulationResult:
-    """Run a failing plan again and record its calls, unless that changes the run. Fill in ``trace``."""
+    """Run a failing plan again and record its calls, unless that changes the run. Fill in ``trace``.
+
+    Recording is too slow for the search, so only the report's run does it.
+
+    Args:
+        play: ``Runner.play``, which runs a plan.
+        trace: Receives the chunks of the cluster members' binary trace.
+    """
     result = play(failure.plan, trace.append, records_calls=True)
     if result.repeats(failure) or Preempt.CODE not in failure.plan.preempt:
         return result
@@ -479,7 +534,9 @@ def _trim_traceback(error: BaseException) -> TracebackType | None:
     if not user_frames:
         return error.__traceback__
     if isinstance(error, _EXPECTED_ERRORS):
+        # This shortens the traceback in place.
         user_frames[-1].tb_next = None
+        # Trio implements a timeout by cancellation, whose traceback would only repeat this one.
         if isinstance(error.__context__, trio.Cancelled):
             error.__suppress_context__ = True
     return user_frames[0]
@@ -491,7 +548,11 @@ def _is_internal_frame(trace: TracebackType) -> bool:
 
 
 def _wrapped(test: AsyncTest, simulation: DecoratedTest) -> Callable[..., None]:
-    """Return the synchronous function that pytest calls. It has the test's parameters except ``world``."""
+    """Return the synchronous function that pytest calls. It has the test's parameters except ``world``.
+
+    ``@settings`` and ``@seed`` are applied to the returned function, and store their arguments in its
+    ``_hypothesis_internal_*`` attributes. So it reads those when it is called.
+    """
     signature = inspect.signature(test)
     if "world" not in signature.parameters:
         raise TypeError(f"{test.__qualname__} must have a parameter named world")
@@ -506,10 +567,13 @@ def _wrapped(test: AsyncTest, simulation: DecoratedTest) -> Callable[..., None]:
         positional = dict(zip(parameter_names, args, strict=False))
         simulation.run(test, positional | fixtures, settings)
 
-    # pytest shows the outermost function's source, so point that at the test.
+    # A failure report of pytest starts with the source of the outermost function. Make the wrapper's code
+    # claim the test's location, so that the user sees the test and not the wrapper.
     location = {"co_filename": test.__code__.co_filename, "co_firstlineno": test.__code__.co_firstlineno}
     run.__code__ = run.__code__.replace(**location)  # type: ignore[attr-defined]
+    # pytest takes each parameter in the signature for a fixture, and ``world`` is not one.
     run.__signature__ = signature.replace(parameters=parameters, return_annotation=None)  # type: ignore[attr-defined]
+    # The pytest plugin recognizes and configures a simulated test through this attribute.
     run.tercet_simulation = simulation  # type: ignore[attr-defined]
     return run
 
@@ -523,9 +587,12 @@ def register_with_hypothesis(test: Any) -> None:
     if simulation.is_registered:  # pytest collects a parametrized test several times
         return
     simulation.is_registered = True
+    # ``@settings`` stores its argument in this attribute. Turn off the deadline and the health checks that a
+    # slow simulation would fail.
     user_settings = getattr(test, "_hypothesis_internal_use_settings", None) or hypothesis.settings()
     test._hypothesis_internal_use_settings = for_simulations(user_settings)
     if is_hypothesis_test(test):
+        # The test has ``@given``. Note which of its parameters are generated, as opposed to fixtures.
         simulation.generated = tuple(getattr(test.hypothesis, "_given_kwargs", ()))
     else:
         # Hypothesis's pytest plugin accepts ``@settings`` and ``@seed`` only on a test with these attributes.

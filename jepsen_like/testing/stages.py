@@ -48,8 +48,13 @@ class Stage(NamedTuple):
 def stages_for(baseline: SimulationResult, kinds: Sequence[str], last: FileSystem) -> list[Stage]:
     """Return the stages that can affect the test, given its run without faults. There is at least one.
 
+    Each stage gets a share of the search in proportion to its weight.
+
     Args:
-        last: The weakest file system that the search may assume.
+        baseline: The run without injected faults.
+        kinds: The kinds of fault that the user allows.
+        last: The file system of the last stage: "common" loses only what ext4 or XFS can lose in a power cut,
+            and "posix" everything that POSIX allows.
     """
     kinds = tuple(kinds)
     # The test itself may cut the power, even if the search may not.
@@ -63,16 +68,22 @@ def stages_for(baseline: SimulationResult, kinds: Sequence[str], last: FileSyste
         if last == "posix":
             stages.append(Stage("POSIX", kinds, "posix", weight=2, crash="power-cut"))
     else:
+        # No power cut can lose data here, so one stage suffices. It has the weight of the three above.
         stages.append(Stage("faults", kinds, last, weight=9, crash="kill"))
     if kinds and baseline.has_threads:
-        # Look for races first. A run with commands takes seconds, so its crash points must not wait for long.
+        # Look for races between threads first. A test that starts commands (simulated processes) takes
+        # seconds per run, so keep this stage short there, or it would delay the crashes for long.
         weight = 0.5 if baseline.has_commands else 2
         stages.insert(0, Stage("no faults", kinds=(), file_system=stages[0].file_system, weight=weight))
     return stages
 
 
 def describe_assumption(result: SimulationResult) -> list[str]:
-    """Return lines that say what a shrunk failure assumes about the disk. Without a crash, there are none."""
+    """Return lines that say what a shrunk failure assumes about the disk. Without a crash, there are none.
+
+    Shrinking has normally tried to replace each power cut with a kill, and POSIX's rules with those of a
+    common file system. So whatever remains in the run is probably needed for the failure.
+    """
     if not result.uses_files:
         return []
     if POWER_CUTS.isdisjoint(result.fired):

@@ -83,6 +83,7 @@ class ClusterMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
+        # Hypothesis calls a rule without awaiting it, so an async rule would pass without doing anything.
         async_rules = inspect.getmembers(type(self), _is_async_rule)
         if async_rules:
             name, _ = async_rules[0]
@@ -124,6 +125,8 @@ class ClusterMachine(RuleBasedStateMachine):
             raise RuntimeError("the simulation has ended")
         if self._thread.ident is None:  # it has not started yet
             self._thread.start()
+        # Hand the function to the simulation's thread, and block until it responds. ``unwrap`` returns the
+        # function's result or raises its error.
         self._requests.put(partial(function, *args))
         result: T = self._responses.get().unwrap()
         return result
@@ -149,8 +152,11 @@ class ClusterMachine(RuleBasedStateMachine):
                     result = outcome.Value(await request())
                 except BaseException as error:  # pytest.fail raises a BaseException
                     result = outcome.Error(error)
-                await trio.lowlevel.checkpoint_if_cancelled()  # a failure of the world takes precedence
+                # If a member or a background program has failed, this task has been cancelled. Then send
+                # nothing here, so that the rule receives the simulation's error instead.
+                await trio.lowlevel.checkpoint_if_cancelled()
                 self._responses.put(result)
+            # Abandon the requests that still run in the background.
             self._nursery.cancel_scope.cancel()
 
     @rule(key=_keys, member=_members)
@@ -174,10 +180,15 @@ class ClusterMachine(RuleBasedStateMachine):
         self.run(trio.sleep, milliseconds / 1000)
 
     async def _start_request(self, member: str, method: str, *args: str) -> None:
-        """Start a recorded call of a client method through a member, and wait briefly for it to finish."""
+        """Start a recorded call of a client method through a member, and wait briefly for it to finish.
+
+        A request that takes longer, for example during a partition, continues in the background, and so
+        overlaps with later rules.
+        """
         done = trio.Event()
 
         async def request() -> None:
+            # Faults may make the request fail, which is no bug. The history has recorded its outcome.
             with suppress(TercetError):
                 async with connect(Cluster.client_url(member)) as db:
                     await self._history.record(getattr(db, method), *args)
@@ -201,28 +212,34 @@ class ClusterMachine(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         """Run the final checks and stop the simulation. An override must call this last."""
-        # Hypothesis calls this in a ``finally`` block, so this is the error of a rule that has failed.
-        failure = sys.exception()
+        # Hypothesis calls this in a ``finally`` block, so the exception in flight, if there is one, comes
+        # from a rule that has failed. The final checks are then skipped, because they could hide it.
+        rule_error = sys.exception()
+        error_to_report = rule_error
         try:
             try:
-                if failure is None:
+                if rule_error is None:
                     self.run(self._read_everywhere)
             finally:
-                self._stop()
-            if failure is None:
-                self._history.check("kv")
+                self._stop()  # the simulation's thread must end even if the final reads have failed
+            if rule_error is None:
+                self._history.check("kv")  # linearizability of the built-in rules' reads and writes
+                # Steer Hypothesis toward sequences of rules that reach more of the members' code.
                 target_coverage(self.world.coverage)
-        except Exception as error:
-            failure = error  # it gets the timeline, like the error of a rule
+        except Exception as teardown_error:
+            error_to_report = teardown_error
             raise
         finally:
-            if failure is not None:
-                failure.add_note("\n".join(format_test_timeline(self.world.timeline)))
+            # Whichever error Hypothesis will report, attach the timeline of the run to it.
+            if error_to_report is not None:
+                error_to_report.add_note("\n".join(format_test_timeline(self.world.timeline)))
 
     def _stop(self) -> None:
         """Stop the simulation if it has started, and raise its error if it has failed."""
         if self._thread.ident is not None:
-            self._requests.put(None)
+            self._requests.put(None)  # asks the thread to stop
             self._thread.join()
+            # The thread's last response is the outcome of the simulation, unless ``run`` has already taken
+            # it. ``unwrap`` raises if it is an error.
             while not self._responses.empty():
                 self._responses.get().unwrap()

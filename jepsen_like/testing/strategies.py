@@ -67,10 +67,13 @@ def faults(
     """
     if not hosts:
         raise ValueError("expected at least one host")
+    # The environment decides which kinds are available. A test with a leader has cluster members, so it may
+    # also get the kinds that affect only those.
     environment = Environment.SIMULATOR
     if leader:
         environment |= Environment.MEMBERS
     names = list(parse_kinds(kinds, environment))
+    # A fault on a link needs a pair of hosts.
     if len(hosts) == 1:
         names = [name for name in names if KINDS[name].targets != "pair"]
     if not names:
@@ -79,9 +82,11 @@ def faults(
 
     @st.composite
     def fault(draw: st.DrawFn) -> Fault:
+        # Each choice of this generator is a draw, so Hypothesis can shrink and replay it.
         rng = DrawnRandom(lambda low, high: draw(st.integers(low, high)))
         window_ms = int(seconds * 1000)
         kind = rng.choice(weighted_names)
+        # ``open_ended`` lets the fault end after the window in which it starts.
         return generate_fault(rng, kind, tuple(hosts), window_ms, leader=leader, open_ended=True)
 
     return fault()
@@ -98,6 +103,7 @@ def fault_schedules(
 ) -> st.SearchStrategy[Schedule]:
     """Generate tuples of ``min_size`` to ``max_size`` faults, sorted by start time. See ``faults``."""
     single_faults = faults(kinds, hosts, seconds, leader=leader)
+    # No kind of fault applies, as with "none", so the only schedule is the empty one.
     if single_faults.is_empty and min_size == 0:
         return st.just(())
     fault_lists = st.lists(single_faults, min_size=min_size, max_size=max_size)
@@ -124,8 +130,10 @@ def workloads(
     if not operations or clients < 1 or keys < 1 or seconds < 0:
         raise ValueError("expected at least one operation, clients >= 1, keys >= 1 and seconds >= 0")
     key_numbers = st.integers(0, keys - 1)
-    member_numbers = st.integers(1, 5)
+    member_numbers = st.integers(1, 5)  # these wrap around in a smaller cluster
     requests = st.tuples(st.sampled_from(operations), key_numbers, member_numbers)
+    # A burst is a few requests of one client that are due at the same time. Bursts start on a coarse grid of
+    # time slots, so that those of different clients often coincide and run concurrently.
     slots = st.integers(0, int(seconds * 1000) // _SLOT_MS)
     bursts = st.builds(_burst, slots, st.lists(requests, min_size=1, max_size=_BURST_MAX))
     client_steps = st.lists(bursts, min_size=1, max_size=_BURSTS_MAX).map(_merge_bursts)

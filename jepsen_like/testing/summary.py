@@ -1,4 +1,9 @@
-"""What a passing search covered (safety rule 12)."""
+"""Report what a passing search has covered, so that the user knows what the pass means (safety rule 12).
+
+A *crash point* is the moment just before or after a write, sync or send in the test's run without faults. One
+source line may have many. No fault can start after the test has called ``wait_until_healed``, so the lines
+that run only then are never crashed. A fault has *fired* if it has taken effect.
+"""
 
 from __future__ import annotations
 
@@ -46,6 +51,7 @@ class Summary:
         self._fired |= result.fired
         self._fired.update(preemption.kind for preemption in result.preemptions)
         self._trusted |= result.trusted
+        # The assumed file system matters only if a power cut could lose writes.
         if result.uses_files and POWER_CUTS & result.fired:
             self._file_systems.add(result.plan.file_system)
 
@@ -70,9 +76,11 @@ class Summary:
         self._crashed.add(point)
 
     def __str__(self) -> str:
+        """Return the number of runs, the coverage of crash points, the faults and any caveats in one line."""
         parts = ["1 run" if self.runs == 1 else f"{self.runs:,} runs"]
         points = f"{len(self._crashed):,} of {len(self._points):,} crash points"
         source_lines = _lines_of(self._points)
+        # A point has no source line if none of the user's own code has led to it.
         if source_lines:
             crashed = f"{len(_lines_of(self._crashed)):,} of {len(source_lines):,}"
             parts.append(f"crashed at {crashed} lines of your code that write or send ({points})")
@@ -85,6 +93,7 @@ class Summary:
             parts.append(f"{len(self._fired)} kinds of fault fired")
         else:
             parts.append(f"faults that fired: {', '.join(sorted(self._fired)) or 'none'}")
+        # Warn that no power cut was tried with POSIX's weaker guarantees.
         if self._file_systems and "posix" not in self._file_systems:
             parts.append("power cuts assumed ext4 or XFS")
         if self._trusted:
@@ -105,6 +114,7 @@ class Summary:
         missed_lines = source_lines - _lines_of(self._crashed)
         if missed_lines:
             lines.append(f"lines without a crash: {', '.join(map(str, sorted(missed_lines)))}")
+        # With fewer kinds, the one-line summary already names them.
         if len(self._fired) > _FAULT_NAMES_MAX:
             lines.append(f"faults that fired: {', '.join(sorted(self._fired))}")
         return lines
