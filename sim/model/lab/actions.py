@@ -1,4 +1,8 @@
-"""The actions that the lab adds to those of the model checker, and their random generation."""
+"""The actions that the lab adds to those of the model checker, and their random generation.
+
+An action is a fault or a client's request that takes effect at the time ``at``, in microseconds. A part is
+one stage of the lab, and ``acts`` are the kinds of action that it allows.
+"""
 
 from __future__ import annotations
 
@@ -143,6 +147,7 @@ class LabChoices(RandomChoices):
             if kind in acts and self._rng.random() < 0.6:
                 kinds.append(kind)
         if LabAction.CALL in acts:
+            # The kind of each action is drawn from this list, so repeating a kind makes it more likely.
             kinds += [LabAction.CALL] * _CALL_WEIGHT
         if LabAction.RECONFIGURE in acts:
             kinds.append(LabAction.RECONFIGURE)
@@ -152,7 +157,9 @@ class LabChoices(RandomChoices):
         """Return an immediate election timeout of one member, and the lab's actions at random times."""
         rng = self._rng
         settings = self.settings
+        # ``voters`` is the size of the first configuration, or 0 if all nodes are members.
         first_candidate = rng.randint(1, settings.voters or settings.nodes)
+        # HURRY lets a timer expire early, so the run does not begin by waiting for an election timeout.
         actions = [Action(ActionKind.HURRY, at=1, node=first_candidate, amount=1)]
         actions_per_kind = rng.choice((4, 12))
         for _ in range(actions_per_kind * len(self._lab_kinds)):
@@ -183,10 +190,12 @@ class LabChoices(RandomChoices):
 
     def elected(self, now: int, leader: int) -> tuple[Action, ...]:
         """Also send requests and old messages to the new leader while its first entries are in flight."""
+        # The base class may already plan faults for the new leader.
         reactions = list(super().elected(now, leader))
         if self._lab_kinds:
             for _ in range(self._rng.randint(0, 3)):
                 delay_us = self._rng.randint(0, 3 * self.settings.latency_us)
+                # No two actions may have the same time, and ``_take`` records the action for a replay.
                 action = self._lab_action(self._unique_time(now + delay_us), leader)
                 reactions.append(self._take(action))
         return tuple(reactions)

@@ -2,6 +2,10 @@
 
 The invariant checker and the trace player can then treat it like the production core. A handler runs
 atomically, and ``save`` is synchronous. The checks see the state in memory. A restart restores the saved one.
+
+A lab server is a student's Raft implementation, and "the core" is Tercet's own. A step is one call of a
+handler; the steps of a run are numbered across all servers. A mistake of the student is reported as a
+``RuleViolation``.
 """
 
 from __future__ import annotations
@@ -180,6 +184,7 @@ class Incarnation:
         meta = None
         if snapshot.last_index:
             meta = raft.SnapshotMeta(snapshot.last_index, snapshot.last_term, snapshot.members)
+        # A snapshot holds only committed and applied entries, so both indexes start at its end.
         return RaftState(
             replace(config, voters=self.members),
             _NO_VOTERS,
@@ -199,11 +204,13 @@ class Incarnation:
         server_io = ServerIo(self._send, self._respond, self._save, self._reset_timer)
         server = self._guarded(server_class, self.me, others, server_io)
         self.server = server
+        # The constructor sets up an empty server, so overwrite its persistent attributes with those on disk.
         server.current_term = self.saved.term
         server.voted_for = self.saved.vote
         server.snapshot = self.saved.snapshot
         server.log = self.saved.log.copy()
         server.commit_index = server.snapshot.last_index
+        # Without a limit, the server keeps its default, which no run reaches.
         server.max_log_entries = max_log_entries or server.max_log_entries
         self._guarded(copy_class_attributes, server)
         self.call("on_start")
@@ -212,6 +219,7 @@ class Incarnation:
         """Advance the server's clock by one heartbeat interval. Return whether its timer is due."""
         state = self.state
         self._ticks += 1
+        # A leader's heartbeat timer is due on every tick.
         if state.role == _LEADER:
             return True
         if self._ticks < state.config.election_ticks:  # the shortest timeout; saves computing the random one
@@ -222,6 +230,7 @@ class Incarnation:
         """Fire the heartbeat timer of a leader, or the election timer of any other server."""
         self._ticks = 0
         if self.state.role == _LEADER:
+            # Count this heartbeat as missed for every member. ``_send`` resets the count of each receiver.
             for peer in self._servers:
                 if peer != self.me and peer in self.members:
                     self.silence[peer] += 1
@@ -230,6 +239,7 @@ class Incarnation:
             self.call("on_heartbeat_timeout")
         else:
             self._election_timeouts += 1
+            # Only a member must campaign. ``_send`` resets this count too.
             if self.me in self.members:
                 self.idle_timeouts += 1
             self.call("on_election_timeout")
@@ -246,6 +256,7 @@ class Incarnation:
             self.call("on_message", sender, self._guarded(deepcopy, message))
             return
         self.call(handler, sender, message)
+        # The student's server need not track its leader, but the checks and the trace need to know it.
         is_from_leader = handler in ("on_append_entries", "on_install_snapshot")
         if is_from_leader and message.term >= self.seen.term:
             if self._known_leader != (message.term, sender):
@@ -256,13 +267,18 @@ class Incarnation:
         sender = envelope.sender
         message = envelope.message
         kind = type(message)
+        # The server's next message to this peer carries this step as its ``echo``.
         if envelope.step > self._newest_received[sender]:
             self._newest_received[sender] = envelope.step
+        # An echo proves that the peer has heard from this server since that step. The rules for reads use
+        # that as the confirmation of a leader.
         # A message from a later term refutes the server's leadership, so it must not count as a confirmation.
         is_from_later_term = kind in _HANDLERS and message.term > self.seen.term
         if envelope.echo > self.echoes[sender] and not is_from_later_term:
             self.echoes[sender] = envelope.echo
         if kind is AppendReply:
+            # The rules compare this with the value after the handler, to see whether the leader has backed
+            # up.
             self.previous_next_index = self.next_index(sender)
             if message.match_index > self.acknowledged.get((message.term, sender), 0):
                 self.acknowledged[message.term, sender] = message.match_index
@@ -294,12 +310,15 @@ class Incarnation:
             if returned is not None:
                 check_returned(name, returned)
         except KeyboardInterrupt:
+            # Ctrl-C is not the student's mistake, unlike other exceptions such as ``SystemExit``.
             raise
         except BaseException as error:
             if self._violation is not None:  # the handler broke a rule before it raised the exception
                 raise self._violation from error
             raise self._failure(error) from error
         self.handler = ""
+        # ``send``, ``respond`` and ``save`` store a violation instead of raising it, because the handler
+        # might catch the exception.
         if self._violation is not None:
             raise self._violation
 
@@ -329,6 +348,7 @@ class Incarnation:
         if type(to) is not int or to == self.me or to not in self._servers:
             raise ValueError(f"cannot send to the ID {to!r}; self.others is {self.server.others}")
         message = checked_message(message, self._servers)
+        # The student may define more classes of messages, which all go to ``on_message``.
         is_own_message = type(message) not in _HANDLERS
         if is_own_message and type(self.server).on_message is Server.on_message:
             raise TypeError(f"define on_message(self, sender, message) to receive {type(message).__name__}")
@@ -337,7 +357,9 @@ class Incarnation:
         try:
             self._host.sending(self, to, message)
         except RuleViolation as violation:
+            # Raise it after the handler has returned, so that the student's code cannot catch it.
             self._defer(violation)
+        # The server has shown that it is active, so the counts of timeouts without a message start again.
         self.silence[to] = 0
         self.idle_timeouts = 0
         self.outbox.append(Envelope(self.me, to, message, self._host.steps, self._newest_received[to]))
@@ -355,8 +377,11 @@ class Incarnation:
         """Implement ``Server.save``: check the persistent attributes and copy them to ``saved``."""
         server = self.server
         saved = self.saved
+        # A call that changes nothing does not count as a write, so the lab injects no crash after it.
         if (server.current_term, server.voted_for, server.snapshot, server.log) == saved:
             return
+        # For speed, the snapshot and the whole log are checked only if the snapshot is new. Otherwise, the
+        # loop below checks only the entries that have changed.
         check_attributes(server, self._servers, deep=server.snapshot is not saved.snapshot)
         self._check_atomic_compaction()
         unchanged_count = _common_length(saved.log, server.log)
@@ -369,6 +394,7 @@ class Incarnation:
         """Detect a server that saves a new snapshot without the shortened log, or the reverse."""
         server = self.server
         seen = self.seen
+        # ``seen`` is the state from before the running handler.
         has_newer_snapshot = server.snapshot.last_index > seen.snapshot.last_index
         if has_newer_snapshot and server.log and server.log == seen.log:
             text = f"n{self.me} saves a new snapshot, but its log still has the entries that it covers"
@@ -423,6 +449,7 @@ class Incarnation:
         core_log = self.state.log
         new_entries: tuple[raft.Entry, ...] = ()
         try:
+            # Most handlers change nothing, so compare with the previous values before doing any other work.
             if self._state_inputs(server.log, server.match_index) == self._observed:
                 return None
             snapshot = server.snapshot
@@ -432,9 +459,11 @@ class Incarnation:
                 self._update_members()
                 log_copy = server.log.copy()
         except (TypeError, ValueError, AttributeError) as error:
+            # The student's attributes may hold anything, or may have been deleted.
             raise RuleViolation("invalid state", f"n{self.me}: {error}") from error
         if snapshot.last_index > seen.snapshot.last_index:  # a snapshot holds only committed entries
             server.commit_index = max(server.commit_index, snapshot.last_index)
+        # Keep copies of the mutable values, because the next handler may change them in place.
         match_index_copy = dict(server.match_index)
         self.seen = Persistent(server.current_term, server.voted_for, snapshot, log_copy)
         self._observed = self._state_inputs(log_copy, match_index_copy)
@@ -470,6 +499,7 @@ class Incarnation:
             leader_id = self.me
             leadership = self._leadership(match_index)
         elif self._known_leader.term == server.current_term:
+            # A leader of an earlier term does not count. The core uses 0 for "no leader" and for "no vote".
             leader_id = self._known_leader.server
         return RaftState(
             self.state.config,
@@ -501,8 +531,10 @@ class Incarnation:
         elif base_index > log.base_index:  # the snapshot replaces a prefix
             old_entries = old_entries[base_index - log.base_index :]
             log = log.compacted(base_index)
+        # No correct server appends this many entries. The lab calls such runaway activity a storm.
         if len(entries) > _MAX_LOG:
             raise RuleViolation("storm", f"the log of n{self.me} has grown to {len(entries)} entries")
+        # Keep the common prefix of the old and the new entries, and convert only the rest.
         unchanged_count = _common_length(old_entries, entries)
         new_entries = entries[unchanged_count:]
         for entry in new_entries:
@@ -521,6 +553,7 @@ class Incarnation:
             term = entry.term
         if not entries:
             return log
+        # ``plain`` declares that no entry is a membership change. To the core, all commands are opaque bytes.
         return log.append(to_entries(entries, log.last_index + 1), plain=True)
 
     def _leadership(self, match_index: dict[int, int]) -> raft.Leadership:

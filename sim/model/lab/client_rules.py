@@ -3,6 +3,9 @@
 The lab executes the committed log on a store of its own, so it knows the result of every write. The
 linearizability checker verifies the values of gets.
 
+A ``node`` is one run of a student's server, from its start until it crashes. A step is one call of a handler,
+and the steps are numbered across all servers.
+
 Source: sections 6.3 and 6.4 of Ongaro's thesis.
 """
 
@@ -47,6 +50,7 @@ class ClientRules:
 
     def committed(self, request: Request) -> None:
         """Execute the next request in the committed log, unless it is a duplicate."""
+        # A retry can be committed again, but only the first execution counts.
         if request in self._results:
             return
         if request.operation == "put":
@@ -72,6 +76,7 @@ class ClientRules:
         Every run makes this check, because the damage would look like a stale read or a lost write.
         """
         index = node.applied
+        # The mistake is possible only while the server applies an index at which it had appended the request.
         if node.handler != "on_apply" or (node, index, request) not in self._appended:
             return
         was_replaced = node.seen.command_at(index) != request
@@ -83,6 +88,7 @@ class ClientRules:
     def responded(self, node: Incarnation, request: Request, result: str) -> None:
         """Check a response to a pending call, at the end of its step."""
         is_get = request.operation == "get"
+        # A get with ReadIndex never enters the log, so it has its own conditions.
         if is_get and self._read_index:
             read = self._reads.get((node, request))
             if read is not None:  # None if the leader has let this server respond in its place
@@ -90,6 +96,7 @@ class ClientRules:
         elif request not in self._results:
             raise RuleViolation("early response", f"{_responds(node, request)}, which is not committed")
         elif not is_get and result != self._results[request]:
+            # The value of a get is left to the linearizability checker.
             text = f'{_responds(node, request)} with "{result}", but its first execution in the committed log'
             raise RuleViolation("wrong result", f'{text} returns "{self._results[request]}"')
 
@@ -101,6 +108,8 @@ def _check_read(node: Incarnation, request: Request, read: _Read) -> None:
     it has applied every entry that was committed when the get arrived.
     """
     response = _responds(node, request)
+    # ``echoes`` has, by peer, the step of the newest message from this server that the peer is known to have
+    # received. A peer confirms the leader if that message was sent after the get arrived.
     confirming_peers = [peer for peer, step in enumerate(node.echoes) if step >= read.step]
     confirmed_by = [node.me, *confirming_peers]
     # The configuration may have changed between the round of heartbeats and the response.

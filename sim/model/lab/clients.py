@@ -56,6 +56,7 @@ class Clients:
         self._sequences[client] = sequence
         value = "" if operation == "get" else f"{len(self.calls) + 1};"  # unique within the run
         request = Request(client, sequence, operation, key, value)
+        # The logical clock orders this invocation among all invocations and returns, for the history.
         self._clock += 1
         call = Call(request, invoked=self._clock)
         self.pending[client] = call
@@ -81,7 +82,9 @@ class Clients:
         call.returned = self._clock
         call.result = result
         del self.pending[request.client]
+        # Keys are independent, so only this key's history can have become invalid.
         calls_on_key = [other for other in self.calls if other.request.key == request.key]
+        # The general check would also find a repeated write, but this one can name the mistake.
         _check_no_repeated_write(request, result, calls_on_key)
         self._check(calls_on_key, call)
 
@@ -91,6 +94,7 @@ def _check_no_repeated_write(request: Request, result: str, calls_on_key: Sequen
     values = [f"{value};" for value in result.split(";")]
     if len(set(values)) == len(values):
         return
+    # Find the write whose value is repeated, to name it in the report. A get has an empty value.
     for call in calls_on_key:
         write = call.request
         if write.value and values.count(write.value) > 1:

@@ -3,6 +3,10 @@
 The checks allow two extensions. With PreVote, an election starts some time after the timeout, or not at all.
 A server that may have a live leader can ignore RequestVote.
 
+A ``node`` is a student's server, and a step is one call of one of its handlers. ``before`` is its state
+before the step. During the step, ``node.state`` still equals that; afterward, it is the new state.
+``node.received`` is the message of the step, or None. In a state, 0 means "no vote" or "no known leader".
+
 Source: Ongaro and Ousterhout 2014, sections 5.1, 5.2 and 5.4.1; sections 4.2.3 and 9.6 of Ongaro's thesis.
 """
 
@@ -48,7 +52,9 @@ class ElectionRules:
 
     def requesting(self, node: Incarnation, request: RequestVote) -> None:
         """Check RequestVote at the moment when a server sends it. It must describe the server's log."""
+        # Requesting votes implies that the server has voted for itself.
         self._check_vote(node, node.me, request.term)
+        # The handler is still running, so only the student's own attributes are current.
         log = node.server.log
         snapshot = node.server.snapshot
         last_index = snapshot.last_index + len(log)
@@ -61,6 +67,8 @@ class ElectionRules:
         """Check a vote at the moment when a server sends it."""
         request = node.received.message if node.received else None
         state = node.state
+        # A solution may send its vote in another step than that of the request. Then only the vote is
+        # checked.
         if self._strict and isinstance(request, RequestVote):
             if request.term < state.current_term:
                 text = f"n{node.me} in term {state.current_term} grants a request from term {request.term}"
@@ -106,12 +114,14 @@ class ElectionRules:
                 return
             self._check_majority_wins(node)
         elif message.term < before.current_term:
+            # The remaining kinds are requests.
             _check_stale_request(node, before, message, timer_reset)
         elif kind is RequestVote:
             self._check_voter(node, before, message, timer_reset)
             if node.state.current_term == before.current_term and _may_have_leader(before):
                 return  # a server that trusts its leader may ignore the candidate's term
         else:
+            # It is AppendEntries or InstallSnapshot from the current leader.
             self._check_follower(node, message, timer_reset)
         if message.term > before.current_term:
             _check_term_adopted(node, message)
@@ -119,9 +129,11 @@ class ElectionRules:
     def _check_majority_wins(self, node: Incarnation) -> None:
         """Check that a member does not remain a candidate once a majority has voted for it."""
         term = node.state.current_term
+        # After its election timeout, a candidate may have returned to PreVote and discarded its votes.
         is_campaigning = node.state.role == _CANDIDATE and self._election_terms.get(node) == term
         if not is_campaigning or node.me not in node.members:
             return
+        # ``node.voters`` has the votes that the lab has delivered, however the server counts them.
         voters = {node.me, *node.voters.get(term, ())}
         if is_majority(voters, node.members):
             text = f"n{node.me} has the votes of {names(voters)} in term {term}, but remains a candidate"
@@ -135,15 +147,18 @@ class ElectionRules:
         has_adopted_term = before.current_term < request.term and after.current_term == request.term
         if has_adopted_term:
             self._terms_from_vote_request[node] = request.term
+        # A vote from an earlier term does not count in the new one.
         had_not_voted = has_adopted_term or not before.voted_for
 
         if any(reply.vote_granted for reply in node.sent(VoteReply)):
             if not after.voted_for:
                 raise RuleViolation("one vote", f"n{node.me} grants its vote, but voted_for is None")
+            # Only the first vote in a term must reset the timer, not its repetition for a duplicate request.
             if had_not_voted and not timer_reset:
                 self._missed_reset(node, "when it grants its vote")
             return
 
+        # The server has denied its vote. A reset is tolerated only if the request has a later term.
         if timer_reset and request.term == before.current_term:
             raise RuleViolation("election timer", f"n{node.me} resets its timer, but denies its vote")
         knows_no_leader = has_adopted_term or not before.leader_id
@@ -161,6 +176,7 @@ class ElectionRules:
             text = f"n{node.me} remains a candidate after a request from the leader of term {request.term}"
             raise RuleViolation("higher term", text)
         if timer_reset:
+            # This solution does reset its timer, so from now on a missing reset is a mistake.
             self._resets_timer = True
         else:
             self._missed_reset(node, f"for {type(request).__name__} from its leader")
@@ -182,9 +198,11 @@ class ElectionRules:
         if node.state.current_term == before.current_term:
             self._election_terms.pop(node, None)  # a candidate that returns to PreVote may discard its votes
         if node in self._must_skip and node.outbox:
+            # The server has omitted a reset of its timer, which is correct only if it ignores this timeout.
             text = f"n{node.me} acts on a timer that it did not reset for its vote or its leader's request"
             raise RuleViolation("election timer", text)
         self._must_skip.discard(node)
+        # A server may skip some timeouts, but a member must eventually campaign.
         if node.idle_timeouts > MAX_IDLE_TIMEOUTS:
             text = f"n{node.me} has sent nothing during {node.idle_timeouts} election timeouts"
             raise RuleViolation("election start", f"{text}; the members are {names(node.members)}")
@@ -197,6 +215,7 @@ class ElectionRules:
             self._check_new_term(node, before)
         elif before.voted_for and not after.voted_for:
             raise RuleViolation("one vote", f"n{node.me} forgets its vote within term {term}")
+        # Record the vote even if no message has announced it, so that a second one in this term is noticed.
         if after.voted_for:
             self._votes.setdefault((node.me, term), after.voted_for)
         was_leader_of_term = before.role == _LEADER and before.current_term == term
@@ -212,10 +231,13 @@ class ElectionRules:
             # With PreVote, one of the student's own messages starts the election.
             has_won_pre_vote = type(received.message) not in MESSAGES and bool(vote_request_receivers)
             if not has_won_pre_vote:
+                # The server has adopted the message's term. It can have voted only for the sender so far, so
+                # any other vote is left over from the previous term.
                 if after.role == _FOLLOWER and after.voted_for not in (0, received.sender):
                     text = f"n{node.me} enters term {after.current_term} with a vote for n{after.voted_for}"
                     raise RuleViolation("old vote", text)
                 return
+        # A timeout or a successful PreVote has raised the term, so the server has started an election.
         self._election_terms[node] = after.current_term
         _check_election_start(node, before, vote_request_receivers)
 
@@ -224,10 +246,12 @@ def _check_election_start(node: Incarnation, before: RaftState, vote_request_rec
     """Check that a new candidate increments its term, votes for itself and requests the members' votes."""
     after = node.state
     text = f"n{node.me} starts an election in term {after.current_term}"
+    # Only an election that a timeout starts is checked for this, not one that follows a PreVote reply.
     if node.received is None and after.current_term != before.current_term + 1:
         raise RuleViolation("election start", f"{text}, but its term was {before.current_term}")
     if after.role == _FOLLOWER:
         raise RuleViolation("election start", f"{text}, but remains a follower")
+    # A server outside its own configuration may campaign, but its own vote does not count.
     if after.voted_for != node.me and node.me in node.members:
         raise RuleViolation("election start", f"{text}, but does not vote for itself")
     omitted = set(node.members) - vote_request_receivers - {node.me}
@@ -242,6 +266,7 @@ def _check_elected(node: Incarnation, before: RaftState, persistent_before: Pers
     if before.role == _FOLLOWER:
         text = f"n{node.me} becomes leader of term {term}, but was not a candidate"
         raise RuleViolation("not candidate", text)
+    # The new leader may already have appended a change, so use the configuration from before the step.
     members = members_in(persistent_before.log, persistent_before.snapshot)
     voters = set(node.voters.get(term, ()))
     if node.state.voted_for == node.me:
@@ -271,12 +296,14 @@ def _check_stale_request(node: Incarnation, before: RaftState, request: Any, tim
         replies = node.sent(AppendReply)
         has_accepted = any(reply.success for reply in replies)
         may_ignore = False
+    # Logs are immutable, so a changed log is another object.
     has_changed = (
         after.log is not before.log
         or after.role != before.role
         or after.voted_for != before.voted_for
         or after.commit_index != before.commit_index
     )
+    # Name the most serious mistake. The words complete the text below.
     if has_changed or has_accepted:
         mistake = "acts on"
     elif timer_reset:

@@ -3,6 +3,11 @@
 Each check compares the follower's state before and after the request with the request itself, so it does not
 depend on the damage that a mistake happens to cause. Only strict runs make these checks.
 
+A ``node`` is the follower, a student's server. ``before`` is its state before the request, and ``node.state``
+the state after it. The consistency check is the test that the follower has the entry at ``prev_log_index``
+with ``prev_log_term``. A log's ``base_index`` is the last index that its snapshot covers. ``shown`` holds
+what all requests of the current leader have proved to this follower so far.
+
 Source: Ongaro and Ousterhout 2014, "Receiver implementation" in figures 2 and 13.
 """
 
@@ -58,6 +63,7 @@ class FollowerRules:
             text = f"n{node.me} appends entries, but had no entry {request.prev_log_index} of term "
             raise RuleViolation("consistency check", f"{text}{request.prev_log_term}")
 
+        # Record what this request has proved. A follower may also use what it has learned from earlier ones.
         shown = self._requests[node.me, request.term]
         shown.leader_commit = max(shown.leader_commit, request.leader_commit)
         last_index = request.prev_log_index + len(request.entries)
@@ -69,6 +75,7 @@ class FollowerRules:
                     if _holds(log, end.log_index, end.term):
                         shown.matched = max(shown.matched, end.log_index)
         else:
+            # Remember where the request ends, in case the follower has kept it for later.
             last_term = request.entries[-1].term if request.entries else request.prev_log_term
             shown.rejected_ends.add(_EntryId(last_index, last_term))
         _check_limits(node, before, replies, shown)
@@ -82,6 +89,8 @@ class FollowerRules:
         if any(reply.success and reply.match_index >= index for reply in replies):
             _check_stored(node, index, term)
         elif index <= before.commit_index and log.base_index == before.log.base_index:
+            # The follower has ignored a snapshot that it does not need. It must still acknowledge it, or the
+            # leader would keep sending it.
             text = f"n{node.me} has all entries up to index {index}, but does not acknowledge the snapshot"
             raise RuleViolation("snapshot reply", text)
 
@@ -94,6 +103,7 @@ class FollowerRules:
             text = f"n{node.me} did not have the snapshot's last entry {index}, but keeps entries after it"
             raise RuleViolation("installation", text)
 
+        # A snapshot proves that the entries up to its index are committed, and match the leader's.
         shown = self._requests[node.me, request.term]
         shown.matched = max(shown.matched, index)
         shown.leader_commit = max(shown.leader_commit, index)
@@ -108,6 +118,7 @@ def _check_acceptance(
         text = f"n{node.me} accepts AppendEntries, but had no entry {request.prev_log_index} of term "
         raise RuleViolation("consistency check", f"{text}{request.prev_log_term}")
     acknowledged_count = reply.match_index - request.prev_log_index
+    # The request shows the leader's term only for its own entries. ``_check_limits`` covers other indexes.
     if 0 < acknowledged_count <= len(request.entries):
         _check_stored(node, reply.match_index, request.entries[acknowledged_count - 1].term)
 
@@ -118,6 +129,8 @@ def _check_rejection(
     """Check that a follower rejects a request that starts within its snapshot only with a hint.
 
     Without a hint, the leader would back up even further.
+
+    A hint is any field of the reply that tells the leader where to continue.
     """
     has_hint = any((reply.conflict_index, reply.conflict_term, reply.match_index))
     if request.prev_log_index < before.log.base_index and not has_hint:
@@ -131,6 +144,7 @@ def _check_limits(
     """Check that the follower acknowledges and commits only entries that it knows to match the leader's."""
     shown.matched = max(shown.matched, before.commit_index)  # committed entries match in any case
     commit_index = node.state.commit_index
+    # A new commit index is limited by the leader's, and by the prefix that is known to match.
     if commit_index > before.commit_index:
         text = f"n{node.me} commits entry {commit_index}, but "
         if commit_index > shown.leader_commit:

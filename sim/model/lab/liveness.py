@@ -3,6 +3,11 @@
 A majority keeps running. With membership changes, these are the members of the latest committed
 configuration, so a removed server cannot disrupt them (thesis 4.2.3). Each goal has a generous time limit,
 because a correct server may send one entry per heartbeat and may lose many elections in a row.
+
+A part is one stage of the lab, and ``world.acts`` are the kinds of action that it requires: PROPOSE for
+commands, CALL for the key-value store, READ for ReadIndex, and RECONFIGURE for membership changes. A tick is
+one heartbeat interval. ``_Phase.wait`` runs the cluster until a goal is reached, and otherwise reports the
+given rule and text.
 """
 
 from __future__ import annotations
@@ -37,6 +42,7 @@ def check_liveness(world: LabWorld) -> None:
     acts = world.acts
     phase.wait("liveness", "elect no leader that all of them follow", phase.has_leader)
     if ActionKind.PROPOSE not in acts:
+        # The first part has only elections, so all that remains is that the leader keeps its role.
         phase.stay_stable()
         return
     if LabAction.READ in acts:  # before any write commits an entry of the new term
@@ -46,6 +52,8 @@ def check_liveness(world: LabWorld) -> None:
         phase.serve_clients()
     if LabAction.RECONFIGURE in acts:
         phase.reconfigure()
+        # All members of the new configuration must commit a command. The last ``commit`` then needs to
+        # succeed with a bare majority of them.
         phase.commit()
         phase.keep_majority()
     phase.commit()
@@ -68,8 +76,10 @@ class _Phase:
         self._has_membership_changes = LabAction.RECONFIGURE in world.acts
         self._running: tuple[int, ...] = ()  # the servers that must reach each goal
         self._configuration = self._members()  # the one that ``_running`` was chosen for
+        # The schedule's FINALE action names the servers that keep running, as a bit mask in its ``node``.
         finale = world.choices.liveness_phase(world.now)
         survivors = self._survivors(members_of(finale.node))
+        # The trace shows the servers that really keep running, which may differ from the planned ones.
         world.note(replace(finale, node=node_mask(survivors)))
         self._end_faults()
         self._run_only(survivors)
@@ -100,11 +110,14 @@ class _Phase:
         """Start those of these servers that are down, and stop all other servers."""
         world = self._world
         self._running = servers
+        # Server IDs start at 1, so ``nodes[0]`` is unused.
         for node in world.nodes[1:]:
             if node.node_id not in servers:
                 is_member = node.node_id in self._configuration
                 world.shut_down(node, "a majority must suffice" if is_member else "it is not a member")
             elif node.state is None:
+                # The server is down. A new incarnation number cancels the restart that its crash has
+                # scheduled.
                 node.incarnation += 1
                 world.start(node)
 
@@ -137,6 +150,7 @@ class _Phase:
         term = first_term
         ticks_in_term = 0
         while not is_done():
+            # Each new term gets the full time again, because an election interrupts the work on the goal.
             if self._term() != term:
                 term = self._term()
                 ticks_in_term = 0
@@ -152,6 +166,7 @@ class _Phase:
             ticks_in_term += 1
             world.run_until(world.now + TICK_US)
             if self._has_membership_changes and self._members() != self._configuration:
+                # A membership change has been committed meanwhile, so other servers must run from now on.
                 self._follow_configuration()
 
     def _follow_configuration(self) -> None:
@@ -159,7 +174,10 @@ class _Phase:
         members = self._members()
         leader = self._leader()
         if leader and leader not in members and leader not in self._world.servers[leader].members:
+            # The leader has been removed, and has not added itself again. Stopping it immediately would hide
+            # whether it steps down by itself.
             self._check_steps_down(leader, members)
+        # That check lets time pass, so read the configuration again.
         self._configuration = self._members()
         self._run_only(self._configuration)
 
@@ -167,6 +185,7 @@ class _Phase:
         """Check that a leader steps down once it has applied ``members``, a configuration without it."""
         world = self._world
         term = world.servers[leader].state.current_term
+        # Give it the time to apply the entry, and a few heartbeats to react.
         world.run_until(world.now + _STEP_DOWN_TICKS * TICK_US + world.settings.apply_us)
         server = world.servers[leader]
         still_leads = leader in world.leaders() and server.state.current_term == term
@@ -198,10 +217,13 @@ class _Phase:
         """Check that a leader keeps its role for longer than the longest election timeout."""
         world = self._world
         longest_timeout_ticks = 2 * world.settings.election_ticks
+        # An election from the fault phase may still replace a leader, so one failure proves nothing.
         for _ in range(_STABILITY_ATTEMPTS):
             self.wait("liveness", "elect no leader that all of them follow", self.has_leader)
             leader = self._leader()
             term = self._term()
+            # Without heartbeats, every follower would start an election in this time. The 3 ticks are a
+            # margin.
             world.run_until(world.now + (longest_timeout_ticks + 3) * TICK_US)
             if self._leader() == leader and self._term() == term:
                 return
@@ -230,6 +252,7 @@ class _Phase:
         world = self._world
         self.wait("liveness", "elect no leader", lambda: bool(self._leader()))
         first_leader = world.servers[self._leader()].state
+        # If this equals the current term, the leader was ready for the first attempt and is still in office.
         last_committed_term = first_leader.log.term_at(first_leader.commit_index)
 
         def retry(leader: int) -> None:
@@ -243,6 +266,7 @@ class _Phase:
         world.run_until(world.now + 4 * world.settings.latency_us)  # two round trips
         if has_response():
             return
+        # The usual time was not enough, so wait with the full time limit, and retry.
         request = world.clients.pending[client].request
         uses_read_index = request.operation == "get" and LabAction.READ in world.acts
         rule = "no read response" if uses_read_index else "no response"
@@ -252,6 +276,8 @@ class _Phase:
     def read_without_writes(self) -> None:
         """Check that gets succeed, and that a leader needs at most one entry for any number of them."""
         world = self._world
+        # The first get may make the leader append a no-op entry, because ReadIndex needs a committed entry of
+        # the leader's term. The second get must not, unless the term has changed.
         self._call(_READER, "get", KEYS[0])
         leader = self._leader()
         if not leader:
@@ -261,6 +287,7 @@ class _Phase:
         after = world.servers[leader].state
         had_entry_of_term = before.log.last_term == before.current_term
         is_same_term = before.current_term == after.current_term == self._term()
+        # Entries that a snapshot has replaced meanwhile (up to ``base_index``) can no longer be read.
         first_added = max(after.log.base_index, before.log.last_index) + 1
         added = after.log.entries(first_added, after.log.last_index)
         has_added_no_op = any(not entry.data for entry in added)
@@ -269,6 +296,7 @@ class _Phase:
 
     def serve_clients(self) -> None:
         """Complete all pending calls, and append to each key, whose value then reveals lost writes."""
+        # A client with a pending call retries that call, so the operation given here is not used.
         for client in sorted(self._world.clients.pending):
             self._call(client, "get", KEYS[0])
         self._call(1, "append", KEYS[0])
@@ -286,9 +314,12 @@ class _Phase:
         if is_addition:
             self._run_only((*members, server))
         self._running = members  # the new server runs too, but need not reach a goal yet
+        # A leader that removes itself must keep leading until that change is committed.
         self_removal_terms: list[int] = []  # the terms in which the server was asked to remove itself
 
         def request_change(leader: int) -> None:
+            # The leader's latest configuration shows whether it has appended the change. A second request
+            # would then ask for the opposite change.
             is_member = server in world.servers[leader].members
             is_appended = is_member if is_addition else not is_member
             if not is_appended:
@@ -314,6 +345,7 @@ class _Phase:
         """Return the server to add or remove. Every third seed adds one. Odd seeds remove the leader."""
         seed = self._world.settings.seed
         non_members = [server for server in self._world.ids if server not in members]
+        # The smallest cluster cannot lose a member, so it grows regardless of the seed.
         if non_members and (len(members) == MIN_MEMBERS or seed % 3 == 0):
             return non_members[0]
         leader = self._leader()
@@ -328,6 +360,7 @@ class _Phase:
         committed = world.invariants.committed  # grows while the cluster runs
         committed_before = len(committed)
 
+        # A command is lost if its leader is replaced, so each new leader gets one of its own.
         def propose_once_per_term(leader: int) -> None:
             term = world.servers[leader].state.current_term
             if (leader, term) not in commands:
@@ -337,6 +370,7 @@ class _Phase:
             return any(entry.data in commands.values() for entry in committed[committed_before:])
 
         self.wait("replication", "commit no new command", is_committed, propose_once_per_term)
+        # ``committed`` starts at index 1, so its length is the highest committed index.
         goal = len(committed)
 
         def is_known_to_all() -> bool:

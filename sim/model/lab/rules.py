@@ -5,6 +5,12 @@ reports the broken rule. Other runs continue, so that the student sees the damag
 Every rule here is stated in a handout, and must hold for every correct style of solution. This module checks
 leaders, logs and snapshots, and calls ``election_rules``, ``follower_rules`` and ``client_rules``.
 
+A ``node`` or ``sender`` is a student's server, and a step is one call of one of its handlers. ``before`` is
+its state before the step, and ``node.state`` the state after it. ``node.seen`` has its term, vote, snapshot
+and log in memory, and ``node.saved`` the same on disk; ``persistent_before`` is ``seen`` before the step.
+Their ``log`` is a list that starts after the snapshot, so ``log[0]`` has the index ``snapshot.last_index +
+1``.
+
 Source: Ongaro and Ousterhout 2014, figures 2 and 13; sections 4.1 and 6.4 of Ongaro's thesis.
 """
 
@@ -107,6 +113,7 @@ class Rules:
                 self._elections.granting(sender, to, message.term)
         elif self._strict and kind in (AppendEntries, InstallSnapshot):
             leader = self._invariants.leaders.get(message.term)
+            # ``leaders`` is updated after the step, so a server that has just won is known only by its role.
             if leader != sender.me and sender.server.role != _LEADER:
                 text = f"n{sender.me} sends {kind.__name__} in term {message.term}, which it does not lead"
                 raise RuleViolation("not leader", text)
@@ -116,6 +123,7 @@ class Rules:
         index = reply.match_index
         if index <= self._acknowledged.get((sender.me, reply.term), -1):
             return  # checked for an earlier reply
+        # The handler is still running, so only the student's own attributes are current.
         server = sender.server
         last_index = server.snapshot.last_index + len(server.log)
         if index > last_index:
@@ -131,10 +139,13 @@ class Rules:
             if unsaved:
                 text = f"n{sender.me} accepts a leader's request, but has not saved {unsaved}"
                 raise RuleViolation("promise before disk", text)
+        # The acknowledgment binds the follower only from the next step on. This step may have removed
+        # conflicting entries first, which is checked after the handler.
         self._acknowledging[sender.me, reply.term] = index
 
     def received(self, node: Incarnation, before: RaftState, timer_reset: bool) -> None:
         """Check the reaction to a message, at the end of its step."""
+        # The log changes of this step have been checked, so its acknowledgments now bind the follower.
         if self._acknowledging:
             self._acknowledged.update(self._acknowledging)
             self._acknowledging.clear()
@@ -144,12 +155,14 @@ class Rules:
         message = node.received.message
         kind = type(message)
         if kind not in MESSAGES:
+            # The student has defined this message, so the lab has no rules for it.
             return
         self._elections.received(node, before, message, timer_reset)
         if not self._strict_log:
             return
         if kind is AppendReply:
             is_stale = message.term < before.current_term
+            # ``_check_reply`` has rules only for rejections and for replies from an earlier term.
             if node.state.role == _LEADER and (is_stale or not message.success):
                 _check_reply(node, before, node.received.sender, message)
         elif message.term >= before.current_term:
@@ -164,10 +177,12 @@ class Rules:
             return
         if before.role != _LEADER:
             self._elections.timed_out(node, before)
+        # The remaining checks are for the heartbeats of a leader.
         if node.state.role != _LEADER:
             return
         # In the liveness phase, an election would hide that a leader neglects a member.
         for member in node.members:
+            # ``silence`` counts the heartbeat timeouts since the leader's last message to that member.
             if node.silence[member] > MAX_SILENCE:
                 text = f"leader n{node.me} has sent nothing to n{member}"
                 raise RuleViolation("heartbeat", f"{text} for {MAX_SILENCE} heartbeat intervals")
@@ -190,6 +205,8 @@ class Rules:
         holders = {member for member in node.members if match_index.get(member, 0) >= first_of_term}
         holders.add(node.me)
         if is_majority(holders, node.members):
+            # The leader's own ``match_index`` shows a majority, so this is a heartbeat at which it could
+            # commit.
             self._overdue[term] += 1
         if self._overdue[term] > MAX_SILENCE:
             raise RuleViolation(
@@ -218,11 +235,14 @@ class Rules:
         committed_before = len(self._invariants.committed)  # on any server
         if node.seen.snapshot != persistent_before.snapshot:
             self._check_snapshot(node, persistent_before)
+        # Logs are immutable, so a changed log is another object.
         if after.log is not before.log:
             self._check_log(node, before, entries)
+        # Check the safety properties of figure 3. This also extends the record of the committed log.
         effects = raft.Effects(entries=entries) if entries else raft.NO_EFFECTS
         self._invariants.observe(node.me, after, effects)
         if after.commit_index > committed_before:
+            # This server is the first to commit these entries, so it must be able to justify that.
             self._check_commit(node, before, persistent_before)
             self._record_commits(node, committed_before + 1)
         if after.leadership is not None:
@@ -235,6 +255,7 @@ class Rules:
     def _check_log(self, node: Incarnation, before: RaftState, entries: tuple[raft.Entry, ...]) -> None:
         """Check a step that changed the log. ``entries`` are those that it has appended or replaced."""
         after = node.state
+        # Without new entries, the log may still have been truncated, so the change begins after its new end.
         first_changed = entries[0].index if entries else after.log.last_index + 1
         if first_changed <= before.log.last_index:
             self._check_truncation(node, before, first_changed)
@@ -248,6 +269,7 @@ class Rules:
         if first <= self._acknowledged.get((node.me, node.state.current_term), 0):
             text = f"n{node.me} removes entry {first}, which it acknowledged to its current leader"
             raise RuleViolation("acknowledgment undone", text)
+        # A follower may remove only entries that conflict with its leader's request.
         if self._strict_log and node.state.role != _LEADER:
             check_removal(node, before, first)
 
@@ -275,11 +297,13 @@ class Rules:
         earlier_entries = node.seen.log[: index - snapshot.last_index - 1]
         previous = members_in(earlier_entries, snapshot)
         changed_servers = set(members) ^ set(previous)
+        # An entry that repeats the previous configuration changes no majority, so it is always safe.
         if not changed_servers:
             return
         text = f"leader n{node.me} appends the configuration {names(members)}"
         if len(changed_servers) > 1:
             raise RuleViolation("one change", f"{text} after {names(previous)}")
+        # The previous configuration is uncommitted if its entry comes after the commit index.
         uncommitted_entries = earlier_entries[state.commit_index - snapshot.last_index :]
         for _, command in uncommitted_entries:
             if type(command) is Configuration and set(command.members) == set(previous):
@@ -299,6 +323,8 @@ class Rules:
         text = f"n{node.me} commits entry {index} of term {term}"
 
         if before.role != _LEADER and after.role != _LEADER:
+            # A follower is the first to commit this entry. That is tolerated only if the entry is safe
+            # anyway: a majority stores it and, in a strict run, it is from the current term.
             is_from_earlier_term = term != after.current_term
             if not is_majority(holders, node.members) or (self._strict and is_from_earlier_term):
                 raise RuleViolation("follower commit", f"{text}, which no leader has committed")
@@ -313,11 +339,14 @@ class Rules:
                     f"the members are {names(node.members)}",
                 )
 
+        # The second argument completes the violation's text: "which is stored only on ...".
         require_quorum(holders, "is")
         # An entry of an earlier term is safe to commit only if every server stores it (section 5.4.2).
         if self._strict and term != before.current_term and not set(node.members) <= set(holders):
             raise RuleViolation("earlier term", f"{text} by counting replicas in term {after.current_term}")
         if self._strict_log:
+            # A majority that happens to store the entry is not enough: the leader must have its
+            # acknowledgments.
             known_holders = []
             for server in holders:
                 if server == node.me or node.acknowledged.get((before.current_term, server), 0) >= index:
@@ -346,9 +375,11 @@ class Rules:
         text = f"n{node.me} {verb} a snapshot at index {index}"
         if index > max_index:
             raise RuleViolation("snapshot", f"{text}, but has applied only up to {node.applied}")
+        # ``committed[0]`` is the entry at index 1. The initial snapshot has index 0 and term 0.
         term = self._invariants.committed[index - 1].term if index else 0
         if snapshot.last_term != term:
             raise RuleViolation("snapshot", f"{text} with term {snapshot.last_term} instead of {term}")
+        # The snapshot must have the last configuration that was committed up to its index.
         covered = [configuration for configuration in self.configurations if configuration.log_index <= index]
         members = covered[-1].members
         if set(snapshot.members) != set(members):
@@ -362,10 +393,12 @@ class Rules:
         index = snapshot.last_index
         request = node.received.message if node.received else None
         is_installed = isinstance(request, InstallSnapshot) and request.snapshot.last_index == index
+        # A server's own snapshot may cover only applied entries. One from the leader may go further.
         max_index = index if is_installed else node.applied
         self._check_contents(node, snapshot, "has", max_index)
 
         text = f"n{node.me} has a snapshot at index {index}"
+        # A crash between those two saves would have lost the removed entries.
         if node.has_saved_without_prefix:
             raise RuleViolation("compaction", f"{text}, but saved the shortened log with the old snapshot")
         log = node.seen.log
@@ -402,6 +435,7 @@ def _check_new_leader(node: Incarnation) -> None:
         if match_index > 0:
             raise RuleViolation("match index", f"{text}match_index {match_index} for n{member}")
         next_index = node.next_index(member)
+        # A lower ``next_index`` only makes the leader send entries again, so it is allowed.
         if next_index > last_index + 1:
             text += f"next_index {next_index} for n{member}"
             raise RuleViolation("next index", f"{text}, but its log ends at {last_index}")
@@ -411,6 +445,7 @@ def _check_reply(node: Incarnation, before: RaftState, follower: int, reply: App
     """Check a leader's reaction to a rejection, or to a reply from an earlier term."""
     index = node.next_index(follower)
     term = before.current_term
+    # ``previous_next_index`` is the value from before the leader handled this reply.
     backs_up = index < node.previous_next_index
     if reply.term < term and (backs_up or _raises_match(before, node.state)):
         mistake = "lowers next_index" if backs_up else "raises match_index"

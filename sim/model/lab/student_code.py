@@ -1,4 +1,8 @@
-"""Run a student's code: interrupt endless loops, detect shared state, and find the line that is to blame."""
+"""Run a student's code: interrupt endless loops, detect shared state, and find the line that is to blame.
+
+The student's code defines a subclass of ``Server``, whose methods are called handlers. A step is one call of
+a handler. All servers of a run are objects in one process.
+"""
 
 from __future__ import annotations
 
@@ -65,13 +69,16 @@ def step_timeout(current_step: Callable[[], object]) -> Iterator[None]:
             polls += 1
             step = current_step()
             if step is None or step != watched_step:
+                # The run has made progress since the last poll, so start measuring again.
                 watched_step = step
                 first_seen_at = time.process_time()
                 polls = 0
             elif time.process_time() - first_seen_at >= _STEP_SECONDS or polls >= _MAX_POLLS:
+                # The limit on polls catches a handler that sleeps or blocks, and therefore uses no CPU time.
                 watched_step = None  # a handler that catches the exception gets another full period
                 raise_in_thread(thread, HandlerTimeout)
 
+    # The body may never yield, so only another thread can interrupt it.
     threading.Thread(target=watch, name="step timeout", daemon=True).start()
     try:
         yield
@@ -147,6 +154,7 @@ def _student_namespaces(server_class: ServerClass) -> list[dict[str, Any]]:
                 namespaces[id(method.__globals__)] = method.__globals__
     defining = list(namespaces.values())
     directories = {Path(namespace["__file__"]).parent for namespace in defining if "__file__" in namespace}
+    # Add the modules that those import, or import functions from. A library is in another directory.
     for namespace in defining:
         for value in namespace.values():
             imported = _globals_of(value)
@@ -167,7 +175,10 @@ def copy_class_attributes(server: Server) -> None:
     """Copy mutable class attributes to the instance, because real servers share no memory."""
     for kind in _student_classes(type(server)):
         for name, value in vars(kind).items():
+            # Names with these prefixes belong to Python and to ``abc``, not to the student.
             if isinstance(value, _CONTAINERS) and not name.startswith(("_abc", "__")):
+                # An attribute of the instance, or of a subclass, which comes earlier in this loop, takes
+                # precedence.
                 vars(server).setdefault(name, deepcopy(value))
 
 
@@ -187,6 +198,7 @@ class SharedState:
 
     def __init__(self, server_class: ServerClass) -> None:
         self._namespaces = _student_namespaces(server_class)  # the globals of the student's modules
+        # The student's helper classes can hold shared state too.
         self._modules = {namespace.get("__name__") for namespace in self._namespaces}  # their names
         classes = _student_classes(server_class)
         for namespace in self._namespaces:
@@ -211,11 +223,14 @@ class SharedState:
             if variable.owner_id in owners:  # not for a default argument, which changes only in place
                 self._restore_binding(owners[variable.owner_id], variable)
             self._restore_contents(variable)
+        # Some objects cannot be restored. Take their state as the new baseline, so the next run is not
+        # blamed.
         self._fingerprints = self._current_fingerprints()
 
     def _restore_binding(self, owner: object, variable: _Variable) -> None:
         """Bind a global or a class attribute to its original object, or delete it if it is new."""
         is_new = variable not in self._original_values
+        # The owner is either the globals of a module, which are a dict, or a class.
         if isinstance(owner, dict):
             if is_new:
                 del owner[variable.name]
@@ -230,9 +245,11 @@ class SharedState:
         """Refill a variable's original object in place, because other names may refer to it too."""
         contents = self._original_contents.get(variable)
         if contents is None:
+            # The variable is new, or its original object is immutable or could not be copied.
             return
         container = self._mutable_part(self._original_values[variable])
         container.clear()
+        # Copy the contents again, so that the next run cannot change the saved ones.
         if isinstance(container, dict | set):
             container.update(deepcopy(contents))
         else:
@@ -273,6 +290,8 @@ class SharedState:
 
     def _fingerprint(self, value: Any) -> str:
         """Return a text that changes when a server changes the value or replaces it."""
+        # Containers, the student's objects and plain values are compared by ``repr``, and all else by
+        # identity.
         mutable_part = self._mutable_part(value)
         if mutable_part is not None:
             value = mutable_part
@@ -322,10 +341,12 @@ class LineFinder:
 
     def _trace(self, frame: FrameType, event: str, _: object) -> Any:
         """The trace function for ``sys.settrace``: blame the previous line if it has broken the condition."""
+        # Returning None turns off tracing for this frame. Only the student's code is of interest.
         if id(frame.f_globals) not in self._namespaces:
             return None
         if self._stops_at_first and self.line:
             return None
+        # Python calls this before a line runs, so a change is the work of the line that ran before.
         is_broken = bool(self._is_broken())
         if is_broken and not self._was_broken and self._previous_line is not None:
             self.line = _format_line(*self._previous_line)

@@ -1,4 +1,9 @@
-"""Record a lab run as a trace: translate the lab's messages, steps and actions to those of the core."""
+"""Record a lab run as a trace: translate the lab's messages, steps and actions to those of the core.
+
+The core is Tercet's own Raft implementation, whose trace format the lab reuses. It describes a step as an
+``Event`` (the cause), its ``Effects`` and the resulting state. In the lab, a step is one call of a handler of
+a student's server, and ``seen`` has that server's term, vote, snapshot and log.
+"""
 
 from __future__ import annotations
 
@@ -62,15 +67,19 @@ class LabRecorder(ScheduleRecorder):
 
         effects = self._effects(event, server, before, persistent_before, entries)
         if has_installed:
+            # In a trace, installing a snapshot discards the log, so record the entries that the server has
+            # kept.
             whole_log = after.log.entries(after.log.base_index + 1, after.log.last_index)
             effects = replace(effects, install=_meta(snapshot), entries=whole_log)
         if isinstance(event, raft.Receive):
+            # The event holds the lab's message, which a trace cannot store.
             event = raft.Receive(self._message(cast(Envelope, event.message)))
         if event is not None:
             self.step(now_us, event, effects, after)
         elif effects != raft.NO_EFFECTS:  # the core has no event for ``on_start``
             self.step(now_us, raft.Tick(), effects, after)
         if has_new_snapshot and not has_installed:
+            # The server has taken a snapshot within its handler. For the core, that is a step of its own.
             compaction = raft.SnapshotReady(_meta(snapshot), snapshot.last_index)
             self.step(now_us, compaction, raft.NO_EFFECTS, after)
 
@@ -94,10 +103,13 @@ class LabRecorder(ScheduleRecorder):
         applied: tuple[raft.Entry, ...] = ()
         if self._applies and isinstance(event, raft.Applied):
             applied = before.log.entries(event.index, event.index)
+        # The core reports a new set of members in the form of a snapshot's metadata.
         configuration = None
         if set(server.members) != set(members_in(persistent_before.log, persistent_before.snapshot)):
             members = tuple(sorted(server.members))
             configuration = raft.SnapshotMeta(after.log.last_index, after.log.last_term, members)
+        # ``Effects`` has these only if they have changed. The hard state is the term, the vote and the commit
+        # index. The soft state is the role, the leader and the term.
         hard_state = _hard_state(after)
         soft_state = _soft_state(after)
         return Effects(
@@ -133,15 +145,18 @@ class LabRecorder(ScheduleRecorder):
             text = f"the lab sends n{action.follower} a valid request on behalf of leader n{action.leader}"
             self._note(now_us, "fault", text)
         elif action.act == ActionKind.HURRY:
+            # HURRY can affect a second server, whose ID is in ``extra``.
             second_node = f" and n{action.extra}" if action.extra not in (0, node) else ""
             self._note(now_us, "fault", f"the timer of n{node}{second_node} expires early")
         elif action.act in (ActionKind.CRASH, ActionKind.CRASH_WRITE):
+            # ``amount`` is the downtime in microseconds.
             text = f"n{node} crashes for {action.amount / 1000:g} ms"
             if action.act == ActionKind.CRASH_WRITE:
                 text += " after save(), before its messages leave"
             self._note(now_us, "crash", text, node)
         else:
             super().note(now_us, action)
+            # FINALE starts the liveness phase, which ends all partitions.
             if action.act == ActionKind.FINALE:
                 self._note(now_us, "heal", "all links work")
 
@@ -163,6 +178,7 @@ class LabRecorder(ScheduleRecorder):
         """Translate a message to the core's equivalent. A student's own message becomes its ``repr``."""
         message = envelope.message
         link: dict[str, Any] = {"sender": envelope.sender, "to": envelope.to}
+        # The core has no field for the lab's ``round``, so the trace shows it as ``session``.
         match message:
             case RequestVote(term, index, last_term):
                 return raft.VoteRequest(**link, term=term, last_log_index=index, last_log_term=last_term)
@@ -188,6 +204,7 @@ class LabRecorder(ScheduleRecorder):
             text = repr(message)[:_MAX_TEXT]
         except Exception:  # from the student's ``__repr__``
             text = type(message).__name__
+        # The core has no such message, so the text travels in a ``ProposeRequest``, marked by a prefix.
         data = OWN_MESSAGE + text.encode(errors="replace")
         return raft.ProposeRequest(**link, term=0, entries=(data,))
 

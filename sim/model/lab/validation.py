@@ -1,6 +1,9 @@
 """Check the types of the values that a student's server stores, sends and returns.
 
 Every check raises ``TypeError`` with a message for the student.
+
+``servers`` are the IDs of all servers in the cluster. Most checks compare types exactly, because
+``isinstance`` would accept a bool as an int.
 """
 
 from __future__ import annotations
@@ -35,11 +38,17 @@ _REQUEST_TYPES = (int, int, str, str, str)
 
 
 def checked_message(message: Any, servers: tuple[int, ...]) -> Any:
-    """Return a valid message that shares no mutable object with the sender."""
+    """Check a message that a server sends, and return what the receiver gets.
+
+    The result shares no mutable object with the sender. A valid message of one of the lab's classes is
+    immutable, so it is returned as it is. A message of the student's own class is copied.
+    """
     kind = type(message)
-    # Nearly all messages take one of these two fast paths, which cannot say what is wrong with a message.
+    # Nearly all messages are a valid AppendEntries or AppendReply, so these have fast paths. One that fails
+    # the quick test continues to the checks of each field below, which can say what is wrong with it.
     if kind is AppendEntries and _has_valid_header(message):
         for entry in message.entries:
+            # This inline test accepts the usual entry, whose command is a str, without the cost of a call.
             is_plain = type(entry) is Entry and type(entry.term) is int and type(entry.command) is str
             if not is_plain:
                 check_entry(entry, servers)
@@ -78,7 +87,9 @@ def _own_message(message: Any) -> Any:
     """Check a message of a class that the student has defined, and return a deep copy."""
     if isinstance(message, MESSAGES):
         raise TypeError(f"{type(message).__name__} must not be a subclass of one of the lab's messages")
+    # A NamedTuple has ``_fields``.
     is_record = hasattr(message, "_fields") or dataclasses.is_dataclass(message)
+    # A class passes that test like its instances. So do ``Entry`` and ``Snapshot``, which are no messages.
     if not is_record or isinstance(message, type | Entry | Snapshot):
         raise TypeError(
             "a message must be one of the lab's messages, or your own NamedTuple or dataclass, "
@@ -99,8 +110,10 @@ def _check_field(name: str, value: Any, servers: tuple[int, ...]) -> None:
     elif field == "snapshot":
         _check_snapshot(name, value, servers)
     elif field.startswith("conflict_"):
+        # The lab does not interpret the hints for fast backtracking, so they may be negative.
         _require(type(value) is int, name, "an int", value)
     elif field == "prev_log_term" and value == -1:
+        # The last branch would reject this too, but this message names the likely cause.
         raise TypeError(f"{name} must be an int >= 0, got -1, which term_at returns outside the log")
     else:
         _require(_is_natural(value), name, "an int >= 0", value)
@@ -152,6 +165,7 @@ def check_attributes(server: Server, servers: tuple[int, ...], *, deep: bool) ->
     _require(_is_natural(server.commit_index), "self.commit_index", "an int >= 0", server.commit_index)
     _require(type(server.log) is list, "self.log", "a list of entries", server.log)
     matches = server.match_index
+    # This tests that every value is an int, and is faster than a generator.
     are_indexes = isinstance(matches, dict) and {int}.issuperset(map(type, matches.values()))
     _require(are_indexes, "self.match_index", "a dict from server ID to int", matches)
     if deep:
@@ -163,10 +177,13 @@ def check_attributes(server: Server, servers: tuple[int, ...], *, deep: bool) ->
 def check_returned(name: str, value: object) -> None:
     """Check that the handler ``name`` does not expect the lab to use its return value."""
     if inspect.iscoroutine(value) or inspect.isgenerator(value):
+        # Otherwise, Python would also warn about a coroutine that was never awaited.
         value.close()
         raise TypeError(f"{name} must be a plain method, without async or yield")
+    # A NamedTuple or a dataclass is probably a reply that the student meant to send.
     if hasattr(value, "_fields") or dataclasses.is_dataclass(value):
         raise TypeError(f"{name} returned {value!r}, but the lab ignores return values; use self.send")
+    # A str from these handlers is probably a result that was meant for the client.
     if isinstance(value, str) and name in ("on_read", "on_client_request", "on_apply"):
         raise TypeError(f"{name} returned {value!r}, but the lab ignores return values; use self.respond")
 

@@ -2,6 +2,10 @@
 
 The event heap, the network, the faults and the invariants are those of ``random.world``. This subclass adds
 clients, the lab's actions and the lab's rules.
+
+A step is one call of a server's handler, followed by the checks and by its I/O. An ``Incarnation`` wraps a
+student's server from its start until it crashes. A ``Node`` is the model checker's record of that server,
+whose ``state`` is None while it is down. A strict run reports a broken rule before it causes damage.
 """
 
 from __future__ import annotations
@@ -77,6 +81,7 @@ class LabWorld(World):
         recorder: LabRecorder | None = None,
     ) -> None:
         super().__init__(settings, choices, recorder)
+        # Violations name the servers "n1", "n2" and so on, as the rest of the lab does.
         self.invariants.name = "n{}".format
         self.acts = acts
         self.ids = tuple(range(1, settings.nodes + 1))
@@ -116,6 +121,7 @@ class LabWorld(World):
         limit = self.settings.snapshot_every
         if server % 2 == 1:
             return limit
+        # ``min`` keeps 0 as "no limit", and keeps the lower bound of 2 from exceeding a smaller limit.
         about_half = max(2, limit // 2 - 1)
         return min(limit, about_half)
 
@@ -132,13 +138,16 @@ class LabWorld(World):
         """Start or restart a server from its disk."""
         settings = self.settings
         me = node.node_id
+        # ``Incarnation`` fills in the voters from the saved log and snapshot.
         config = Config(node_id=me, voters=(), seed=settings.seed, election_ticks=settings.election_ticks)
         server = Incarnation(self, config, self.ids, self._disk(me))
         self.servers[me] = server
         self.current = server
         node.state = server.state
+        # The entries that the previous incarnation was applying must not delay those of this one.
         node.apply_end = self.now
         self.invariants.restarted(me, server.state)
+        # Record the state that was loaded from disk, before the student's ``on_start`` can change it.
         if self._trace is not None:
             self._trace.step(self.now, None, raft.NO_EFFECTS, server.state)
         self._run(node, None, Incarnation.start, self._server_class, self._log_limit(me))
@@ -153,6 +162,8 @@ class LabWorld(World):
         """Deliver a message or a clock tick to a server. Other events do not concern lab servers."""
         if type(event) is Receive:
             self._delivered += 1
+            # Servers that answer each other's messages forever would never let the run end. That is a
+            # "storm".
             idle_messages = self._delivered - self._delivered_at_change
             if self._delivered > _MAX_MESSAGES or idle_messages > _MAX_IDLE_MESSAGES:
                 text = f"{self._delivered} messages so far, the last one to n{node.node_id}"
@@ -172,6 +183,7 @@ class LabWorld(World):
         server = self.servers[node.node_id]
         self.current = server
         self.steps += 1
+        # Remember the state and the counters, so that the rules can tell what this step has done.
         before = server.state
         persistent_before = server.seen
         resets_before = server.timer_resets
@@ -187,6 +199,7 @@ class LabWorld(World):
         after = server.state
         node.state = after
 
+        # Check the new state, then the reaction to the message or timeout, and then the responses to clients.
         if new_entries is not None:
             self._delivered_at_change = self._delivered
             self.rules.changed(server, before, persistent_before, new_entries)
@@ -199,6 +212,7 @@ class LabWorld(World):
             request, result = self._responses.pop(0)
             self.rules.clients.responded(server, request, result)
 
+        # Every step that has saved is an opportunity for a crash, until the fault phase ends.
         if server.saves != saves_before and self.faults:
             fault = self.choices.write(node.node_id, self.now)
             if fault is not None and fault.act == ActionKind.CRASH_WRITE:
@@ -215,11 +229,13 @@ class LabWorld(World):
         """Restore an installed snapshot, schedule committed entries for applying, and announce a leader."""
         snapshot_index = server.seen.snapshot.last_index
         if snapshot_index > server.applied:
+            # A server's own snapshot covers only applied entries, so this one has come from the leader.
             self._run(node, raft.SnapshotInstalled(snapshot_index), Incarnation.restore)
         is_running = node.state is not None  # it may have crashed in that step
         if after.commit_index > before.commit_index and is_running:
             self._schedule_apply(node, after.commit_index)
         if after.role == _LEADER and before.role != _LEADER:
+            # This lets the random search aim faults and requests at the new leader.
             self._elected(node)
 
     def _send_all(self, sender: Incarnation) -> None:
@@ -236,6 +252,7 @@ class LabWorld(World):
         """Apply the entries up to ``index`` one by one, and check that the server compacts its log."""
         server = self.servers[node.node_id]
         limit = self._log_limit(node.node_id)
+        # The server may crash in any of these steps.
         while server.applied < index and node.state is not None:
             self._run(node, Applied(server.applied + 1), Incarnation.apply_next)
             kept = server.applied - server.seen.snapshot.last_index
@@ -277,7 +294,11 @@ class LabWorld(World):
         if self._trace is not None:
             self._trace.client(self.now, text, leader)
         node = self.nodes[leader]
+        # From the part on ReadIndex onward, gets have their own handler. Before that, they go through the
+        # log.
         if request.operation == "get" and LabAction.READ in self.acts:
+            # ``_run`` is about to increment ``steps``, so this is the number of the step that handles the
+            # get.
             self.rules.clients.reading(self.servers[leader], request, self.steps + 1)
             self._run(node, raft.ReadIndex(self.steps), Incarnation.call, "on_read", request)
         else:
@@ -291,11 +312,13 @@ class LabWorld(World):
         """Deliver a server's response to its client, unless it is lost."""
         call = self.clients.waiting_for(request)
         if call is None:
+            # The client already has a response to this request, and ignores the duplicate.
             return
         if self._trace is not None:
             self._trace.response(request, None if call.loses_responses else result)
         self.rules.clients.responding(sender, request, result)
         if self.settings.strict:
+            # The remaining checks need the server's state after the handler, so ``_run`` makes them later.
             self._responses.append((request, result))
         if not call.loses_responses:
             self.clients.finish(call, result)
@@ -310,7 +333,9 @@ class LabWorld(World):
             kind = raft.ChangeKind.REMOVE
             handler = "on_remove_server"
         else:
+            # The lab never shrinks a cluster below ``MIN_MEMBERS``, so it drops the request.
             return
+        # The event only describes this step in the trace.
         event = raft.ProposeConfChange(raft.ConfChange((raft.Change(kind, server),)))
         self._run(self.nodes[leader], event, Incarnation.call, handler, server)
 
@@ -327,9 +352,11 @@ class LabWorld(World):
         elif isinstance(action, ClientCall | Reconfigure | Repeat):
             self._send_to_leader(action)
         elif action.act == ActionKind.PROPOSE:
+            # ``amount`` is the number of commands, and 0 stands for one.
             for _ in range(max(1, action.amount)):
                 self._send_to_leader(action)
         else:
+            # The model checker's own faults, such as crashes and pauses, work unchanged.
             super().perform(action)
 
     def _send_to_leader(self, action: Action) -> None:
@@ -344,6 +371,7 @@ class LabWorld(World):
         elif isinstance(action, Repeat):
             self._repeat_write(leader, action.writes_ago)
         else:
+            # The only other action with a request is PROPOSE.
             self.propose(leader)
 
     def _next_leader(self, first: int) -> int | None:
@@ -353,6 +381,7 @@ class LabWorld(World):
 
     def _repeat_write(self, leader: int, writes_ago: int) -> None:
         """Deliver a copy of an earlier write to a leader, if there is any."""
+        # The newest write comes first. Only a get has an empty value.
         writes = [call.request for call in reversed(self.clients.calls) if call.request.value]
         if writes:
             request = writes[writes_ago % len(writes)]
@@ -370,6 +399,8 @@ class LabWorld(World):
     def _replay(self, action: Replay) -> None:
         """Deliver an old message. To its receiver, this is a message or a duplicate with a long delay."""
         messages = self.history.get((action.sender, action.receiver), [])
+        # The messages are sorted by time. Take the last one up to ``sent_by``, or one ``skip`` places
+        # earlier.
         sent_in_time = bisect_right(messages, action.sent_by, key=lambda message: message.sent_at)
         position = sent_in_time - 1 - action.skip
         if position >= 0:
@@ -378,13 +409,15 @@ class LabWorld(World):
     def _probe(self, action: Probe) -> None:
         """Deliver a request that a leader could send now, whether or not this solution would.
 
-        A leader that always sends the rest of its log hides mistakes of its followers, and its own in figure
-        8.
+        A leader that always sends the whole rest of its log never shows how a follower handles a partial
+        request. Nor does it reach the state of figure 8, in which a majority has only its old entries.
         """
         if action.leader not in self.leaders() or action.follower not in self.ids:
             return  # the shrinker has changed the run
         request = self._leader_request(action.leader, action.prev_log_index, action.max_entries)
         if request is not None:
+            # The leader has not sent this message, so it has no step, and the reply confirms nothing for a
+            # read.
             self._deliver(action, Envelope(action.leader, action.follower, request, step=0, echo=0))
 
     def _leader_request(
@@ -398,7 +431,7 @@ class LabWorld(World):
         term, _, snapshot, log = self.servers[leader].seen
         if prev_log_index < snapshot.last_index:
             return InstallSnapshot(term, snapshot)
-        # A leader may rely on saving its entries before it sends them.
+        # A leader may rely on saving its entries before it sends them, so use only the saved ones.
         disk = self._disk(leader)
         numbered = enumerate(log, snapshot.last_index + 1)
         saved_log = [entry for index, entry in numbered if disk.holds(index, entry.term)]
@@ -412,10 +445,13 @@ class LabWorld(World):
     def _deliver(self, action: Action, envelope: Envelope) -> None:
         """Deliver a message now. A link that is cut works for this one message, and the trace shows that."""
         node = self.nodes[envelope.to]
+        # The message is lost if its receiver is down or paused.
         if node.state is None or node.paused_until > self.now:
             return
         if self._trace is not None:  # an earlier partition must be recorded with this link cut
             self._trace.update(self.now)
+        # Open the link, deliver the message, and restore the link. ``cut_until`` is the time until which a
+        # link is cut, and each ``update`` records the current state of the links in the trace.
         link = _link_number(envelope.sender, envelope.to)
         cut_until = self.links.cut_until[link]
         self.links.cut_until[link] = 0

@@ -38,8 +38,10 @@ def _choices(knob: str) -> tuple[int, ...]:
     checks. Such a limit therefore often keeps its default.
     """
     small_values = VISIBLE_KNOBS[knob]
+    # A knob is a constant of Tercet that a run may override, and is named by its dotted path.
     if ".sessions." in knob or ".idempotency." in knob:
         default = resolve_name(f"tercet.{knob}")
+        # The run draws uniformly, so listing the default twice makes it more likely.
         return (*small_values, default, default)
     return small_values
 
@@ -62,12 +64,14 @@ def _choices(knob: str) -> tuple[int, ...]:
 )
 async def run_calls(feature: FeatureClient) -> None:
     """Run one check. Permissions are checked once, because each change of a role disturbs other workloads."""
+    # The metadata of a client holds its authentication token. ``shared`` lasts for the whole run.
     is_logged_in = bool(feature.client.metadata)
     if is_logged_in and _PERMISSIONS_CHECKED not in feature.recorder.shared:
         feature.recorder.shared[_PERMISSIONS_CHECKED] = True
         await check_permissions(feature)
         return
     if feature.iterations == 0:  # a run has few iterations, and this check makes only a few calls
+        # The lock is always deleted late here, so that the fenced call is likely to be applied.
         await check_fencing(feature, late_fraction=1.0)
     check = weighted_choice(feature.rng, _WEIGHTS)
     await check(feature)

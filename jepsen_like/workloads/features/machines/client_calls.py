@@ -2,6 +2,16 @@
 
 The calls share batches. Some are cancelled, fail, or make the cluster reject their batch, and some responses
 are lost or never arrive. Each caller must get its own outcome, and the count of its runs must agree with it.
+
+The client under test reaches the cluster through a proxy, which records its requests and injects the faults:
+
+- ``losses_left`` is the number of responses that the proxy may still lose.
+- ``ignored_method`` names an RPC whose next response the proxy drops; "" is none. The client sends a batch
+  of commands as "CallMany", and a single call as "Call".
+- ``offline()`` cuts the client off for the duration of a ``with`` block.
+
+``feature`` has the workload's own client, which bypasses the proxy. A run may lower the limits in
+``sessions``, such as ``SESSIONS_MAX``. A limit above ``UNREACHED`` is too high for any run to reach.
 """
 
 from __future__ import annotations
@@ -81,8 +91,9 @@ _FAILING_WAYS: Final = ("refuse", "removed", "missing", "fenced")
 )
 async def run_machine_client(feature: FeatureClient) -> None:
     """Check calls on one host, and subscriptions on another."""
+    # The workload runs on two hosts. The first one to get here checks subscriptions for the whole run.
     host = feature.context.number % feature.context.count
-    subscribing_host = feature.recorder.shared.setdefault("g/machine-client/subscriber", host)  # the first
+    subscribing_host = feature.recorder.shared.setdefault("g/machine-client/subscriber", host)
     if host == subscribing_host:
         await check_named_subscription(feature)
         await check_subscription(feature)
@@ -113,9 +124,11 @@ class _CallModel:
         """Run bursts of calls, and compare their outcomes with the state machine's counts."""
         feature = self.feature
         await self._check_usage_errors()
+        # If a session expires, these two show whether a change of the user or the idle time can explain it.
         auth = await auth_status(feature)
         began_at = await call(feature, Journal.time)
         await self._create_released_lock()
+        # The next iteration begins by checking the counts again, even if this one ends early.
         feature.deferred_check = self._check_runs
         self.group.start(self._detect_delays)
         for _ in range(_BURSTS):
@@ -143,13 +156,16 @@ class _CallModel:
             sessions.RESULT_BYTES_MAX,
         )
         if smallest_limit <= UNREACHED:
+            # This run has lowered a limit so far that the cluster may have evicted the session.
             return
         now = await call(self.feature, Journal.time)
         is_idle = has_elapsed(self.feature, now - began_at, sessions.IDLE_SECONDS)
+        # A session belongs to a user, so this reports nothing if authentication has changed since ``auth``.
         await check_for_user(self.feature, auth, is_idle, "a call got SessionExpired below all limits")
 
     async def _burst(self) -> None:
         """Run concurrent callers under one kind of fault."""
+        # Restart the deadline for progress. The text names what the clients wait for if it passes.
         self.group.begin_step("the outcome of a state machine call")
         fault = self.rng.choice(("none", "lost responses", "no response", "outage"))
         self.proxy.losses_left = 3 if fault == "lost responses" else 0
@@ -168,11 +184,15 @@ class _CallModel:
 
         If the limit on sessions is small, open enough other sessions meanwhile to evict the client's.
         """
+        # Drop the response to the next batch, and give the callers some time to send it.
         self.proxy.ignored_method = "CallMany"
         await self.feature.clock.sleep(self.rng.choice((0.002, 0.03, 0.03)))
         with self.proxy.offline():
+            # If no batch was sent in time, the proxy must not drop the response to a later one.
             self.proxy.ignored_method = ""
             if sessions.SESSIONS_MAX < UNREACHED:
+                # This run has lowered the limit, so a few new sessions push out the client's. Its retries
+                # then find their session expired, and must not run the calls again.
                 request = rpc.CallRequest(machine="journal", method="time")
                 for _ in range(sessions.SESSIONS_MAX):
                     await expect(self.feature, "OpenSession", request)
@@ -191,6 +211,7 @@ class _CallModel:
             if not waiting or not self._has_stayed_idle(request_count):
                 return
             await self.feature.clock.sleep(_TICK_SECONDS)
+            # Keep only the calls that have been in flight the whole time.
             waiting &= self.in_flight
         unsent = [token for token in sorted(waiting) if not self._was_sent(token)]
         is_stuck = bool(unsent) and self._has_stayed_idle(request_count)
@@ -210,20 +231,24 @@ class _CallModel:
         await self.feature.clock.sleep(self.rng.choice(_DELAYS))
         for _ in range(2):
             token = unique_number(self.feature)
+            # Until its outcome is known, the call may have run once or not at all.
             self.runs[token] = (0, 1)
             seconds = self.rng.choice(cancellations)
             self.in_flight.add(token)
+            # A scope without a deadline never cancels the call.
             timeout = trio.CancelScope() if seconds is None else self.feature.clock.timeout(seconds)
             with timeout as scope:
                 await self._call(token)
             self.in_flight.remove(token)
-            # The call may be in the part of a batch that waits for flow-control credit.
+            # A call that was cancelled before the proxy saw it must never run. That is certain only if the
+            # client is not sending: the call may be in a part of a batch that waits for flow-control credit.
             if scope.cancelled_caught and not self.proxy.is_sending and not self._was_sent(token):
-                self.runs[token] = (0,)  # a cancelled call must not be sent later
+                self.runs[token] = (0,)
 
     async def _call(self, token: int) -> None:
         """Make a call in a random way, check its outcome, and narrow its possible numbers of runs."""
         way = weighted_choice(self.rng, _WAYS)
+        # The padding makes some calls and results exceed the size limits that a run may have lowered.
         padding = "x" * self.rng.choice((0, 0, 0, 0, 150, 600))
         what = f"call {token} ({way})"
         try:
@@ -231,6 +256,7 @@ class _CallModel:
         except OutcomeUnknown as error:
             if isinstance(error, SessionExpired):
                 self.has_expired = True
+            # Such a call never counts as a run, even if its rejection was lost.
             if way in _FAILING_WAYS:
                 self.runs[token] = (0,)
             self.feature.record("unknown", key=way, value=token)
@@ -248,7 +274,10 @@ class _CallModel:
             self.feature.check_equal(f"the result of {what}", receipt, expected)
 
     async def _send(self, way: str, token: int, padding: str) -> Receipt:
-        """Make a call in one of the ``_WAYS``, and return its result."""
+        """Make a call in one of the ``_WAYS``, and return its result.
+
+        The comments in ``_WAYS`` explain each way. ``padding`` is an argument that the result repeats.
+        """
         db = self.db
         match way:
             case "by name":
@@ -256,14 +285,18 @@ class _CallModel:
                     fields = await db.call("journal.credit", token, padding)
                 else:
                     fields = await db.call("journal.credit", padding=padding, token=token)
+                # Without the class, the client does not know the result's type, and returns a dict.
                 return Receipt(**fields)
             case "with a key":
                 return await db.call(Journal.credit, token, padding, idempotency_key=str(token))
             case "fenced":
+                # The lock is no longer held, so the cluster must reject the call.
                 return await db.call(Journal.credit, token, padding, held=self.released)
             case "missing":
+                # No member runs this state machine.
                 return await db.call(MissingJournal.credit, token, padding)
             case "removed":
+                # This class has the name of ``Journal``, and a method that ``Journal`` lacks.
                 return await db.call(OutdatedJournal.removed, token, padding)
             case _:  # the way is the name of a command
                 receipt: Receipt = await db.call(getattr(Journal, way), token, padding=padding)
@@ -278,6 +311,8 @@ class _CallModel:
         tokens = list(self.runs)
         may_be_stale = False
         if through_proxy:
+            # A serializable query may read from a member that has not applied the call yet, and then counts
+            # 0.
             may_be_stale = self.rng.random() < 0.3
             method: Any = self.rng.choice((Journal.count, "journal.count"))
             counts = await self.db.call(method, tokens, serializable=may_be_stale)
@@ -293,9 +328,12 @@ class _CallModel:
 
         For a query, that may be ``Rejected``. For a command it must not, because the command has run.
         """
+        # ``OutdatedJournal`` declares a str as the result of both methods, but the cluster returns other
+        # types. The query passes the check by raising one of these errors.
         with suppress(Rejected, OutcomeUnknown):
             result = await self.db.call(OutdatedJournal.count, [0])
             raise Anomaly(f"a query returned {result!r} instead of a str")
+        # ``Rejected`` itself would tell the caller that the command had no effect.
         try:
             result = await self.db.call(OutdatedJournal.time)
         except TercetError as error:  # the rejections of a member or a connection have subclasses
@@ -320,10 +358,13 @@ class _CallModel:
 
 def _is_justified(way: str, token: int, error: TercetError) -> bool:
     """Return whether this call may get the rejection."""
+    # The command ``refuse`` raises ``Refused`` with its token, and a lock that is not held causes
+    # ``Conflict``.
     if isinstance(error, Refused):
         return way == "refuse" and error.args == (token,)
     if isinstance(error, Conflict):
         return way == "fenced"
     if isinstance(error, RpcError) and error.code == Status.NOT_FOUND:
         return way in ("removed", "missing")
+    # Any call may get an error that is caused by the cluster's condition, not by the call.
     return is_inconclusive(error)

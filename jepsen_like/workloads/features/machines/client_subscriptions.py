@@ -1,6 +1,12 @@
 """Check the public client's subscriptions, while they lose responses and connections and are cancelled.
 
 The number of an event determines its class and its content, so the next event of any position is known.
+
+The state machine ``Journal`` emits events of two classes, ``Story`` and ``Comment``, numbered from 1. A
+position is the number of the last event that a subscriber has passed. The cluster stores the position of a
+named subscription, and a consumer advances it by acknowledging events. A lock admits one consumer at a time,
+whose turn lasts until it leaves ``async with`` or loses the lock. A participant is a client whose connection
+goes through a proxy that injects faults.
 """
 
 from __future__ import annotations
@@ -68,6 +74,7 @@ def _known(feature: FeatureClient) -> _Known:
     since = feature.rng.choice((None, 0, 2, _FIRST_EVENTS))
     start = 0 if since is None else since
     initial = _Known(since, acknowledged=start, attempted=start)
+    # ``shared`` lasts for the whole run, so only the first ``initial`` is kept.
     known: _Known = feature.recorder.shared.setdefault("g/machine-client/known", initial)
     return known
 
@@ -103,12 +110,15 @@ class _NamedModel:
         group = self.group
         known = self.known
         await self._check_usage_errors()
+        # The ``since`` that creates the subscription may be as high as ``_FIRST_EVENTS``, so those must
+        # exist.
         missing_events = 0 if known.exists else _FIRST_EVENTS - known.last
         await _post(self.feature, known, missing_events)
         for participant in group.participants:
             group.start(self._consume, participant)
         await group.until("the turn of a consumer", lambda: self.has_begun)
         for _ in range(3):
+            # The consumers may be offline or lose responses while these events are emitted.
             async with group.disturbing(*group.participants, compacts=False):
                 await _post(self.feature, known, self.rng.choice((1, 3, 6, 13)))
             await group.pause()
@@ -132,6 +142,8 @@ class _NamedModel:
         summary = await expect(self.feature, "Inspect", rpc.InspectRequest(machine="journal"))
         (stored,) = summary.subscriptions
         text = f"the stored position is {stored.position}, but only {self.known.attempted} was acknowledged"
+        # The client may acknowledge comments by itself, so the position may be anywhere before the next
+        # story.
         self.feature.check(stored.position < _next_story(self.known.attempted), text)
         return bool(stored.position >= self.known.last)
 
@@ -147,12 +159,15 @@ class _NamedModel:
         """Take turns forever, and check that none starts before an event that was already acknowledged."""
         events = self._subscribe(participant)
         while True:
+            # These errors mean that the consumer has lost its lock, which faults can cause. It then tries
+            # again.
             with suppress(LeaseLost, Conflict):
                 async with events:
                     acknowledged_before = self.known.acknowledged
                     start = events.position
                     self.known.exists = True
                     self.has_begun = True
+                    # Entering a subscription that is already open must fail.
                     await expect_usage_error(self.feature, RuntimeError, "a second entry", events.__aenter__)
                     await self._take_turn(events)
                 # The normal exit proves that no other consumer has moved the position since the entry.
@@ -160,6 +175,7 @@ class _NamedModel:
                     f"a consumer began after event {start}, but {acknowledged_before} had been acknowledged"
                 )
                 self.feature.check(start is not None and start >= acknowledged_before, text)
+            # The next turn uses either the same handle again, or a new one.
             if self.rng.random() < 0.4:
                 events = self._subscribe(participant)
 
@@ -184,13 +200,17 @@ class _NamedModel:
             feature.check_equal(f"the event after {position}", (number, story), (expected, Story(expected)))
             position = number
 
+            # A consumer sometimes leaves without acknowledging, so that the next one must get the events
+            # again.
             is_last = _next_story(position) > known.last
             abandon_probability = 0.4 if is_last else 0.15
             if self.abandonments_left > 0 and self.rng.random() < abandon_probability:
                 self.abandonments_left -= 1
                 await self._abandon(events, position)
                 return
+            # The last story is always acknowledged, because ``run`` waits for that.
             if is_last or self.rng.random() < 0.3:
+                # The client must refuse to acknowledge an event that it has not delivered yet.
                 acknowledge_unseen = partial(events.acknowledge, number + 1)
                 await expect_usage_error(feature, ValueError, "an early acknowledgment", acknowledge_unseen)
                 await self._acknowledge(events, number)
@@ -209,15 +229,20 @@ class _NamedModel:
             case "evict":  # deleting the keys of the subscription's lock must make the acknowledgment fail
                 prefix = f"machine/journal/{method_of(_NAME)}/"
                 await feature.expect_ok("delete", partial(feature.db.delete, prefix=prefix), key=prefix)
+                # This passes the check by raising ``LeaseLost`` or ``Conflict``, which ends the turn in
+                # ``_consume``.
                 await events.acknowledge(position)
                 raise Anomaly(f"an evicted consumer has acknowledged event {position}", violates="fencing")
             case "read on":
+                # Receive more events for a while. The client must not acknowledge these stories by itself.
+                # Events may be lost if another consumer has taken over meanwhile.
                 with feature.clock.timeout(_IDLE_SECONDS), suppress(EventsLost):
                     async for _ in events:
                         pass
 
     async def _check_turn_was_lost(self, events: NamedSubscription[Story], problem: str) -> None:
         """Check that a consumer has lost its turn, which excuses ``problem``: acknowledging must raise."""
+        # If the turn was lost, this raises an error that ``_consume`` expects. Event 0 moves no position.
         await events.acknowledge(0)
         raise Anomaly(f"the consumer of {_NAME!r} still has its turn, but {problem}")
 
@@ -244,19 +269,23 @@ async def check_subscription(feature: FeatureClient) -> None:
     known = _known(feature)
     async with open_group(feature, 1, request_timeout=_TIMEOUT_SECONDS) as group:
         (participant,) = group.participants
+        # The proxy may lose this many responses to the client.
         participant.proxy.losses_left = 4
         past_event = feature.rng.randint(0, known.last)
+        # One reader starts after the newest event, and the other after a random earlier one.
         readers = [_Reader(group, known, since=None), _Reader(group, known, since=past_event)]
         for reader in readers:
             group.start(reader.run)
         await group.until("the start of a subscription", lambda: all(reader.has_begun for reader in readers))
         for _ in range(3):
+            # The client may be offline or lose responses while these events are emitted.
             async with group.disturbing(participant, compacts=False):
                 await _post(feature, known, feature.rng.choice((1, 3, 6)))
             await group.pause()
         await group.until(
             f"the events up to {known.last}", lambda: all(reader.has_caught_up() for reader in readers)
         )
+        # Restart the deadline for progress, and check one kind of subscription that must fail.
         group.begin_step("the error of a subscription")
         check = feature.rng.choice((_check_future_start, _check_incompatible_class, _check_unknown_machine))
         await check(group)
@@ -291,6 +320,7 @@ class _Reader:
         """Receive events forever. A gap is legal only if this reader is further behind than the retention."""
         feature = self.feature
         earliest_start = self.known.last if self.since is None else self.since
+        # Entering determines the starting position. The subscription remains usable after the block.
         async with self._subscribe(self.since) as events:
             assert events.position is not None
             self.position = events.position
@@ -303,12 +333,15 @@ class _Reader:
             try:
                 await self._receive(events)
             except EventsLost as gap:
+                # ``post(0)`` emits nothing, and returns the number of the last event.
                 last_event = await call(feature, Journal.post, 0)
                 feature.check(
                     last_event - self.position > layout.EVENTS_MAX, f"{gap}, but the last one is {last_event}"
                 )
+                # Continue with the oldest event that the cluster still has.
                 self.position = gap.first - 1
                 events = self._subscribe(self.position)
+            # Sometimes resume from the position in a new subscription, as a restarted program would.
             if feature.rng.random() < 0.15:
                 events = self._subscribe(events.position)
 
@@ -336,6 +369,7 @@ async def _check_incompatible_class(group: ClientGroup) -> None:
     """Check that a subscription raises ``Rejected`` for an undecodable event, and does not skip it."""
     since = _known(group.feature).last - 5  # any 5 events include a story
     events: Subscription[Any] = group.participants[0].db.subscribe(Journal, _INCOMPATIBLE_STORY, since=since)
+    # The check passes if ``anext`` raises ``Rejected``, so that the ``Anomaly`` is never created.
     with suppress(Rejected):
         raise Anomaly(f"a subscription decoded {await anext(events)} with an incompatible class")
     position = events.position or 0

@@ -52,11 +52,13 @@ class Feed(StateMachine):
 
 async def check_subscriptions(feature: FeatureClient) -> None:
     """Make random changes. An unknown outcome discards the model, and the next check reads a new one."""
+    # The model is taken out of the run's shared state, and is put back only if all steps complete.
     model: _Model | None = feature.recorder.shared.pop(_MODEL, None)
     if model is None or model.feature is not feature:  # a restarted client needs a new model too
         model = _Model(feature)
         await model.load()
     for _ in range(_STEPS):
+        # Two of five steps emit events, and the others change a subscription.
         step = feature.rng.choice((model.post, model.post, model.change, model.change, model.change))
         await step()
     feature.recorder.shared[_MODEL] = model
@@ -71,7 +73,12 @@ class _Expected(NamedTuple):
 
 
 class _Model:
-    """The events that ``Feed`` retains, and the positions of its named subscriptions."""
+    """The events that ``Feed`` retains, and the positions of its named subscriptions.
+
+    A subscription's position is the number of the last event that it has acknowledged. The cluster retains
+    the newest ``EVENTS_MAX`` events, and older ones while a subscription has not acknowledged them.
+    ``expect`` sends a request to the Machines service, and checks its status, which is OK by default.
+    """
 
     def __init__(self, feature: FeatureClient) -> None:
         self.feature = feature
@@ -89,10 +96,12 @@ class _Model:
     async def load(self) -> None:
         """Make sure that no request of an earlier model can still change the state, and then read it."""
         feature = self.feature
+        # Every request but a removal names its model's lock, and fails once that key is gone.
         delete_earlier_locks = partial(feature.client.delete, _LOCKS, range_end=self.held.key)
         await feature.expect_ok("delete", delete_earlier_locks)
         put = await feature.expect_ok("put", partial(feature.client.put, self.held.key, b""))
         self.held.create_revision = put.header.revision
+        # A removal needs no lock, so complete those whose outcome is unknown. NOT_FOUND is fine here.
         while self.removing:
             request = _Change(machine="feed", name=self.removing[-1], action=_Change.REMOVE)
             await send(feature, "Subscription", request)
@@ -115,18 +124,21 @@ class _Model:
             last_allowed = slowest_position + subscriptions.UNACKNOWLEDGED_MAX
             if self.last + count > last_allowed:
                 if last_allowed >= layout.EVENTS_MAX:  # the limit applies only beyond the usual retention
+                    # Check that the cluster refuses the first event beyond the limit.
                     one_too_many = self._post_request(last_allowed + 1)
                     await expect(self.feature, "Call", one_too_many, Status.RESOURCE_EXHAUSTED)
                 count = last_allowed - self.last
                 if count <= 0:
                     return
         self.last += count
+        # The request names the last event instead of a count, so repeating it is harmless.
         await retry(partial(expect, self.feature, "Call", self._post_request(self.last)))
         self._drop_old_events(count, slowest_position)
 
     def _drop_old_events(self, emitted_count: int, slowest_position: int | None) -> None:
         """Advance ``first`` as a call does that has emitted ``emitted_count`` events."""
         first_in_retention = self.last - layout.EVENTS_MAX + 1
+        # One call deletes only a limited number of old events, so a backlog shrinks over several calls.
         max_dropped = emitted_count + transaction._BACKLOG_PER_CALL
         first = min(first_in_retention, self.first + max_dropped)
         if slowest_position is not None:  # unacknowledged events are never dropped
@@ -139,8 +151,10 @@ class _Model:
         name = request.name
         expected = self._expected_outcome(request)
         if request.action == _Change.REMOVE:
+            # If the outcome stays unknown, ``expect`` raises, and the next model finds the name in this list.
             self.removing.append(name)
         elif self.rng.random() < 0.1:
+            # Sometimes claim the lock wrongly. A removal is exempt, because it needs no lock.
             request.held.lease = 1  # the lock's key has no lease, so the request does not hold it
             expected = _Expected(Status.FAILED_PRECONDITION)
         response = await expect(self.feature, "Subscription", request, expected.status)
@@ -161,6 +175,7 @@ class _Model:
         name = rng.choice([*self.positions, *self.positions, new_name])  # an existing one is twice as likely
         weights = _WEIGHTS_IF_STORED if name in self.positions else _WEIGHTS_IF_NEW
         (action,) = rng.choices(_ACTIONS, weights)
+        # ``first - 1`` and ``last`` are the valid extremes, and their outer neighbors are invalid.
         position = rng.choice((self.first - 2, self.first - 1, self.last - 3, self.last, self.last + 1))
         return _Change(
             machine="feed",
@@ -176,12 +191,15 @@ class _Model:
         stored_position = self.positions.get(request.name)
         if stored_position is None:
             return self._expected_for_new_name(request)
+        # Opening or removing an existing subscription returns its position unchanged.
         if request.action != _Change.ACKNOWLEDGE:
             return _Expected(Status.OK, stored_position)
+        # Only the holder of the lock that has opened the subscription may acknowledge.
         if request.name not in self.opened:
             return _Expected(Status.FAILED_PRECONDITION)
         if request.position > self.last:
             return _Expected(Status.OUT_OF_RANGE)
+        # An acknowledgment never moves the position back.
         return _Expected(Status.OK, max(request.position, stored_position))
 
     def _expected_for_new_name(self, request: rpc.SubscriptionRequest) -> _Expected:
@@ -190,6 +208,7 @@ class _Model:
             return _Expected(Status.NOT_FOUND)
         if len(self.positions) >= subscriptions.SUBSCRIPTIONS_MAX:
             return _Expected(Status.RESOURCE_EXHAUSTED)
+        # A subscription receives the events after its position, so ``first - 1`` gives it all retained ones.
         position = self.first - 1 if request.from_oldest else request.position
         if not self.first - 1 <= position <= self.last:
             return _Expected(Status.OUT_OF_RANGE)
@@ -222,6 +241,8 @@ class _Model:
     async def _compare_delivered_events(self) -> None:
         """Read the events with ``Events``, starting at the oldest one or at one of its neighbors."""
         feature = self.feature
+        # ``first - 1`` starts at the oldest event, ``first`` skips it, and ``first - 2`` asks for a dropped
+        # one.
         after = max(0, self.first - self.rng.randrange(3))
         response = await expect(feature, "Events", rpc.EventsRequest(machine="feed", after=after))
         feature.check_equal("the retained events", (response.first, response.last), (self.first, self.last))

@@ -125,15 +125,19 @@ async def run_exactly_once(feature: FeatureClient) -> None:
     """Make concurrent calls, and check everything that has happened so far."""
     key = f"g/{feature.kind}/meter/{feature.context.number}"
     model: _Model | None = feature.recorder.shared.get(key)
+    # The model lasts across iterations, unless the client has restarted or its subscription has a gap.
     if model is None or model.feature is not feature or model.has_lost_events:
+        # Only the number of the last event is needed, so any client ID will do.
         _, last_event = await call(feature, Meter.read, 0)
         model = _Model(feature, last_event)
         feature.recorder.shared[key] = model
+    # The workload ``machines`` also runs this function, with fewer calls.
     calls_per_caller = _CALLS if feature.kind == "exactly-once" else 1
     caller_count = feature.rng.randint(1, _CALLERS_MAX)
     callers = [partial(model.call_repeatedly, calls_per_caller) for _ in range(caller_count)]
     await feature.concurrently(*callers)
     await model.verify()
+    # All faults have healed in the final iteration, so only then must every timer fire in time.
     if feature.is_final:
         await model.wait_for_timers()
 
@@ -165,6 +169,8 @@ class _Model:
         for _ in range(count):
             self.last_token += 1
             token = self.last_token
+            # ``_add`` has recorded an unknown outcome in the model, which allows for it, so the calls can go
+            # on.
             with suppress(Indeterminate):
                 await self._add_with_random_arguments(token)
                 await self._follow_up(token)
@@ -174,6 +180,7 @@ class _Model:
     async def _add_with_random_arguments(self, token: int) -> None:
         """Make one call, sometimes concurrently with a query."""
         delay = self.rng.choice(_DELAYS)
+        # With ``undo``, the command raises after its writes, and the cluster must discard them.
         undo = self.rng.random() < 0.1
         add = partial(self._record_add, token, delay, undo)
         has_reader = self.rng.choice((False, False, True))
@@ -216,6 +223,7 @@ class _Model:
         text = f"a query read {count} after a call had returned {highest_returned}"
         feature.check(count >= highest_returned, text, violates="fresh read")
 
+        # Events are served only once they are committed, so the query must not have been ahead of them.
         request = rpc.EventsRequest(machine="meter", only_last=True)
         read_events = partial(feature.client.call, EVENTS, request, rpc.EventsResponse.FromString)
         events = await feature.expect_ok("events", read_events)
@@ -224,9 +232,13 @@ class _Model:
         return count, last_event
 
     async def _add(self, token: int, delay: float, undo: bool) -> tuple[int, int] | Undone:
-        """Call ``Meter.add``, and record its outcome in the model. Return its result or its rejection."""
+        """Call ``Meter.add``, and record its outcome in the model. Return its result or its rejection.
+
+        ``delay`` is that of the call's timer. With ``undo``, the command raises ``Undone`` after its writes.
+        """
         arguments = (self.client, token, delay, undo)
         try:
+            # A quarter of the normal calls are sent twice at once, and must still be applied only once.
             if not undo and self.rng.random() < 0.25:
                 self.results[token] = await self._add_twice(token, json.dumps(arguments))
             else:
@@ -244,10 +256,12 @@ class _Model:
         client = self.feature.client
         request = rpc.CallRequest(machine="meter", method="add", arguments=arguments)
         opened = await client.call(OPEN_SESSION, request, rpc.OpenSessionResponse.FromString, idempotent=True)
+        # Both attempts have the same sequence number in a new session, which marks them as the same call.
         request.session.MergeFrom(rpc.Session(id=opened.id, sequences=[1], first_pending=1))
         results: list[tuple[int, int]] = []
 
         async def send() -> None:
+            # One successful attempt is enough. If both fail, the outcome is unknown.
             with suppress(TercetError):
                 response = await client.call(CALL, request, rpc.CallResponse.FromString)
                 count, ticket = json.loads(response.result)
@@ -256,6 +270,7 @@ class _Model:
         await self.feature.concurrently(send, send)
         if not results:
             raise OutcomeUnknown(f"both attempts of call {token} have failed")
+        # ``verify`` compares this with the call's event. A second run would show as a second event.
         return results[-1]
 
     async def verify(self) -> None:
@@ -272,9 +287,11 @@ class _Model:
         )
         if self.rng.random() < 0.3:  # resume as a restarted program would
             self.events = self.feature.db.subscribe(Meter, Change, since=self.events.position)
+        # Catch up with the events that the query has seen. This fills ``added``.
         while self.last_event < last_event:
             await self._receive()
-        has_later_events = self.last_event > last_event  # than the query has seen
+        # The counter must match the events, unless the model has received newer ones than the query saw.
+        has_later_events = self.last_event > last_event
         check(has_later_events or count == len(self.added), f"{count} calls have {len(self.added)} events")
         for token, result in self.results.items():
             check(self.added.get(token) == result, f"call {token} returned {result}, unlike its event")
@@ -290,6 +307,7 @@ class _Model:
     async def _receive(self) -> None:
         """Receive the next event, and check its number, its time and its content."""
         feature = self.feature
+        # ``timeout_scale`` lengthens the wait on slow real hosts.
         with feature.clock.timeout(_WAIT_SECONDS * feature.timeout_scale) as scope:
             try:
                 number, change = await anext(self.events)
@@ -301,12 +319,14 @@ class _Model:
         if scope.cancelled_caught:
             await time_out(feature, f"event {self.last_event + 1}; {len(self.timers)} timers are set")
         feature.check_equal("the number of the next event", number, self.last_event + 1)
+        # Another workload may have called ``ResetTime``, after which the replicated time can go back.
         if TIME_WAS_RESET not in feature.recorder.shared:
             text = f"the time went back from {self.last_event_time}: {change}"
             feature.check(change.time >= self.last_event_time, text)
         self.last_event = number
         self.last_event_time = change.time
         if change.kind in ("added", "moved"):
+            # These two kinds set a timer. The others, "fired" and "cancelled", end one.
             self.timers[change.client, change.token] = change.due
             if change.kind == "added" and change.client == self.client:
                 self._check_added(change)
@@ -331,7 +351,9 @@ class _Model:
             return  # it may have been set before this subscription began
         check(timer in self.timers, f"timer {timer} {change.kind} after it had fired or was cancelled")
         due = self.timers.pop(timer)
+        # Times are comparable only if no workload has called ``ResetTime``.
         if change.kind == "fired" and TIME_WAS_RESET not in self.feature.recorder.shared:
+            # The event repeats the due time that the timer was set with, so a replaced timer shows here.
             check(change.due == due, f"timer {timer} fired as it was set for {change.due}, not for {due}")
             check(change.time >= due, f"timer {timer} fired at {change.time}, before {due}")
             skipped = [other for other, other_due in self.timers.items() if other_due < due]

@@ -172,6 +172,7 @@ class FragileB(_Fragile, version=2):
 )
 async def run_failures(feature: FeatureClient) -> None:
     """Check one mistake, or continue an earlier attempt to do so."""
+    # ``run_steps`` remembers the current step, so an interrupted check continues in the next iteration.
     await run_steps(feature, _all_steps)
     if feature.rng.random() < 0.4:
         await _check_stalled_caller(feature)
@@ -204,7 +205,11 @@ _MISTAKES: Final = (
 
 
 def _all_steps(rng: Random) -> Iterator[Step | None]:
-    """Yield the steps of one check after another, for ``run_steps``."""
+    """Yield the steps of one check after another, for ``run_steps``.
+
+    A check plants one mistake, such as a timeout, in one place of the state machine's code, such as a timer.
+    None marks the end of a check, and of the workload's iteration.
+    """
     for number in count(1):
         ends_members = number == 1 and rng.random() < 0.7
         place, mistake = rng.choice(_EXITS if ends_members else _MISTAKES)
@@ -222,7 +227,12 @@ def _all_steps(rng: Random) -> Iterator[Step | None]:
 
 
 class _Check:
-    """The steps that check one mistake."""
+    """The steps that check one mistake.
+
+    ``FragileA`` and ``FragileB`` are two releases of a state machine, whose code makes the mistake that its
+    state names. Importing the state of the first into the second runs the upgrade and the conversions. The
+    mistake "exit" ends the member's process. A step is repeated if its outcome is unknown.
+    """
 
     def __init__(self, number: int, place: str, mistake: str) -> None:
         self.number = number  # counts the checks of a run from 1
@@ -252,9 +262,11 @@ class _Check:
             await self._wait_until_settled(feature)
         elif not self._has_called:
             self._has_called = True
+            # The leader may hold the call for seconds, so this needs a client with a long timeout.
             async with feature.context.client(request_timeout=_CALL_SECONDS, login=LOGIN) as client:
                 attempt = partial(OpenClient(client).call, FragileA.run, Job(self.number, self.mistake))
                 outcome = await feature.request("run", attempt, key=self.mistake, client=client)
+            # After an unknown outcome, ``request`` has raised, and both 0 and 1 remain possible.
             self._possible_runs = (0,) if isinstance(outcome, RpcError) else (1,)
 
     async def count_runs(self, feature: FeatureClient) -> None:
@@ -266,12 +278,15 @@ class _Check:
     async def verify_upgrade(self, feature: FeatureClient) -> None:
         """Check that the upgrade has either run completely, or has changed nothing."""
         await self._wait_until_settled(feature)
+        # Listing the state machines must work, even if the upgrade of one of them fails.
         await expect(feature, "List", rpc.ListMachinesRequest())
         always_fails = self.mistake in ("missing field", "ignored field")
         if always_fails and feature.rng.random() < 0.5:
             await _check_query_is_rejected(feature)
         state = await expect(feature, "Inspect", rpc.InspectRequest(machine="fragile_b", field="runs"))
         version_and_runs = (state.version, state.fields[0].value)
+        # ``upgrade`` increments the field ``runs``, which ``Inspect`` shows as JSON. So the state is either
+        # at version 1 without a run, or at version 2 with one.
         allowed = [(1, "0")]
         if not always_fails:
             allowed.append((2, "1"))
@@ -287,6 +302,7 @@ class _Check:
             feature.check(set(counts) <= {0, 1}, text)
             if self.mistake == "exit":  # after a conversion has ended members, all may wait for a new release
                 return True
+            # Only the first value has the mistake.
             without_mistake = counts[1:]
             return len(without_mistake) == _JOBS - 1 and all(without_mistake)
 
@@ -299,6 +315,7 @@ class _Check:
             state = await expect(feature, "Inspect", rpc.InspectRequest(machine="fragile_b", field="jobs"))
             jobs = [item.value for item in state.items]
         else:
+            # The events of this check are the last ``_JOBS`` that ``prepare`` has emitted.
             request = rpc.EventsRequest(machine="fragile_b", after=self._last_event - _JOBS)
             response = await expect(feature, "Events", request)
             jobs = [event.data for event in response.events]
@@ -325,12 +342,15 @@ async def _check_stalled_caller(feature: FeatureClient) -> None:
 
     writes = _stalled_caller_writes(feature)
     with ExitStack() as stack:  # keeps the stalled connection open during the reads
+        # Faults may keep the stalled caller from connecting or sending. The reads must succeed either way.
         with suppress(OSError), feature.clock.timeout(1.0):
             connection = await dial(feature.context.world, feature.rng.choice(feature.context.endpoints))
             stack.callback(connection.close)
             for data in writes:
                 await connection.send_all(data)
+                # Let the member handle the first part before the second one arrives.
                 await feature.clock.sleep(0.05)
+        # Six well-behaved callers, each of which expects its own letter, repeated.
         readers = [partial(read, text) for text in "abcdef"]
         await feature.concurrently(*readers)
 
@@ -347,6 +367,7 @@ def _stalled_caller_writes(feature: FeatureClient) -> tuple[bytes, bytes]:
         return request.SerializeToString()
 
     export_request = rpc.ExportRequest(machine="fragile_b").SerializeToString()
+    # ``repeat`` is a query that returns its text many times, and ``removed`` a command that does nothing.
     large_query = encode_call("repeat", "x", _RESULT_BYTES)
     small_command = encode_call("removed")
     oversized = encode_call(feature.rng.choice(("repeat", "removed")), "x" * _QUEUED_BYTES, 0)
@@ -354,5 +375,6 @@ def _stalled_caller_writes(feature: FeatureClient) -> tuple[bytes, bytes]:
     calls += [(CALL, large_query)] * 8
     calls += [(CALL, small_command), (CALL, oversized)]
     data = grpc_without_window(calls, feature.client.metadata)
+    # Split the bytes at the command's message, so that the member cannot handle it with the first part.
     command_offset = data.index(small_command)
     return data[:command_offset], data[command_offset:]

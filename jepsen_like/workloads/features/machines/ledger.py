@@ -258,6 +258,8 @@ def _change_fields(state: Any, seed: int, rng: Random) -> list[str]:
 def _change_shared_items(state: Any, rng: Random) -> list[str]:
     """Write or delete three items that all programs share, so the commands of an entry collide on them."""
     observations = []
+    # An entry of the Raft log can hold several commands, each of which must see the writes of the others
+    # before it.
     for key in (0, 1, 2):
         old_value = state.numbers.pop(key, None)
         observations.append(_observation("shared item", old_value))
@@ -274,6 +276,7 @@ def _change_table(state: Any, name: str, rng: Random) -> list[str]:
         try:
             results = list(_operate(state, name, operation, rng))
         except KeyError:
+            # A missing key is a result like any other: the table and the dict must both raise.
             results = ["KeyError"]
         length = len(getattr(state, name))
         observations.append(_observation(f"{name} {operation}", (length, results)))
@@ -307,6 +310,9 @@ _ACCOUNT_TABLES: Final = ("accounts", "rates")  # the values of all other tables
 def _operate(state: Any, name: str, operation: str, rng: Random) -> Iterator[object]:
     """Run one operation on the table ``name``, which is a ``Table`` or a dict, and yield what it reads.
 
+    ``state`` is a ``Ledger`` or the model. Both runs of a program get equal random generators, so they make
+    the same choices. The operation "none" does nothing.
+
     Raises:
         KeyError: The operation needs an item that the table lacks.
     """
@@ -325,11 +331,13 @@ def _operate(state: Any, name: str, operation: str, rng: Random) -> Iterator[obj
             del table[key]
         case "change" if value_type is Account:  # in place
             account = table.setdefault(key, Account())
+            # Keep only the last note, so that the value does not grow without bound.
             del account.notes[:-1]
             account.notes.append(rng.choice(_TEXTS))
         case "change":
             table[key] += 1
         case "get":
+            # Also look up keys of other types, for which a ``Table`` must behave like a dict.
             yield [(wanted in table, table.get(wanted)) for wanted in (key, *_FOREIGN_KEYS)]
         case "popitem":
             yield _pop_highest(table)
@@ -340,6 +348,7 @@ def _operate(state: Any, name: str, operation: str, rng: Random) -> Iterator[obj
         case "clear":
             table.clear()
         case "assign":
+            # Replace the whole table with a changed copy of itself.
             replacement = deepcopy(table)
             replacement.pop(key, None)
             setattr(state, name, replacement)
@@ -372,8 +381,10 @@ def _change_during_loop(state: Any, name: str, table: Any, rng: Random) -> Itera
     for key, value in items:
         yield repr((key, value))
         if name in _ACCOUNT_TABLES:
+            # A change in place to the value that the loop has yielded must be stored too.
             value.balance += 1
         (operation,) = rng.choices(list(_WEIGHTS_IN_LOOP), list(_WEIGHTS_IN_LOOP.values()))
+        # A random operation may need a key that is missing. Both runs then skip its results alike.
         with suppress(KeyError):
             results = list(_operate(state, name, operation, rng))
             yield repr(results)
@@ -392,6 +403,7 @@ def _view(table: Any, kind: str, start: Any = None, stop: Any = None, reverse: b
     """Return the "keys", "values" or "items" of a range: a view of a ``Table``, or a list for a dict."""
     if isinstance(table, Table):
         return getattr(table, kind)(start=start, stop=stop, reverse=reverse)
+    # Imitate a ``Table``, which is ordered by key. The range includes ``start`` and excludes ``stop``.
     keys = sorted(table, reverse=reverse)
     if start is not None:
         keys = [key for key in keys if start <= key]

@@ -2,6 +2,14 @@
 
 Every step is idempotent, and is repeated until it completes, also by a restarted client. So each operation
 that may have started also finishes, and the cluster recognizes a late duplicate by its ID.
+
+A release is a class of the state machine (see ``releases``). Its state has items, and an event and a timer
+that contain a copy of an item. The conversion to version 2 fails for an item whose price is in ``BROKEN``.
+Some releases give the parts of an item a color, which the others hide but must preserve. The rewrite is the
+leader's background work that converts the stored rows after a change of release.
+
+``expect`` sends a request to the Machines service and checks its status. ``poll`` repeats a function until it
+returns True.
 """
 
 from __future__ import annotations
@@ -55,9 +63,12 @@ _NEVER: Final = 1e9  # seconds
 )
 async def run_lifecycle(feature: FeatureClient) -> None:
     """Move the state to the next release, or continue an earlier attempt to do so."""
+    # The model lasts for the whole run, even if this client is restarted.
     model: _Model = feature.recorder.shared.setdefault(_KEY, _Model())
     await run_steps(feature, model.all_steps)
+    # The next iteration begins with this comparison, after members may have crashed.
     feature.deferred_check = partial(model.compare, feature)
+    # Sometimes also try valid and invalid operations on a copy of the state.
     if feature.rng.random() < 0.25:
         await check_operations(feature, model.exported)
 
@@ -87,6 +98,7 @@ class _Model:
             while SUCCESSORS[self.release]:
                 yield from self._move(rng.choice(SUCCESSORS[self.release]))
                 yield self._plan_edit()
+                # Make two of the three comparisons. None then ends the workload's iteration.
                 yield from rng.sample((self.compare, self._compare_events, self._compare_stored), 2)
                 yield None
 
@@ -94,6 +106,7 @@ class _Model:
         """Reset the model to a random state of the first release. An item's price is its key, or broken."""
         rng = self.rng
         self.release = StockA
+        # Each timer gets one of the first items, so there are at least as many items as timers.
         item_count = rng.randrange(_TIMERS, 8)
         self.prices = list(range(item_count))
         broken_count = rng.choice((0, 0, 1, 2))
@@ -101,6 +114,7 @@ class _Model:
             self.prices[key] = rng.choice(BROKEN)
         self.items = [ItemModel(price) for price in self.prices]
         self.delays = [rng.choice((0.05, 0.2, 1.0, _NEVER)) for _ in range(_TIMERS)]
+        # The state machine ignores a command whose step number is not new, so the next one needs its own.
         self.step += 1
         self.edits = 0
 
@@ -109,6 +123,7 @@ class _Model:
         rng = self.rng
         source = self.name
         target = release.machine_name
+        # The generator resumes only after this step has completed, so ``exported`` is current below.
         yield self._export
         if rng.random() < 0.6:
             request = import_request(self.exported, target, random_operation_id(rng))
@@ -138,7 +153,9 @@ class _Model:
 
     def _plan_edit(self) -> Step:
         """Edit three random items of the model, and return the step that makes the same changes."""
+        # The state machine recognizes a repeated command by this number.
         self.step += 1
+        # An edit replaces an item, reverses its parts, or gives its first part the color that it names.
         actions = ["replace", "reverse"]
         if self.release.has_color:
             self.edits += 1
@@ -169,6 +186,7 @@ class _Model:
         elif action == "reverse":
             item.parts = (second, first)
         else:
+            # Any other action is the name of a color.
             item.parts = (PartModel(first.size, color=action), second)
 
     def _read_json(self, item: ItemModel) -> Any:
@@ -209,7 +227,9 @@ class _Model:
 
     def _compare_fired_timers(self, feature: FeatureClient, shipped: list[list[Any]]) -> None:
         """Check that each timer in ``Stock.shipped`` could be due, has fired once, and had the right item."""
+        # Each element of ``shipped`` is the key of a timer that has fired, and whether its item was right.
         fired = {key for key, _ in shipped}
+        # A timer that has fired twice, or that is never due, makes ``shipped`` longer than this list.
         expected = []
         for key in sorted(fired):
             if self.delays[key] != _NEVER:
@@ -224,17 +244,20 @@ class _Model:
         Such an item gets its defaults only when it is decoded, so it has no colors, and its boxes no height.
         """
         expected = ItemModel(price).plain(self.release.machine_version, has_color=False)
+        # A box is stored as an array of its width, which is always 4, and its height.
         expected["box"] = [4]
         expected["inner"]["box"] = [4]
         feature.check_equal(f"{what} of {self.name}", item, expected)
 
     async def _compare_events(self, feature: FeatureClient) -> None:
         """Wait until the events of ``StockA.fill`` are converted. Exactly the broken ones must fail."""
+        # ``fill`` has emitted one event per item, and these are the last events.
         request = rpc.EventsRequest(machine=self.name, after=self.last_event - len(self.prices))
 
         async def are_converted() -> bool:
             response = await expect(feature, "Events", request)
             feature.check_equal(f"the last event of {self.name}", response.last, self.last_event)
+            # The response may end before the last event. ``poll`` then tries again.
             for price, event in zip(self.prices, response.events, strict=False):
                 feature.check(bool(event.error) == (price in BROKEN), f"the event for {price} is {event}")
                 if not event.error:
@@ -244,18 +267,24 @@ class _Model:
             return len(response.events) == len(self.prices)
 
         await poll(feature, "the converted events", are_converted)
+        # Check a subscription at the first broken event, if there is one.
         for number, price in enumerate(self.prices, request.after + 1):
             if price in BROKEN:
                 await self._check_subscription_stops(feature, number)
                 break
 
     async def _check_subscription_stops(self, feature: FeatureClient, number: int) -> None:
-        """Check that a subscription neither delivers nor skips an event that cannot be converted."""
+        """Check that a subscription neither delivers nor skips an event that cannot be converted.
+
+        ``number`` is the number of that event.
+        """
         response = await expect(feature, "Events", rpc.EventsRequest(machine=self.name, after=number - 1))
         if not response.events:  # a short retention has dropped the event
             return
         event_class = make_dataclass(response.events[0].type, [])  # subscriptions select events by class name
         events: Subscription[Any] = feature.db.subscribe(self.name, event_class, since=number - 1)
+        # The expected outcome is that ``anext`` raises ``Rejected``. Faults may cause a timeout instead,
+        # which proves nothing. In both cases, the subscription must remain before the broken event.
         with feature.clock.timeout(feature.client.request_timeout), suppress(Rejected):
             event = await anext(events)
             raise Anomaly(f"a subscription delivered {event}, but event {number} is broken")
@@ -263,6 +292,7 @@ class _Model:
 
     async def _compare_stored(self, feature: FeatureClient) -> None:
         """Wait for the rewrite, and compare the stored items and timers, which ``Inspect`` shows as is."""
+        # Give the rewrite some time before the first poll.
         await feature.clock.sleep(0.1)
         await poll(feature, "the rewrite", partial(self._is_rewritten, feature))
         stored_items = await inspect_all(feature, "items", limit=100, machine=self.name, field="items")
@@ -275,6 +305,7 @@ class _Model:
         """Return whether the rewrite has converted every row that it can. Also check the hidden fields."""
         summary = await expect(feature, "Inspect", rpc.InspectRequest(machine=self.name))
         hidden = [field.name for field in summary.fields if field.is_hidden]
+        # Only the releases with colors have the field ``edits``. After a move back, it is kept but hidden.
         is_rolled_back = self.edits > 0 and not self.release.has_color
         feature.check_equal("the hidden fields", hidden, ["edits"] if is_rolled_back else [])
         # A rewrite is listed until it is complete, which it never is if a row fails.
@@ -286,15 +317,19 @@ class _Model:
         timers = await inspect_all(feature, "timers", limit=100, machine=self.name, part=part)
         for timer in timers:
             self._compare_timer(feature, timer)
+        # A timer that is due soon and has not failed must fire under this release, so wait for it.
         if any(self._is_due_soon(int(timer.name)) and not timer.failures for timer in timers):
             await feature.clock.sleep(0.2)
             await poll(feature, "the imported timers", partial(self._have_fired, feature))
+        # This updates ``fired``. It comes after ``Inspect``, so a timer that fires in between is in both
+        # sets.
         await self.compare(feature)
         keys = {int(timer.name) for timer in timers} | self.fired
         feature.check_equal("the timers that are set or have fired", keys, set(range(_TIMERS)))
 
     def _compare_timer(self, feature: FeatureClient, timer: Any) -> None:
         """Check that a stored timer has not failed and has the right item, unless that item is broken."""
+        # The name of a timer is the key of its item.
         price = self.prices[int(timer.name)]
         if price in BROKEN:
             return

@@ -1,4 +1,13 @@
-"""Drive imports, renamings and deletions, and check their rules on names that have no class."""
+"""Drive imports, renamings and deletions, and check their rules on names that have no class.
+
+An operation is an import, a renaming or a deletion of a state machine. A client drives it with ``Manage``
+requests, which all carry the operation's ID and may be repeated. An export consists of a schema and of rows,
+and an import sends those rows in several requests, called parts. A row's ``group`` names the table or the
+internal collection, such as the timers, that it belongs to.
+
+``expect`` sends a request to the Machines service and checks its status. ``Indeterminate`` means that an
+outcome is unknown, and ``retry`` repeats an action a few times in that case.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +61,7 @@ def _schema(steps: tuple[Step, ...] = (), changes: dict[str, Any] | None = None,
     """
     schema = definition_of(StockC).schema
     all_fields = schema.fields | fields
+    # ``Stored`` describes how the rows of a field are encoded, and which conversions they still need.
     stored = {name: Stored(name, shape, len(steps), steps) for name, shape in all_fields.items()}
     variant = replace(schema, fields=all_fields, stored=stored)
     if changes is not None:
@@ -100,6 +110,7 @@ def import_request(exported: rpc.ExportResponse, machine: str, number: int) -> M
         schema=exported.schema,
         row_count=exported.row_count,
         time_shift=exported.time_shift,
+        # The checksum identifies the data of an import. Any text that is unique to this import will do.
         checksum=str(number),
         size=sum(len(row.key) + len(row.value) for row in exported.rows),
     )
@@ -132,6 +143,7 @@ async def finish(feature: FeatureClient, request: Manage, rows: Sequence[_Row] =
     async def advance() -> bool:
         """Do all that is possible without waiting for the leader. Return whether the operation is done."""
         progress = await _advance(feature, request)
+        # An import that replaces a state machine accepts rows only after the leader has deleted the old ones.
         while rows and not progress.is_done and not progress.is_deleting:
             progress = await _send_part(feature, request, rows, start=progress.rows_stored)
         return bool(progress.is_done)
@@ -144,13 +156,16 @@ async def _send_part(feature: FeatureClient, request: Manage, rows: Sequence[_Ro
     part_size = min(lifecycle.ROWS_MAX, _ROWS_PER_PART)
     end = min(len(rows), start + part_size)
     is_last = end == len(rows)
+    # Only the first request of an import needs the schema. ``has_started`` marks this as a later one.
     part = _changed(
         request, schema=b"", has_started=True, offset=start, rows=rows[start:end], is_last=is_last
     )
+    # The cluster must ignore a part that it has already stored.
     copies = feature.rng.choice((1, 1, 1, 2))
     for _ in range(copies):
         progress = await retry(partial(_advance, feature, part))
     text = f"an import has {progress.rows_stored} rows and is not done after {end} of {len(rows)}"
+    # An import that is not done must have stored this part, and must still lack some rows.
     feature.check(progress.is_done or end <= progress.rows_stored < len(rows), text)
     return progress
 
@@ -158,9 +173,12 @@ async def _send_part(feature: FeatureClient, request: Manage, rows: Sequence[_Ro
 async def check_operations(feature: FeatureClient, exported: rpc.ExportResponse) -> None:
     """Import a state under a new name, compare it, and delete it. A late request affects only that name."""
     name = f"copy-{unique_number(feature)}"
+    # Add a subscription that has a consumer, to check that the import drops the consumer's lock.
     imported = _with_subscription(exported, consumer=[b"lock", 1, 0])
     request = import_request(imported, name, unique_number(feature))
+    # The name is new, so the import must work with and without ``replace``.
     request = _changed(request, replace=feature.rng.random() < 0.5)
+    # This only starts the import, and sends no rows yet.
     await _advance(feature, request)
     await _check_unfinished_import(feature, request)
     if feature.rng.random() < 0.7:  # otherwise the deletion abandons the import
@@ -173,6 +191,7 @@ async def _check_unfinished_import(feature: FeatureClient, request: Manage) -> N
     rng = feature.rng
     name = request.machine
     rejections = rng.sample(_rejections_during_import(feature, request), 4)
+    # Also try to replace the state of the running class ``StockC`` with states that it cannot read.
     for schema in rng.sample(_INCOMPATIBLE, 2):
         incompatible = _changed(request, id=unique_number(feature), machine="stock_c", schema=schema)
         rejections.append(_Rejection("Manage", incompatible, Status.FAILED_PRECONDITION))
@@ -188,6 +207,7 @@ def _rejections_during_import(feature: FeatureClient, request: Manage) -> list[_
     name = request.machine
     other_name = f"{name}-2"
     invalid_parts = [_changed(request, rows=feature.rng.choice(_INVALID_ROWS)) for _ in range(2)]
+    # Each of these has a new ID, so the cluster cannot take it for a repetition of ``request``.
     part_of_unknown_import = _changed(request, id=unique_number(feature), has_started=True)
     import_of_other_data = _changed(request, id=unique_number(feature), checksum="other")
     renaming = Manage(kind=Manage.RENAME, id=unique_number(feature), machine=other_name, source=name)
@@ -213,8 +233,10 @@ async def _finish_and_compare(
     Args:
         rows: The rows to import, which ``_with_subscription`` has made from ``original``.
     """
+    # An import of the same data under a new ID may take over the unfinished one.
     operation_id = feature.rng.choice((request.id, unique_number(feature)))
     await retry(partial(finish, feature, _changed(request, id=operation_id), rows))
+    # The name now exists, so another import needs ``replace``.
     second_import = _changed(request, id=unique_number(feature), replace=False)
     await expect(feature, "Manage", second_import, Status.ALREADY_EXISTS)
     actual = await export(feature, request.machine)
@@ -229,6 +251,7 @@ async def _check_deletion(feature: FeatureClient, name: str, rows: Sequence[_Row
     last_event = max(event.number for event in events)
     deletion = Manage(kind=Manage.DELETE, id=unique_number(feature), machine=name)
     delete = partial(finish, feature, deletion)
+    # The subscriber asks for the events after the last one, so its request is waiting during the deletion.
     await feature.concurrently(partial(_wait_for_event, feature, name, last_event), partial(retry, delete))
     await expect(feature, "Inspect", rpc.InspectRequest(machine=name), Status.NOT_FOUND)
 
@@ -248,6 +271,7 @@ def _with_subscription(exported: rpc.ExportResponse, consumer: object) -> rpc.Ex
     subscription = _Row(group="/subscriptions", key=b"s", value=msgpack.encode([1, consumer]))
     timer = _Row(group=TIMERS, key=b"overdue", value=msgpack.encode(Timer("overdue", 0.0, "ship", "")))
     rows = [*exported.rows, subscription, timer]
+    # An export is ordered by group. The sort is stable, so it keeps the order within each group.
     rows.sort(key=lambda row: row.group)
     return rpc.ExportResponse(
         schema=exported.schema, time_shift=exported.time_shift, row_count=len(rows), rows=rows

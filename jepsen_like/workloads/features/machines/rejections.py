@@ -1,4 +1,9 @@
-"""Check that the Machines service rejects invalid requests, and those without permission."""
+"""Check that the Machines service rejects invalid requests, and those without permission.
+
+The requests go to the state machine ``Gate``, whose name is "gate". ``expect`` sends a request and checks its
+status, which is OK by default. A permission for a state machine is a permission for a key below
+``machine/NAME/``, such as that of a method.
+"""
 
 from __future__ import annotations
 
@@ -105,12 +110,14 @@ _NEEDS: Final[tuple[tuple[str, Any, dict[str, int]], ...]] = (
 
 async def check_invalid_requests(feature: FeatureClient) -> None:
     """Check the status of 20 random requests of ``_STATUSES``, a default in a result, and the method list."""
-    await call(feature, Gate.time)  # waits for the activation
+    # A successful call shows that the state machine is active, which the expected statuses assume.
+    await call(feature, Gate.time)
     checks = []
     for status, requests in _STATUSES.items():
         for method, request in requests:
             checks.append(partial(expect, feature, method, request, status))
     await feature.concurrently(*feature.rng.sample(checks, 20))
+    # ``echo`` returns its argument. The request omits ``priority``, so the result must have its default.
     echoed = await expect(feature, "Call", _call(method="echo", arguments='[{"token":1}]'))
     feature.check_equal("a result with a default", echoed.result, '{"token":1,"priority":5}')
     await _check_listed_methods(feature)
@@ -132,6 +139,7 @@ async def check_permissions(feature: FeatureClient) -> None:
     rng = feature.rng
     user = f"machine-{unique_number(feature)}"
     keys = ("time", "lock", "serials", "@events", "@subscriptions/s")
+    # The user gets either READ or WRITE for each key, never both, so some requests must be denied.
     granted = {key: rng.choice((READ, WRITE)) for key in keys}
     await _create_user(feature, user, granted)
     auth_before = await auth_status(feature)
@@ -142,6 +150,7 @@ async def check_permissions(feature: FeatureClient) -> None:
         if response == AUTH_FAILED:
             raise Indeterminate("the member has not applied the new user yet")
         is_permitted = all(granted.get(key) == permission for key, permission in needs.items())
+        # Any other error means that the request has passed the check of permissions.
         was_accepted = response != PERMISSION_DENIED
         if was_accepted != is_permitted:
             violations.append(
@@ -149,7 +158,8 @@ async def check_permissions(feature: FeatureClient) -> None:
             )
 
     async with feature.context.client(request_timeout=2.0, login=(user, user)) as client:
-        await attempt(*rng.choice(_NEEDS))  # logs in
+        # The first request runs alone, so that the client has logged in before the concurrent ones.
+        await attempt(*rng.choice(_NEEDS))
         attempts = [partial(attempt, *case) for case in rng.sample(_NEEDS, 7)]
         await feature.concurrently(*attempts)
     # The responses prove nothing if another workload has disabled or changed authentication meanwhile.
@@ -169,6 +179,7 @@ async def _create_user(feature: FeatureClient, name: str, permissions: dict[str,
 
     await administer("RoleAdd", name=name)
     await administer("UserAdd", name=name, password=name)
+    # The role and the user exist now, so the grants can run in any order.
     grants = [partial(administer, "UserGrantRole", user=name, role=name)]
     for key, permission_type in permissions.items():
         permission = {"permType": permission_type, "key": f"machine/gate/{key}".encode()}

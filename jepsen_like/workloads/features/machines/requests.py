@@ -1,4 +1,9 @@
-"""Recorded requests to the Machines service. All functions raise like ``FeatureClient.expect_ok``."""
+"""Recorded requests to the Machines service. All functions raise like ``FeatureClient.expect_ok``.
+
+``feature`` is a workload's client, which records each request in the history. A function raises
+``Indeterminate`` if an outcome is unknown, which ends the workload's iteration without failing the run. It
+raises ``Anomaly`` if a response is wrong. ``feature.recorder.shared`` is a dict that lasts for the whole run.
+"""
 
 from __future__ import annotations
 
@@ -87,6 +92,7 @@ async def send(feature: FeatureClient, method: str, request: Any, client: RpcCli
         method: The name of a method of the Machines service, such as "Inspect".
         client: The client to use instead of the workload's own.
     """
+    # The service's protobuf descriptor names the class of the response.
     response_class = getattr(rpc, _SERVICE.methods_by_name[method].output_type.name)
     sender = client or feature.client
     attempt = partial(sender.call, f"/{_SERVICE.full_name}/{method}", request, response_class.FromString)
@@ -100,10 +106,12 @@ async def send(feature: FeatureClient, method: str, request: Any, client: RpcCli
 async def expect(feature: FeatureClient, method: str, request: Any, status: Status = Status.OK) -> Any:
     """Like ``send``, but raise ``Anomaly`` unless the response has the given status."""
     response = await send(feature, method, request)
+    # Count the check, as ``feature.check`` would. This avoids formatting the messages unless it fails.
     feature.checked += 1
     actual_status = response.code if isinstance(response, RpcError) else Status.OK
     if actual_status != status:
         text = f"{method}({request!s:.300}) should have the status {status.name}: {response!s:.300}"
+        # Protobuf prints each field on a line of its own.
         single_line = " ".join(text.split())
         raise Anomaly(single_line, feature.last_call)
     return response
@@ -130,11 +138,13 @@ async def run_steps(feature: FeatureClient, all_steps: Callable[[Random], Iterat
     steps_key = f"g/{feature.kind}/steps"
     current_key = f"g/{feature.kind}/step"
     if steps_key not in shared:
+        # The sequence gets its own random generator, because it may outlive this client.
         shared[steps_key] = all_steps(Random(feature.rng.random()))
     steps = shared[steps_key]
     if shared.get(current_key) is None:  # the previous iteration has finished
         shared[current_key] = next(steps)
     while shared[current_key] is not None:
+        # If this raises, the step remains the current one.
         await retry(partial(shared[current_key], feature))
         shared[current_key] = next(steps)
 
@@ -171,6 +181,7 @@ async def inspect_all(feature: FeatureClient, elements: str, limit: int, **field
         fields: The other fields of the ``InspectRequest``.
     """
     collected: list[Any] = []
+    # Each response has the token of the next page, or "" after the last. The first page needs none.
     page_tokens = [""]
     while True:
         request = rpc.InspectRequest(limit=limit, after=page_tokens[-1], **fields)
@@ -190,22 +201,26 @@ async def export(feature: FeatureClient, machine: str) -> rpc.ExportResponse:
     async def receive() -> rpc.ExportResponse:
         client = feature.client
         merged = rpc.ExportResponse()
+        # ``Export`` streams its responses, so this uses the connection directly, and needs its own timeout.
         with feature.clock.timeout(client.request_timeout):
             connection = await client.connection()
             stream = connection.start(f"/{_SERVICE.full_name}/Export", client.metadata)
             try:
                 stream.send(rpc.ExportRequest(machine=machine).SerializeToString(), end=True)
                 while (message := await stream.receive()) is not None:
+                    # Merging protobuf messages concatenates their rows.
                     merged.MergeFromString(message)
             finally:
                 stream.cancel()
             return merged
+        # Only the timeout leaves the block above without a result.
         raise OutcomeUnknown(f"the export of {machine} timed out")
 
     try:
         exported = await feature.expect_ok("Export", receive, key=machine)
     except Indeterminate:
-        feature.client.rotate()  # unlike a unary call, a stream does not leave a member that fails
+        # Switch to another member for the next attempt. A unary call would do that by itself.
+        feature.client.rotate()
         raise
     feature.check_equal(f"the number of exported rows of {machine}", len(exported.rows), exported.row_count)
     return exported

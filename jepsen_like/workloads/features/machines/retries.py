@@ -93,7 +93,7 @@ class Gate(StateMachine):
         return previous
 
 
-#: A run reaches no limit on a number of items or bytes above this.
+#: A limit on items or bytes above this is too high for any run to reach. A run may lower a limit below it.
 UNREACHED: Final = 5000
 _SIZES: Final = (0, 0, 0, 200, 600)  # of the padding in a result
 _DELAYS: Final = (0.0, 0.0005, 0.002)  # seconds before each request of a race
@@ -157,6 +157,7 @@ async def check_for_user(feature: FeatureClient, auth: AuthStatus, holds: bool, 
     if not holds:
         current = await auth_status(feature)
         # After authentication was disabled, a member that lags still identifies the former user.
+        # A revision above 1 shows that authentication has been configured at some time.
         may_have_been_disabled = not current.is_enabled and current.revision > 1
         if current != auth or may_have_been_disabled:
             raise Indeterminate("the user may have changed")
@@ -178,6 +179,7 @@ def _may_forget_key(feature: FeatureClient, first_use: _Run, later: _Run) -> boo
 async def check_session(feature: FeatureClient) -> None:
     """Send overlapping batches in one session. The deferred check repeats them, often to another leader."""
     rng = feature.rng
+    # If the session expires, these two show whether a change of the user or the idle time can explain it.
     auth = await auth_status(feature)
     opened_at = await call(feature, Gate.time)
     opened = await expect(feature, "OpenSession", _enter([]))
@@ -188,6 +190,7 @@ async def check_session(feature: FeatureClient) -> None:
         senders = []
         for _ in range(2):
             batch_size = rng.randint(1, _WINDOW)
+            # The batches overlap, and may include calls below ``first_pending``, as a delayed request would.
             sequences = rng.sample(range(first_pending + _WINDOW), batch_size)
             senders.append(partial(session.send_batch, first_pending, sequences))
         await feature.concurrently(*senders)
@@ -195,7 +198,12 @@ async def check_session(feature: FeatureClient) -> None:
 
 
 class _Session:
-    """A session with a fixed list of calls. However often a call is sent, it must have one outcome."""
+    """A session with a fixed list of calls. However often a call is sent, it must have one outcome.
+
+    Each call runs ``Gate.enter``, and has a sequence number by which the cluster recognizes a retry. A
+    request consists of groups of calls. Its ``first_pending`` is the lowest sequence number whose outcome the
+    client still needs. A run may lower the limits in ``sessions``; one above ``UNREACHED`` is never reached.
+    """
 
     def __init__(self, feature: FeatureClient, auth: AuthStatus, session_id: int, opened_at: float) -> None:
         self.feature = feature
@@ -217,6 +225,7 @@ class _Session:
             first_pending: The session may forget the calls with lower sequence numbers.
         """
         feature = self.feature
+        # Concurrent batches advance ``used_at``, but only an earlier use can have kept the session alive.
         used_before = self.used_at
         cut = feature.rng.randrange(len(sequences))
         groups = [sequences[:cut], sequences[cut:]] if cut > 0 else [sequences]
@@ -226,6 +235,7 @@ class _Session:
         expired: list[int] = []
         for group, outcomes in zip(groups, response.groups, strict=True):
             expired += self._check_group(group, outcomes)
+        # The cluster may report any call below ``first_pending`` as expired. Any other call needs a reason.
         if any(sequence >= first_pending for sequence in expired):
             await self._check_expiry_is_justified(used_before)
 
@@ -243,10 +253,13 @@ class _Session:
         failures = {failure.position: failure for failure in outcomes.failures}
         expired = []
         for position, sequence in enumerate(sequences):
+            # A successful call has no failure. The empty message has the code OK and no cause.
             failure = failures.get(position, _Failure())
             if failure.cause == _Failure.SESSION_EXPIRED:
                 expired.append(sequence)
             elif failure.cause == _Failure.RESULT_DROPPED:
+                # The cluster knows that the call has run, but has not kept its result. Only a low limit
+                # allows that.
                 is_limited = min(sessions.ROW_BYTES_MAX, sessions.RESULT_BYTES_MAX) < UNREACHED
                 self.feature.check(is_limited, "a session has dropped a result below its limits")
             elif failure.code != Status.RESOURCE_EXHAUSTED:  # a call that finds no space has no outcome yet
@@ -261,6 +274,7 @@ class _Session:
         outcome = result_json or error_message
         first_outcome = self.outcomes.setdefault(sequence, outcome)
         feature.check_equal(what, outcome, first_outcome)
+        # The special size ``_REJECT`` makes the command raise ``Rejected``.
         must_succeed = arguments.size != _REJECT
         feature.check(bool(result_json) == must_succeed, f"{what} returned {outcome}")
         if result_json:
@@ -273,6 +287,7 @@ class _Session:
     async def _check_expiry_is_justified(self, used_at: float) -> None:
         """Check that the session has expired only at a limit, after its idle time, or for another user."""
         if min(sessions.SESSIONS_MAX, sessions.COMMANDS_PER_SESSION_MAX) <= UNREACHED:
+            # This run has lowered a limit so far that the cluster may have evicted the session.
             return
         now = await call(self.feature, Gate.time)
         idle_seconds = now - used_at
@@ -305,9 +320,13 @@ async def check_keys(feature: FeatureClient) -> None:
         await call_concurrently(3)
         await _check_stored_keys(feature)
 
+    # The next iteration begins with this, often after a change of leader. It is set first, so that it also
+    # runs if the calls below have an unknown outcome.
     feature.deferred_check = repeat
+    # Four calls with three keys use at least one key twice.
     await call_concurrently(4)
     # A rejection uses up a key but gets no serial number, so ``_may_forget_key`` would miss an eviction.
+    # So check failing calls only if the limit on keys is too high for this run to reach.
     if idempotency.KEYS_MAX > UNREACHED:
         await _check_failed_keys(feature, auth)
 
@@ -315,6 +334,7 @@ async def check_keys(feature: FeatureClient) -> None:
 async def _call_with_key(feature: FeatureClient, auth: AuthStatus, token: int, size: int) -> None:
     """Call ``Gate.enter`` with its token as the idempotency key, and check that it does not run again."""
     # The cluster must recognize the arguments of these two forms as equal.
+    # They differ in the order of the keywords and of the set's elements, and in the type of the sequence.
     by_method = partial(feature.db.call, Gate.enter, token=token, size=size, tags=({8, 0},))
     by_name = partial(feature.db.call, "gate.enter", tags=[{0, 8}], size=size, token=token)
     send = feature.rng.choice((by_method, by_name))
@@ -330,6 +350,8 @@ async def _call_with_key(feature: FeatureClient, auth: AuthStatus, token: int, s
 
     returned = await retry(partial(feature.expect_ok, "enter", enter, value=token))
     if returned is None:
+        # The cluster may drop an outcome only if it is too large, or if this run has lowered the limit on
+        # all stored outcomes so far that it can be reached.
         is_limited = size > sessions.ROW_BYTES_MAX or idempotency.OUTCOME_BYTES_MAX < UNREACHED
         feature.check(is_limited, "an idempotency key has lost its outcome below its limits")
         return
@@ -337,6 +359,7 @@ async def _call_with_key(feature: FeatureClient, auth: AuthStatus, token: int, s
     feature.check_equal("the result for an idempotency key", (result.token, result.size), (token, size))
     previous_run = result.previous_run
     if previous_run is not None:
+        # The call has run twice. That is legal only if the cluster may have forgotten the key in between.
         text = f"a call with an idempotency key ran as {list(previous_run)} and again as {list(result.run)}"
         await check_for_user(feature, auth, _may_forget_key(feature, previous_run, result.run), text)
 
@@ -357,6 +380,7 @@ async def _check_failed_keys(feature: FeatureClient, auth: AuthStatus) -> None:
     token = unique_number(feature)
     failure_kind = feature.rng.choice((_REJECT, _CRASH))
     began_at = await call(feature, Gate.time)
+    # As the argument ``size``, these two values make ``Gate.enter`` raise ``Rejected`` or ``ValueError``.
     await _call_inline(feature, _enter([token, failure_kind], idempotency_key=str(token)))
     reuse = await _call_inline(feature, _enter([token], idempotency_key=str(token)))
     text = (
@@ -364,6 +388,7 @@ async def _check_failed_keys(feature: FeatureClient, auth: AuthStatus) -> None:
         f"returned {reuse}"
     )
     if failure_kind == _CRASH:
+        # The key is still unused, so the second call must run.
         feature.check(reuse.failure.code == Status.OK, text)
     elif reuse.result:  # legal only if the key has expired between the two calls
         elapsed = _result_of(reuse).run.time - began_at
@@ -371,6 +396,7 @@ async def _check_failed_keys(feature: FeatureClient, auth: AuthStatus) -> None:
             feature, auth, has_elapsed(feature, elapsed, idempotency.RETENTION_SECONDS), text
         )
     else:
+        # The key is in use with other arguments, which the cluster must report.
         feature.check(reuse.failure.code == Status.INVALID_ARGUMENT, text)
 
 
@@ -384,13 +410,16 @@ async def _check_stored_keys(feature: FeatureClient) -> None:
     outcome_sizes = {}
     for row in exported.rows:
         if row.group == "/keys":
+            # A record begins with the key of its row in the index, and ends with the stored outcome.
             index_key, *_, outcome = msgpack.decode(row.value)
             expected_index[row.key] = index_key
             outcome_sizes[row.key] = _outcome_size(outcome)
+    # A row of the index points back to the key of a record, so invert it for the comparison.
     index = {row.value: row.key for row in exported.rows if row.group == "/key-index"}
     feature.check_equal("the index of the keys", index, expected_index)
     for row in exported.rows:
         if row.group == "/key-users":
+            # The key of a record starts with the key of its user's row.
             sizes = [size for key, size in outcome_sizes.items() if key.startswith(row.key)]
             _check_user_totals(feature, row.value, key_count=len(sizes), total_size=sum(sizes))
 
@@ -406,6 +435,7 @@ def _outcome_size(outcome: Any) -> int:
 
 def _check_user_totals(feature: FeatureClient, user_row: bytes, key_count: int, total_size: int) -> None:
     """Check that a user's row agrees with the records of its keys, and that they are within the limits."""
+    # A user's keys are numbered consecutively. Its row has that range, and the size of their outcomes.
     first_number, _, end_number, stored_size = msgpack.decode(user_row)
     stored_totals = (end_number - first_number, stored_size)
     feature.check_equal("the number and size of the keys", stored_totals, (key_count, total_size))
@@ -424,6 +454,7 @@ async def check_fencing(feature: FeatureClient, late_fraction: float = 0.5) -> N
     auth = await auth_status(feature)
     create_lock = partial(feature.client.put, lock.encode(), b"")
     put = await feature.expect_ok("put", create_lock, key=lock)
+    # A fenced call names a lock by its key and creation revision. It may run only while that key exists.
     held = rpc.Held(key=lock.encode(), create_revision=put.header.revision)
     request = _enter([token], held=held, idempotency_key=lock)
 
@@ -433,14 +464,18 @@ async def check_fencing(feature: FeatureClient, late_fraction: float = 0.5) -> N
     retry_response = await retry(partial(_call_inline, feature, request))
 
     if response.result:
+        # The call has won the race, so it must have been applied before the deletion.
         run = _result_of(response).run
         applied_at = response.header.revision
         text = f"a fenced command was applied at revision {applied_at}, but its lock was lost at {lost_at}"
         feature.check(applied_at < lost_at, text, violates="fencing")
+        # The retry should return the stored outcome, although the lock is gone. It may fail for the lock only
+        # if the cluster has forgotten the idempotency key.
         if retry_response.failure.cause == _Failure.NOT_HELD:
             await _check_key_may_be_forgotten(feature, auth, run)
         await _check_stored_serial(feature, token, run.serial)
     else:
+        # The deletion has won, so neither the call nor its retry may have run (serial number 0).
         feature.check_equal("the failure of a fenced call", response.failure.cause, _Failure.NOT_HELD)
         await _check_stored_serial(feature, token, 0)
 
@@ -449,6 +484,9 @@ async def _race_with_deletion(
     feature: FeatureClient, fenced: rpc.CallRequest, late_fraction: float
 ) -> tuple[Any, int]:
     """Send a fenced call, an unfenced call and the deletion of the lock at about the same time.
+
+    ``fenced`` is a call that may run only while its lock exists. ``late_fraction`` is the probability that
+    the deletion is delayed long enough for that call to win.
 
     Returns:
         The response to the fenced call, and the revision of the deletion.
@@ -488,6 +526,7 @@ async def _check_key_may_be_forgotten(feature: FeatureClient, auth: AuthStatus, 
 
 async def _check_stored_serial(feature: FeatureClient, token: int, expected: int) -> None:
     """Check that the last run of a fenced call is the one in its response. ``expected`` is 0 for none."""
+    # A serializable query may read from a member that has not applied the call yet, and then returns 0.
     may_be_stale = feature.rng.random() < 0.3
     read = partial(feature.db.call, Gate.serials, [token], serializable=may_be_stale)
     (stored,) = await feature.expect_ok("serials", read)

@@ -2,6 +2,10 @@
 
 Every result lists the commands that the cluster has applied before it. The model replays them, so concurrent
 calls, unknown outcomes and restarts of the client do not end the comparison.
+
+A program is a random sequence of operations that a seed determines. It returns observations, which are short
+texts about what it has read. The ``Report`` of a call has these, and the seeds of the earlier commands from
+the position ``since`` on.
 """
 
 from __future__ import annotations
@@ -44,6 +48,7 @@ _DELAYS: Final = (0.0, 0.0, 0.0, 0.0, 0.001, 0.004)
 )
 async def run_machines(feature: FeatureClient) -> None:
     """Run concurrent programs, next to an iteration of the ``exactly-once`` workload."""
+    # The model lasts for the whole run, even if this client is restarted.
     model: _Model = feature.recorder.shared.setdefault("g/machines/ledger", _Model())
 
     async def run_batches() -> None:
@@ -57,6 +62,8 @@ async def run_machines(feature: FeatureClient) -> None:
         if feature.rng.random() < 0.35:
             await model.inspect(feature)
     finally:
+        # The next iteration begins by comparing the whole state, even if an unknown outcome has ended this
+        # one.
         feature.deferred_check = partial(model.read, feature)
 
 
@@ -75,6 +82,8 @@ class _Model:
         seed = unique_number(feature)
         since = len(self.seeds)  # the report lists the commands from this position on
         mistake = rng.choice(list(MISTAKES))
+        # After its program, the command returns, raises ``RolledBack``, or makes a mistake that must fail it.
+        # Only a command that returns may change the state.
         ending = weighted_choice(rng, {"commit": 7, "roll back": 1, mistake: 2})
         if ending == "commit":
             self.pending.add(seed)
@@ -83,6 +92,7 @@ class _Model:
             try:
                 return await feature.db.call(Ledger.run, seed, since, ending)
             except RolledBack as error:
+                # The writes are discarded, but the observations can still be compared.
                 return error.report
 
         if ending in MISTAKES:
@@ -90,6 +100,7 @@ class _Model:
             feature.check(isinstance(outcome, RpcError), f"a command succeeded despite its mistake: {ending}")
             return
         report = await feature.expect_ok("run", run, key=ending, value=seed)
+        # Bring the model to the state in which the cluster has run this program, and run it there too.
         state_before = self._replay(feature, since, report.seeds)
         _compare(feature, report, run_program(state_before, seed))
         if ending == "commit":  # this command follows those in its report
@@ -120,6 +131,7 @@ class _Model:
             return  # a late command may have run between the pages
         _compare_fields(feature, fields, state)
         inspected_items = [[json.decode(item.key), json.decode(item.value)] for item in items]
+        # The round trip through JSON turns tuples, bytes and dates into the forms that ``Inspect`` shows.
         expected_json = json.decode(json.encode(expected_items))
         feature.check_equal(f"the inspected items of {table}", inspected_items, expected_json)
 
@@ -133,6 +145,7 @@ class _Model:
         """
         for position, seed in enumerate(seeds, since):
             if position == len(self.seeds):
+                # The model does not have this command yet. Any other one was already in an earlier report.
                 text = f"program {seed} was applied twice, or although it has failed"
                 feature.check(seed in self.pending, text, violates="exactly-once")
                 self.pending.remove(seed)
@@ -151,10 +164,10 @@ def _compare_fields(feature: FeatureClient, fields: list[Any], state: Any) -> No
     expected_lengths = {name: len(getattr(state, name)) for name in KEYS}
     feature.check_equal("the inspected counts", lengths, expected_lengths)
     shown_note = by_name["note"].value
+    # ``NOTES`` maps the text that ``Inspect`` shows to the value. An unknown text fails the comparison.
     note = NOTES.get(shown_note, shown_note)
-    feature.check_equal(
-        "the inspected note", repr(note), repr(state.note)
-    )  # ``repr`` distinguishes 1 from 1.0
+    # Unlike ``==``, ``repr`` distinguishes 1, 1.0 and True.
+    feature.check_equal("the inspected note", repr(note), repr(state.note))
 
 
 def _compare(feature: FeatureClient, report: Report, expected: list[str]) -> None:

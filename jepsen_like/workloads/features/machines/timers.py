@@ -95,7 +95,16 @@ async def check_timers(feature: FeatureClient) -> None:
 
 
 class _TimerCheck:
-    """Checks the timers that one call of ``Bell.arm`` has set. It refers to each by its kind."""
+    """Checks the timers that one call of ``Bell.arm`` has set. It refers to each by its kind.
+
+    There are six kinds. "plain", "rejected" and "repeating" fire immediately; "rejected" raises ``Rejected``,
+    and "repeating" sets itself once more, which is recorded as "repeated". "broken" fails until
+    ``Bell.repair`` is called, and the cluster retries it with a backoff until it suspends it. "far" and
+    "last" are never due.
+
+    ``TIME_WAS_RESET`` is in the run's shared state once any check has called ``ResetTime``. From then on, the
+    replicated time may go back, so times are no longer comparable.
+    """
 
     def __init__(self, feature: FeatureClient, number: int, armed_at: float) -> None:
         self.feature = feature
@@ -106,15 +115,17 @@ class _TimerCheck:
     async def run(self) -> None:
         """Wait until the broken timer has failed, and then cancel or retry it as an operator would."""
         feature = self.feature
-        await poll(
-            feature, "a timer to fail", partial(self._has_only, ("broken", "far", "last"), page_size=2)
-        )
+        # The three immediate timers must disappear. The small page size makes ``Inspect`` need several pages.
+        has_broken_timer_failed = partial(self._has_only, ("broken", "far", "last"), page_size=2)
+        await poll(feature, "a timer to fail", has_broken_timer_failed)
         if TIME_WAS_RESET not in feature.recorder.shared:
             self._check_due_times()
         if feature.rng.random() < 0.4:
             await self._cancel_failed()
         else:
             await self._retry_failed()
+        # A reset weakens the checks of all workloads for the rest of the run, so it is rare, and happens
+        # once.
         if feature.rng.random() < 0.15 and TIME_WAS_RESET not in feature.recorder.shared:
             await self._check_time_reset()
 
@@ -126,6 +137,7 @@ class _TimerCheck:
         await self._inspect(page_size)
         text = f"the timers are {list(self.stored)}, without all of {kinds}"
         self.feature.check(all(kind in self.stored for kind in kinds), text)
+        # A timer must be suspended exactly when it has reached the limit on failures. Only "broken" may fail.
         for kind, timer in self.stored.items():
             must_be_suspended = timer.failures == timers.TIMER_FAILURES_MAX
             has_unexpected_failures = kind != "broken" and timer.failures > 0
@@ -141,6 +153,7 @@ class _TimerCheck:
         inspected = await inspect_all(self.feature, "timers", page_size, machine="bell", part=part)
         self.stored = {}
         for timer in inspected:
+            # The name of a timer ends with "/" and its kind.
             _, _, kind = timer.name.rpartition("/")
             self.stored[kind] = timer
 
@@ -169,6 +182,7 @@ class _TimerCheck:
     async def _retry_failed(self) -> None:
         """Repair the failed timer and retry it. The retry of a timer that has not failed is rejected."""
         await retry(partial(call, self.feature, Bell.repair, self.number))
+        # Without ``cancel``, this asks for a retry. "plain" has already fired, and "far" has never failed.
         failures = await self._change(["broken", "plain", "far"], cancel=False)
         if not self.stored["broken"].is_suspended:
             failures.pop("broken", None)  # it may have succeeded by itself
@@ -194,6 +208,7 @@ class _TimerCheck:
     async def _check_time_reset(self) -> None:
         """Check that ``ResetTime`` does not lengthen the time that remains until a timer is due."""
         feature = self.feature
+        # Announce the reset first, because it may take effect even if its response is lost.
         feature.recorder.shared[TIME_WAS_RESET] = True
         remaining_before = await self._time_until_due("last")
         await expect(feature, "ResetTime", rpc.ResetTimeRequest())

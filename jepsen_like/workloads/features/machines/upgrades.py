@@ -99,6 +99,7 @@ async def _check_counts(feature: FeatureClient, known: _Known) -> None:
     """Check that each version has counted only while it was active, and that no count was lost."""
     highest = known.highest  # as of before the query; the other client changes ``known`` meanwhile
     lowest = known.lowest
+    # ``old`` and ``new`` count the calls of version 1 and of version 2. Before the upgrade, the third is -1.
     old, new, old_at_upgrade = await feature.expect_ok("counted", partial(feature.db.call, Tally.counted))
     has_upgraded = old_at_upgrade != -1
     feature.check(
@@ -110,6 +111,7 @@ async def _check_counts(feature: FeatureClient, known: _Known) -> None:
     feature.check(
         has_upgraded or not have_both_counted, f"version 2 counted {new} calls before it was active"
     )
+    # The query must include every call that had returned. Version 2 returns its count as a negative number.
     feature.check(
         old >= highest and -new <= lowest,
         f"the counts are {old} and {new}, but clients received {highest} and {lowest}",
@@ -121,12 +123,15 @@ async def _add(feature: FeatureClient, known: _Known) -> None:
 
     The results are 1, 2, 3, ... under version 1, and then -1, -2, -3, ... under version 2.
     """
+    # Copy these before the call, because the other client changes ``known`` meanwhile.
     highest = known.highest
     lowest = known.lowest
     result = await feature.request("add", partial(feature.db.call, Tally.add))
     if isinstance(result, RpcError):
+        # All faults have healed in the final iteration, so a rejection is a failure only then.
         feature.check(not feature.is_final, f"a call was rejected: {result}")
         raise Indeterminate(str(result))  # no leader has the active version yet
+    # Once any client has received a negative result, version 1 must never answer again.
     continues_version_1 = lowest == 0 and result > highest
     continues_version_2 = result < lowest
     text = f"a call returned {result} after {highest} and {lowest} had been returned"

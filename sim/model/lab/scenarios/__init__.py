@@ -4,6 +4,9 @@ A script watches the servers and decides on its next action, so it works for any
 nothing itself. If a server does not do what the script expects, the script continues or ends early, and the
 run is an ordinary run. Its actions form a ``Schedule`` that replays and shrinks like any other.
 
+A part is one stage of the lab, such as "election" or "snapshots". Each part is tested with many seeds. A run
+has a fault phase, which a script can steer, and then a liveness phase without faults.
+
 Source: Ongaro and Ousterhout 2014, figures 7 and 8; sections 4.1, 6.3 and 6.4 of Ongaro's thesis.
 """
 
@@ -126,6 +129,7 @@ def fixed_scenario_for(part: str, seed: int) -> FixedScenario | None:
     Each script runs once per 100 seeds, and needs a first configuration of three servers.
     """
     scenarios = _FIXED_SCENARIOS.get(part, [])
+    # From the seed ``_FIXED_START`` on, consecutive seeds get one scenario each, until none is left.
     position = (seed - _FIXED_START) % _FIXED_CYCLE
     return scenarios[position] if position < len(scenarios) else None
 
@@ -141,6 +145,7 @@ def scenario_for(part: str, seed: int) -> Scenario | None:
         own = list(_SCENARIOS[part])
         if earlier:  # the random script needs commands, which the first part does not have
             own.append(Scenario(random_script))
+        # The part's scenarios take turns, so count the lower seeds that have run one of them.
         earlier_runs = cycle * len(_OWN_POSITIONS) + _OWN_POSITIONS.index(position)
         return own[earlier_runs % len(own)]
     if position == _EARLIER_POSITION and earlier:
@@ -165,10 +170,12 @@ def play(world: LabWorld, scenario: Scenario) -> None:
     """
     script = Script(world)
     try:
+        # A script gives up if the servers do not reach the state that it needs. The run continues normally.
         with suppress(Abandoned):
             scenario.script(script)
         next_even_time = (world.now // 2 + 1) * 2  # actions happen at odd times
         world.run_until(next_even_time)
+        # The FINALE action starts the liveness phase, and names the servers that keep running in it.
         world.choices.taken.append(Action(ActionKind.FINALE, world.now, node_mask(script.survivors)))
     except BaseException:
         # A violation has ended the script. The fault phase of a replay must include this moment.

@@ -1,4 +1,18 @@
-"""Directed scenarios for terms and votes."""
+"""Directed scenarios for terms and votes.
+
+The scenarios check nothing themselves; the lab's rules watch every step. They use these steps of ``Script``:
+
+- ``expire_timer`` causes an election timeout or, on a leader, a round of heartbeats.
+- ``request_votes`` makes a server a candidate, and isolates it. Its requests arrive ``held_delays`` late.
+- ``campaign`` runs elections until a voter votes for the server, and ``elect`` until it wins. Both then
+  isolate all servers.
+- ``connect`` connects the given servers, and isolates all others. ``slow`` delays the messages to a server.
+- ``settle`` lets a leader replicate and commit its log with the given followers.
+- ``replay`` delivers old messages to a server again.
+
+Times are counted in message delays, the time that one message takes. ``HELD`` is the default for
+``held_delays``, and is longer than an election.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +46,13 @@ def late_votes(script: Script) -> None:
     script.slow([candidate], delays=script.rng.choice((0, 3 * HELD)))
     replying_count = script.rng.choice((1, len(voters)))
     script.connect([candidate, *voters[:replying_count]])
+    # Wait until the delayed requests have arrived and the voters have replied.
     script.wait(delays=HELD + 3)
     script.slow([candidate], delays=0)
     # In the next election, only the third voter can reply, if there is one.
     script.request_votes(candidate, voters, held_delays=2 * HELD)
     script.connect([candidate, *voters[2:3]])
+    # This is long enough for the late votes and the new one. Only the new one may count.
     script.wait(delays=4 * HELD)
 
 
@@ -49,6 +65,7 @@ def late_vote_requests(script: Script) -> None:
     for _ in range(script.rng.randint(1, 2)):
         script.request_votes(second, [server for server in others if server != second], held_delays=0)
         script.wait(delays=2)
+    # Heal the network, so that the replies to the late requests arrive too.
     script.connect(script.servers)
     script.wait(delays=2 * HELD)
 
@@ -58,15 +75,19 @@ def returning_leader(script: Script) -> None:
     old, new, *rest = script.servers
     script.elect(old, [new, *rest])
     script.settle(old, [new, *rest])
+    # ``old`` is isolated during this election, and still believes that it leads.
     script.elect(new, rest)
+    # In half of the runs, a follower of the new leader has an election timeout.
     if script.rng.random() < 0.5:
         script.expire_timer(rest[0])
+    # The old leader's heartbeats must be rejected, and the rejection must make it step down.
     script.settle(old, [script.rng.choice((new, rest[0]))])
 
 
 def rival_candidates(script: Script) -> None:
     """A candidate receives a heartbeat from the winner of its term, and then the replies to its requests."""
     winner, loser, *rest = script.servers
+    # Both campaign in the same term. The loser's requests are delayed until the winner leads.
     script.request_votes(loser, rest, held_delays=2 * HELD)
     script.elect(winner, rest)
     script.settle(winner, [loser, *rest])
@@ -93,6 +114,7 @@ def votes_between_logs(script: Script) -> None:
     for leader in (longest, newest):
         script.settle(leader, [shortest])  # the rejection deposes it
     # Each of the three servers with entries campaigns twice.
+    # A voter must compare the last terms of the logs first, and their lengths only if those are equal.
     candidates = script.rng.sample((longest, shortest, newest), 3)
     for candidate in candidates + candidates:
         script.request_votes(candidate, script.others(candidate), held_delays=0)
@@ -102,10 +124,13 @@ def votes_between_logs(script: Script) -> None:
 def duplicate_votes(script: Script) -> None:
     """A candidate that needs two votes receives one vote twice. After a restart, it receives all."""
     candidate, *voters = script.servers
+    # The candidate is isolated once it has sent its requests, so the votes are cast but do not arrive.
     script.request_votes(candidate, voters, held_delays=0)
     script.wait(delays=2)
+    # Deliver the first voter's latest message, which is its vote, twice. It must count only once.
     for _ in range(2):
         script.replay_message(sender=voters[0], receiver=candidate, sent_by=script.world.now)
+    # A restarted server is a follower, so the votes of its former election must not make it leader.
     script.restart(candidate)
     script.replay(candidate, kinds=[VoteReply])
 

@@ -1,4 +1,22 @@
-"""Directed scenarios for membership changes."""
+"""Directed scenarios for membership changes.
+
+A change is a log entry that adds or removes one server. The scenarios check nothing themselves; the lab's
+rules watch every step. Most end with ``_use_configuration``, in which a server campaigns and leads, so that
+the rules notice if it has the wrong members. They use these steps of ``Script``:
+
+- ``reconfigure`` asks a leader to add a server or, if that is a member, to remove it.
+- ``elect`` makes a server leader with the given voters, and then isolates all servers.
+- ``write`` gives a leader commands. ``expire_timer`` makes it send heartbeats, and often follows ``write``,
+  because a solution may act on new commands only then.
+- ``replicate`` copies a leader's log to the given followers. ``settle`` also lets them learn what is
+  committed. ``lead`` is ``elect``, ``write`` and ``settle``. ``compact`` commits until there is a snapshot.
+- ``probe`` delivers a request that the lab builds from a leader's state, even across a partition: the entries
+  after ``after_index``, or the snapshot if the leader has discarded them.
+- ``replay`` delivers old messages to a server again.
+
+In ``script.servers``, the initial members come first, so any non-members are at the end. ``peers`` are the
+other members of a server's configuration. The lab never shrinks a cluster below ``MIN_MEMBERS``.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +49,7 @@ def changed_majority(script: Script) -> None:
     leader = script.servers[0]
     script.elect(leader, script.servers[1:])
     for _ in range(rng.randint(2, 5)):
+        # A leader may start a change only after it has committed an entry of its term.
         script.write(leader, count=rng.randint(1, 3))
         script.settle(leader, script.peers(leader))
         # The leader appends a change and a command, which reach a random subset of its peers.
@@ -41,6 +60,7 @@ def changed_majority(script: Script) -> None:
         script.replicate(leader, rng.sample(peers, rng.randint(0, len(peers))))
         if rng.random() < 0.3:
             script.restart(rng.choice(world.ids))
+        # Usually another server takes over, which may or may not have the change.
         if leader not in world.leaders() or rng.random() < 0.6:
             winner = elect_any(script)
             if winner:
@@ -80,20 +100,24 @@ def _miss_entries(script: Script, *, is_overwritten: bool, by_snapshot: bool) ->
         rest.append(added)
         script.reconfigure(old, added)
         script.settle(old, [new, *rest])
+    # From here on, the old leader is isolated, and its log diverges after this index.
     last_common = script.state(old).log.last_index
     script.isolate_all()
 
-    candidates = [script.servers[-1]]  # for the server that the change adds or removes
+    # Choose the server that the change adds or removes. Only a lost change may remove the old leader.
+    changeable = [script.servers[-1]]
     if len(rest) > 1:  # the cluster is large enough for a removal
-        candidates.append(rest[0])
-        candidates.append(old if is_overwritten else rest[0])
-    changed = rng.choice(candidates)
+        changeable.append(rest[0])
+        changeable.append(old if is_overwritten else rest[0])
+    changed = rng.choice(changeable)
     if is_overwritten:
         _append_lost_change(script, old, changed, by_snapshot=by_snapshot)
 
+    # The other members elect a new leader.
     script.elect(new, rest)
     script.write(new)
     if by_snapshot:
+        # It commits an entry of its term, which allows it to start the change that the old leader misses.
         if not is_overwritten:
             script.settle(new, rest)
             script.reconfigure(new, changed)
@@ -101,6 +125,7 @@ def _miss_entries(script: Script, *, is_overwritten: bool, by_snapshot: bool) ->
         script.isolate_all()
         script.probe(new, old, after_index=0)  # delivers the snapshot
         last_common = script.state(new).log.base_index
+    # The old leader receives the entries that it lacks. A single one already truncates its log.
     script.expire_timer(new)
     if last_common < script.state(new).log.last_index:
         count = ALL if by_snapshot else rng.choice((1, 1, ALL))
@@ -114,6 +139,7 @@ def _append_lost_change(script: Script, leader: int, changed: int, *, by_snapsho
     The change is then at the first index that will conflict, later, or beyond the end of the next snapshot.
     """
     if by_snapshot:
+        # The next leader takes a snapshot after about ``snapshot_every`` entries. The rest is a margin.
         beyond_snapshot = script.world.settings.snapshot_every + 4
         command_count = script.rng.choice((0, beyond_snapshot, beyond_snapshot))
     else:
@@ -155,6 +181,7 @@ def restart_after_change(script: Script) -> None:
     script.write(leader)
     script.settle(leader, script.peers(leader))
     script.reconfigure(leader, changed)
+    # The change either stays in the logs, or a snapshot of the leader covers it.
     replicate_or_compact = rng.choice((script.replicate, script.compact))
     replicate_or_compact(leader, script.peers(leader))
     script.replay(leader, kinds=[AppendReply])  # also those of a removed server
@@ -167,6 +194,7 @@ def unknown_member(script: Script) -> None:
     """A new member campaigns and leads. One of the other members does not know that it has joined."""
     leader, behind, *_, joined = script.servers
     script.lead(leader, script.peers(leader))
+    # The leader adds ``joined``, and commits that change without the member ``behind``.
     script.isolate_all()
     script.reconfigure(leader, joined)
     script.settle(leader, [peer for peer in script.peers(leader) if peer != behind])
@@ -203,10 +231,12 @@ def leader_removes_itself(script: Script) -> None:
     if len(script.peers(leader)) < MIN_MEMBERS:
         script.reconfigure(leader, script.servers[-1])
         script.settle(leader, script.peers(leader))
+    # The leader appends its own removal in isolation, and receives a get.
     script.isolate_all()
     script.reconfigure(leader, leader)
     members = script.peers(leader)
     script.call(leader, client=1, operation="get")
+    # These members would be a majority only if the leader still counted itself.
     script.settle(leader, members[: len(members) // 2])
     script.restart(leader)
     _use_configuration(script, leader, leader)
@@ -219,13 +249,17 @@ def duplicate_change(script: Script) -> None:
     _commit_change(script, leader, first_added)
     between_changes = script.world.now
     _commit_change(script, leader, second_added)
+    # The old request must not take the follower back to the configuration of the first change.
     _drain(script)
     script.replay(follower, kinds=[AppendEntries], limit=ALL, before=between_changes)
     _use_configuration(script, follower, second_added)
 
 
 def rejected_change(script: Script, *, is_stale: bool) -> None:
-    """A follower rejects a request with a change, for its term or for a gap. It then campaigns."""
+    """A follower rejects a request with a change, for its term or for a gap. It then campaigns.
+
+    If ``is_stale``, the request is from an earlier term. Otherwise, the follower lacks the entry before it.
+    """
     leader, follower, removed, added, _ = script.servers
     script.lead(leader, script.peers(leader))
     _commit_change(script, leader, added)
@@ -235,6 +269,7 @@ def rejected_change(script: Script, *, is_stale: bool) -> None:
         script.elect(removed, [follower, added])
     else:
         script.write(leader)
+    # The isolated leader appends a second change. The follower must not use it, because it rejects it.
     script.reconfigure(leader, removed)
     script.expire_timer(leader)
     # The follower receives only the leader's last entry, which is the change.
@@ -243,7 +278,10 @@ def rejected_change(script: Script, *, is_stale: bool) -> None:
 
 
 def snapshot_before_change(script: Script, *, is_stale: bool) -> None:
-    """A follower whose snapshot covers a change receives an older snapshot again. It then campaigns."""
+    """A follower whose snapshot covers a change receives an older snapshot again. It then campaigns.
+
+    If ``is_stale``, another server leads by then, so the old request is also from an earlier term.
+    """
     leader, follower, other, added, _ = script.servers
     # The follower misses the first entries, and catches up from a snapshot.
     script.lead(leader, [other])
@@ -260,6 +298,7 @@ def snapshot_before_change(script: Script, *, is_stale: bool) -> None:
         script.restart(*script.servers)  # no server trusts the leader any longer
         script.lead(other, script.peers(other))
     _drain(script)
+    # The old snapshot must not take the follower back to the configuration without ``added``.
     script.replay(follower, kinds=[InstallSnapshot], before=before_change)
     _use_configuration(script, follower, added)
 
@@ -308,17 +347,20 @@ def _use_configuration(script: Script, server: int, changed: int) -> None:
     # A server that is a member must send something within this many election timeouts.
     for _ in range(MAX_IDLE_TIMEOUTS + 1):
         script.expire_timer(server)
+        # ``idle_timeouts`` counts a member's election timeouts since it last sent a message.
         if not world.servers[server].idle_timeouts:
             break
         script.wait(delays=1)
     # The replies of ``changed`` arrive first, so they decide at which moment the server has a majority.
     script.slow([other for other in others if other != changed], delays=0.05)
     script.elect(server, others)
+    # A commit and a get each need a majority, which the rules compare with the true configuration.
     script.write(server)
     script.call(server, client=2, operation="get")
     script.connect(script.servers)
     script.expire_timer(server)
     script.wait(delays=3)
     script.settle(server, script.peers(server))
+    # The next configuration that the leader appends shows which members it started from.
     for other in script.rng.sample(world.ids, 3):  # the leader ignores all but the first possible change
         script.reconfigure(server, other)

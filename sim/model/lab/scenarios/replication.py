@@ -1,4 +1,20 @@
-"""Directed scenarios for log replication and commitment."""
+"""Directed scenarios for log replication and commitment.
+
+The scenarios check nothing themselves; the lab's rules watch every step. They use these steps of ``Script``:
+
+- ``elect`` makes a server leader with the given voters, and then isolates all servers.
+- ``write`` gives a leader commands. ``expire_timer`` makes it send heartbeats, and often follows ``write``,
+  because a solution may act on new commands only then.
+- ``replicate`` copies a leader's log to the given followers, and then isolates all servers. ``settle`` also
+  lets them learn what is committed. ``lead`` is ``elect``, ``write`` and ``settle``.
+- ``probe`` delivers a request that the lab builds from a leader's log, even across a partition.
+  ``acknowledge`` does that for several followers, and lets the leader receive their replies.
+- ``replay`` delivers old messages to a server again.
+- ``wait`` counts in message delays, the time that one message takes.
+
+``script.survivors`` is the majority that keeps running after the scenario, and must then make progress. The
+figures are those of the Raft paper (Ongaro and Ousterhout 2014).
+"""
 
 from __future__ import annotations
 
@@ -62,6 +78,7 @@ def earlier_term_on_majority(script: Script) -> None:
     script.write(leader)
     script.acknowledge(leader, rest, after_index=0, count=last_old_index)
     # The rival's entry has a later term, so the rival can still win and overwrite them.
+    # It first reaches the followers as a replaced leader, so that their rejections make it step down.
     script.settle(rival, rest)
     script.elect(rival, rest)
 
@@ -75,7 +92,8 @@ def uneven_followers(script: Script) -> None:
     # One follower acknowledges one entry, and another two.
     for count, follower in enumerate(followers[:2], 1):
         script.acknowledge(leader, [follower], after_index=0, count=count)
-    # The leader must commit the first entry within these heartbeats.
+    # With the leader itself, three of five servers store the first entry. The lab's rules require that the
+    # leader commits it within ``MAX_SILENCE`` heartbeats.
     for _ in range(MAX_SILENCE):
         script.expire_timer(leader)
 
@@ -106,6 +124,7 @@ def partial_requests(script: Script) -> None:
         (last_index, 0),
     ]
     rng.shuffle(before_repair)
+    # These replace the stale entries, first with one entry and then with all of the leader's:
     repair = [(last_common, 1), (last_common, ALL)]
     # These repeat entries that the follower has by then, and must not shorten its log:
     after_repair = [(last_index - 2, 1), (last_common, 0), (0, 1)]
@@ -129,6 +148,7 @@ def divergent_logs(script: Script) -> None:
     script.replicate(newer, script.rng.choice((rest, [])))
     majority_size = len(script.servers) // 2 + 1
     script.survivors = [longer, newer, rest[0]][:majority_size]
+    # If this part of the lab has crashes, both logs must also survive a restart.
     if ActionKind.CRASH in script.world.acts:
         script.restart(longer, newer)
     # The longer log is less up-to-date, so ``newer`` must not vote for it.
@@ -167,9 +187,11 @@ def stale_replies(script: Script) -> None:
 
 def stale_requests(script: Script) -> None:
     """Followers receive the requests of their leader and of its predecessor again, in any order."""
+    # Two servers lead in turn. In the second round, the old messages include those of the first leader.
     for leader in script.servers[:2]:
         followers = script.others(leader)
         script.elect(leader, followers)
+        # Replicate in three batches, so that there are old requests with different entries.
         for _ in range(3):
             script.write(leader, count=script.rng.randint(1, 3))
             script.replicate(leader, followers)
@@ -183,13 +205,16 @@ def lost_replies(script: Script) -> None:
     script.elect(leader, followers)
     script.settle(leader, followers)
     majority_size = len(script.servers) // 2 + 1
+    # After the scenario, only a bare majority runs. It includes the follower that is silent first.
     script.survivors = script.servers[:majority_size]
     extra_commands = script.world.settings.snapshot_every // 3  # so that the leader may take a snapshot
     # First the replies of one follower are lost, and then those of all.
     for silent in (followers[:1], followers):
+        # These followers still receive requests, but all their own messages are lost.
         script.act(ActionKind.PARTITION, node_mask(silent), FOREVER_US, _OUTGOING_ONLY)
         for _ in range(rng.randint(1, 4)):
             script.write(leader, count=rng.randint(1, 3) + extra_commands)
+            # The leader sends the new entries, and has a chance to repeat them when no reply comes.
             for _ in range(2):
                 script.expire_timer(leader)
                 script.wait(delays=3)
@@ -200,6 +225,7 @@ def repeated_rejections(script: Script) -> None:
     rng = script.rng
     old, new, *rest = script.servers
     script.elect(old, [new, *rest])
+    # The common prefix is long enough for a snapshot, so the leader may back up into discarded entries.
     script.write(old, count=rng.randint(1, 3) + script.world.settings.snapshot_every)
     script.settle(old, [new, *rest])
     # The old leader appends entries in isolation, and the new leader replicates others at their indexes.
@@ -213,6 +239,7 @@ def repeated_rejections(script: Script) -> None:
     script.elect(rest[0], [new, *rest[1:]])
     script.connect([rest[0], old])
     script.expire_timer(rest[0])
+    # The request arrives, and the rejection is in flight when the servers are isolated.
     script.wait(delays=1.5)
     script.isolate_all()
     # The third leader receives that rejection many times before it can repair the log.

@@ -1,4 +1,10 @@
-"""The steps that directed scenarios consist of, and a scenario that takes them at random."""
+"""The steps that directed scenarios consist of, and a scenario that takes them at random.
+
+A scenario is a function that steers a cluster of a student's Raft servers (the "solution") into a rare state.
+It checks nothing itself: the lab's rules watch every step. The steps must work for every correct solution, so
+many of them repeat an attempt or wait longer than a simple solution needs. For example, a solution may send
+entries only with its heartbeats, or may run PreVote before each election.
+"""
 
 from __future__ import annotations
 
@@ -25,8 +31,11 @@ __all__ = [
 ]
 
 
-_ROUNDS = 40  # heartbeats that a script waits for replication
+_MAX_HEARTBEATS = 40  # heartbeats that a script waits for replication
 _MAX_REPLAYS = 6  # per link and call
+_CANDIDACY_ATTEMPTS = 3  # election timeouts that a server gets to become a candidate
+_ELECTION_ATTEMPTS = 3  # campaigns that a server gets to become leader
+_REPLY_DELAYS = 3  # message delays for a request and its reply, and one to spare
 ALL = 1000  # more entries or messages than any script causes
 HELD = 10  # message delays for which a script holds back messages; more than an election takes
 _DOWN_US = 2_000  # between the crash and the start of a restarting server
@@ -65,6 +74,7 @@ class Script:
 
     def __init__(self, world: LabWorld) -> None:
         self.world = world
+        # The script has a generator of its own, so that its decisions depend only on the seed.
         self.rng = random.Random(f"{world.settings.seed}/script")
         members = world.rules.configurations[0].members
         non_members = [server for server in world.ids if server not in members]
@@ -136,6 +146,7 @@ class Script:
 
         def has_a_vote() -> bool:
             term = self.state(candidate).current_term
+            # A vote from before this campaign does not count.
             if term <= first_term:
                 return False
             states = [self.state(voter) for voter in voters]
@@ -149,6 +160,7 @@ class Script:
                     self.expire_timer(voter)
             self.connect([candidate, *voters])
             self.expire_timer(candidate)
+            # With PreVote, the vote is cast after three messages: PreVote, its reply, and RequestVote.
             if self.wait(delays=4, until=has_a_vote):
                 self.isolate_all()
                 return
@@ -171,18 +183,22 @@ class Script:
         def is_candidate() -> bool:
             return self.state(candidate).current_term > term and self.state(candidate).voted_for == candidate
 
+        # The links stay up for now, but the messages to the voters take long to arrive.
         self.slow(voters, delays=held_delays)
         self.connect([candidate, *voters])
-        for _ in range(3):
+        # A solution may ignore an election timeout, so the timer may have to expire more than once.
+        for _ in range(_CANDIDACY_ATTEMPTS):
             self.expire_timer(candidate)
-            if self.wait(delays=held_delays + 3, until=is_candidate):
+            # With PreVote, the server becomes a candidate only after one delayed request and its reply.
+            if self.wait(delays=held_delays + _REPLY_DELAYS, until=is_candidate):
                 break
+        # The requests that are in flight keep their delay, and still arrive. Later messages are not delayed.
         self.isolate_all()
         self.slow(voters, delays=0)
 
     def elect(self, candidate: int, voters: Sequence[int]) -> None:
         """Elect a leader and leave it isolated, so that no server receives its first entries."""
-        for _ in range(3):
+        for _ in range(_ELECTION_ATTEMPTS):
             self.campaign(candidate, voters)
             if self.wait_for_victory(candidate):
                 return
@@ -212,7 +228,10 @@ class Script:
         self.perform(Reconfigure(at=self.next_action_time(), node=leader, server=server))
 
     def replicate(self, leader: int, followers: Sequence[int], up_to_index: int = 0) -> None:
-        """Copy the leader's log (by default all of it), and isolate it while the replies are in flight."""
+        """Copy the leader's log (by default all of it), and isolate it while the replies are in flight.
+
+        If ``up_to_index`` is not 0, stop as soon as the followers have the entries up to that index.
+        """
         self.connect([leader, *followers])
 
         def is_copied() -> bool:
@@ -222,7 +241,8 @@ class Script:
             servers = self.world.servers
             return all(servers[follower].seen.holds(last_index, last_term) for follower in followers)
 
-        for _ in range(_ROUNDS):
+        # A solution may send only a few entries per heartbeat, or back up by one entry per rejection.
+        for _ in range(_MAX_HEARTBEATS):
             if leader not in self.world.leaders():
                 break
             self.expire_timer(leader)
@@ -236,23 +256,33 @@ class Script:
         """Replicate the leader's log, and let all of these servers apply it."""
         self.replicate(leader, followers)
         self.connect([leader, *followers])
+        # The followers learn the commit index from a later request. There are two heartbeats, because a
+        # leader may commit only with the first one.
         for _ in range(2):
             if leader in self.world.leaders():
                 self.expire_timer(leader)
-            self.wait(delays=3)
+            self.wait(delays=_REPLY_DELAYS)
 
     def probe(self, leader: int, follower: int, after_index: int, count: int = ALL) -> None:
-        """Deliver up to ``count`` of the leader's entries, or its snapshot if it has discarded them."""
+        """Deliver up to ``count`` of the leader's entries, or its snapshot if it has discarded them.
+
+        The lab builds the request from the leader's state, and it arrives immediately, even across a
+        partition. Its entries follow the index ``after_index``.
+        """
         at = self.next_action_time()
         self.perform(
             Probe(at=at, leader=leader, follower=follower, prev_log_index=after_index, max_entries=count)
         )
 
     def acknowledge(self, leader: int, followers: Sequence[int], after_index: int, count: int) -> None:
-        """Let followers acknowledge only ``count`` entries after ``after_index``. Isolate the leader."""
+        """Let followers acknowledge only ``count`` entries after ``after_index``. Isolate the leader.
+
+        The lab builds the requests itself (``probe``), because the solution might send its whole log.
+        """
         self.connect([leader, *followers])
         for follower in followers:
             self.probe(leader, follower, after_index, count)
+        # The acknowledgments are already in flight. Isolation keeps the leader from sending further entries.
         self.isolate_all()
         self.wait(delays=2)
         self.expire_timer(leader)  # it may commit only with its heartbeats
@@ -276,7 +306,9 @@ class Script:
         """Commit entries until the leader takes a snapshot, so that few entries or none follow it."""
         last_index = self.state(leader).log.last_index
         self.settle(leader, followers)
+        # ``snapshot_every`` is the limit on applied entries in a log, so one more entry forces a snapshot.
         for _ in range(self.world.settings.snapshot_every + 1):
+            # ``base_index`` is the last index that the leader's snapshot covers.
             if self.state(leader).log.base_index >= last_index:
                 return
             self.write(leader)
@@ -291,9 +323,11 @@ class Script:
             limit: The highest number of messages per link.
             before: Only messages that were sent before this time, in microseconds.
         """
+        # The parts of the lab that come before the unreliable network never deliver an old message.
         if LabAction.REPLAY not in self.world.acts:
             return
         for sender in self.servers:
+            # The world keeps the messages of each link in the order in which they were sent.
             link_history = self.world.history.get((sender, to), [])
             messages = [message for message in link_history if message.sent_at < before]
             positions = _distinct_positions(messages, kinds)
@@ -331,7 +365,9 @@ def elect_any(script: Script) -> int:
     ids = script.world.ids
     for candidate in rng.sample(ids, 3):
         others = [server for server in ids if server != candidate]
+        # With the candidate itself, this many voters are a majority.
         voter_count = rng.randint(len(ids) // 2, len(others))
+        # ``campaign`` raises if the candidate gets no vote. The next candidate then has its turn.
         with suppress(Abandoned):
             script.campaign(candidate, rng.sample(others, voter_count))
             if script.wait_for_victory(candidate):
@@ -348,6 +384,8 @@ def random_script(script: Script) -> None:
             leaders = script.world.leaders()
             if not leaders:
                 break
+            # The first leader has the highest term. Any other one does not know yet that it has been
+            # replaced.
             leader = leaders[0] if rng.random() < 0.8 else rng.choice(leaders)  # sometimes a replaced one
             _send_random_requests(script, leader)
             _replicate_with_random_faults(script, leader)
@@ -359,6 +397,7 @@ def _send_random_requests(script: Script, leader: int) -> None:
     world = script.world
     if rng.random() < 0.6:
         script.write(leader, count=rng.randint(1, 3))
+    # ``acts`` has the kinds of action that a solution must handle in this part of the lab.
     if LabAction.CALL in world.acts:
         script.perform(random_call(rng, script.next_action_time(), leader))
     if LabAction.RECONFIGURE in world.acts and rng.random() < 0.5:
@@ -371,6 +410,7 @@ def _replicate_with_random_faults(script: Script, leader: int) -> None:
     peers = script.peers(leader)
     followers = rng.sample(peers, rng.randint(1, len(peers)))
     if rng.random() < 0.7:
+        # ``replicate`` only copies the log. ``settle`` also lets the followers learn what is committed.
         replicate = rng.choice((script.replicate, script.settle))
         replicate(leader, followers)
     if rng.random() < 0.2:

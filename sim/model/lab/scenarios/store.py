@@ -1,4 +1,19 @@
-"""Directed scenarios for the key-value store: sessions and reads."""
+"""Directed scenarios for the key-value store: sessions and reads.
+
+The scenarios check nothing themselves; the lab's rules and the linearizability checker watch every step. They
+use these steps of ``Script``:
+
+- ``elect`` makes a server leader with the given voters, and then isolates all servers.
+- ``settle`` lets a leader replicate and commit its log with the given followers. ``lead`` is ``elect``, one
+  command and ``settle``. ``expire_timer`` makes a leader send heartbeats.
+- ``call`` lets a client make a call. A client that still waits for a response retries that call instead,
+  whatever ``operation`` says. With ``lost``, the response does not reach the client.
+- ``replay`` delivers old messages to a server again, and ``repeat_write`` an old request of a client.
+- ``stall`` keeps a server from applying entries. ``wait`` counts in the time that one message takes.
+
+With ReadIndex, a leader may answer a get only after a majority has confirmed its leadership by replying to a
+later round of heartbeats. Solutions often number these rounds.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +49,7 @@ def retry_at_new_leader(script: Script) -> None:
     script.settle(leader, rest)
     script.settle(leader, [behind, *rest])
     script.replay(behind, kinds=[AppendEntries, InstallSnapshot])
+    # In half of the runs, all servers must also rebuild their sessions from their disks.
     if script.rng.random() < 0.5:
         script.restart(*script.servers)
     script.elect(behind, rest)
@@ -42,6 +58,7 @@ def retry_at_new_leader(script: Script) -> None:
     for _ in range(3):
         script.repeat_write(behind, writes_ago=script.rng.randrange(2 * CLIENTS))
     for client in range(1, CLIENTS + 1):
+        # Each client still waits for its append, so this is a retry of that append.
         script.call(behind, client=client, operation="get")
     script.settle(behind, rest)
 
@@ -62,10 +79,12 @@ def replaced_requests(script: Script) -> None:
         script.call(new, client=3, operation="append")
         script.settle(new, rest)
     # The old leader applies those writes either immediately or only after it leads again.
+    # A stall of 2 microseconds ends at once, and one of 150 ms lasts beyond its next election.
     script.stall(old, duration_us=rng.choice((2, 150_000)))
     script.settle(new, [old, *rest])
     script.lead(old, rest)
     script.wait(delays=75)  # longer than the stall
+    # Keep all servers running after the scenario, including the old leader.
     script.survivors = script.servers
 
 
@@ -74,6 +93,7 @@ def repeated_writes(script: Script) -> None:
     leader, *followers = script.servers
     script.lead(leader, followers)
     for operation in ("put", "append"):
+        # Client 1 loses the response to its write, and client 2 writes to the same key.
         script.call(leader, client=1, operation=operation, lost=True)
         script.call(leader, client=2, operation="append")
         # Client 1 retries before its first attempt is committed.
@@ -98,6 +118,7 @@ def many_clients(script: Script) -> None:
         script.settle(leader, followers)
         if script.world.clients.pending:  # many concurrent calls would make the history expensive to check
             return
+    # A server that has forgotten a client's session executes that client's write again.
     for writes_ago in range(_MANY_CLIENTS):
         script.repeat_write(leader, writes_ago)
     script.settle(leader, followers)
@@ -107,6 +128,7 @@ def deposed_leader(script: Script) -> None:
     """A leader gets a read after its successor has completed a write. It reaches only a minority."""
     old, loyal, new, *rest = script.servers
     script.elect(old, [loyal, new, *rest])
+    # These calls leave replies on the links, which are delivered again below.
     for operation in ("append", "get", "get"):
         script.call(old, client=1, operation=operation)
         script.settle(old, [loyal, new, *rest])
@@ -124,7 +146,8 @@ def deposed_leader(script: Script) -> None:
     script.replay(old, kinds=script.rng.choice(([AppendReply], [])))
     script.settle(old, [loyal])
     script.settle(old, [loyal, *rest])  # the rejections must not confirm the read
-    script.stall(old, duration_us=200_000)  # it leads again before it has applied the write
+    # The old leader catches up and is elected again, while its state machine still lacks the write.
+    script.stall(old, duration_us=200_000)
     script.settle(new, [old, *rest])
     script.elect(old, rest)
     for _ in range(4):  # new rounds must not confirm the get of the earlier term
@@ -138,6 +161,7 @@ def late_confirmation(script: Script) -> None:
     script.elect(old, [new, *rest])
     script.call(old, client=1, operation="append")
     script.settle(old, [new, *rest])
+    # The old leader starts a round of heartbeats for a get.
     script.call(old, client=3, operation="get")
     script.expire_timer(old)
     script.isolate_all()  # the requests are in flight, and the replies are lost
@@ -148,6 +172,7 @@ def late_confirmation(script: Script) -> None:
         script.call(new, client, operation)
         script.settle(new, rest)
     # The old leader receives another get, and then the replies that were meant for the first one.
+    # It is usually from the same client, in case the solution tracks its gets by client.
     script.call(old, client=script.rng.choice((3, 3, 3, 1)), operation="get")
     script.replay(old, kinds=[AppendReply])
 
@@ -160,12 +185,14 @@ def rounds_of_earlier_term(script: Script) -> None:
     for _ in range(5):  # more rounds than in its next term
         script.call(leader, client=1, operation="get")
         script.settle(leader, followers)
+    # After a restart, the leader begins a new term, and its count of rounds starts again.
     script.restart(leader)
     script.lead(leader, followers)
     # Enough followers for a majority reject the old requests. The rejections are lost for now.
     script.isolate_all()
     for follower in followers[: len(script.servers) // 2]:
         script.replay(follower, limit=ALL)
+    # Only the messages from before this time will be delivered again.
     replaced_at = script.world.now + 1
     # A new leader completes a write.
     script.elect(new, rest)
@@ -189,6 +216,7 @@ def read_at_new_leader(script: Script) -> None:
     script.settle(old, [new, *rest])
     # The old leader completes a write, but is isolated before its followers learn of the commit.
     script.call(old, client=1, operation="append")
+    # The write reaches a bare majority, which includes the next leader.
     script.replicate(old, [new, *rest[: len(rest) // 2]])
     script.wait(delays=2)
     script.elect(new, rest)
@@ -197,7 +225,8 @@ def read_at_new_leader(script: Script) -> None:
         script.stall(new, duration_us=60_000)
     script.call(new, client=2, operation="get")
     script.settle(new, rest)
-    script.stall(new, duration_us=100_000)  # the same for an entry of its own term
+    # Then the same happens within its own term: a get follows a write that it has not applied yet.
+    script.stall(new, duration_us=100_000)
     for client, operation in ((1, "append"), (3, "get")):
         script.call(new, client, operation)
         script.settle(new, rest)
