@@ -23,7 +23,9 @@ import hypothesis
 import pytest
 
 from .durations import Durations
+from .leaks import LeakCheck
 from .seeds import StoredSeeds
+from .shuffle import Shuffle
 
 #: The programs that `make test` installs.
 BASIC_PROGRAMS = {"etcd", "etcdctl", "curl", "ip"}
@@ -126,6 +128,12 @@ hypothesis.settings.load_profile("tercet")
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--store-durations", action="store_true", help="update tests/durations.json")
     parser.addoption("--store-seeds", action="store_true", help="update tests/seeds.json")
+    parser.addoption("--shuffle", type=int, metavar="SEED", help="run the tests in a random order")
+
+
+def _fails_for_leaks(item: pytest.Item) -> bool:
+    """Return whether a leftover thread or process fails the test. Otherwise the summary lists it."""
+    return not item.get_closest_marker("ecosystem")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -133,6 +141,9 @@ def pytest_configure(config: pytest.Config) -> None:
     _is_verbose = config.get_verbosity() > 0
     config.pluginmanager.register(Durations(config))
     config.pluginmanager.register(StoredSeeds(config))
+    config.pluginmanager.register(LeakCheck(_fails_for_leaks))
+    if config.getoption("--shuffle") is not None:
+        config.pluginmanager.register(Shuffle(config.getoption("--shuffle")))
     os.environ["PATH"] += (
         f"{os.pathsep}{Path(__file__).parent.parent / '.tools' / 'bin'}"  # from `make tools`
     )

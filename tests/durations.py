@@ -35,7 +35,7 @@ class Durations:
             key = _key(item.nodeid, bool(item.get_closest_marker("ecosystem")))
             return self._stored.get(key, _UNKNOWN)
 
-        if hasattr(self._config, "workerinput"):
+        if hasattr(self._config, "workerinput") and self._config.getoption("--shuffle") is None:
             items.sort(key=seconds, reverse=True)  # stable, so the order within a file remains
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:

@@ -92,6 +92,7 @@ def test_each_output_of_the_guide_has_a_test_here() -> None:
     assert blocks("console") == []
 
 
+@pytest.mark.costly
 def test_race_is_found_and_its_commands_and_its_fix_work(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -131,6 +132,7 @@ def test_example_with_fixtures_passes(tmp_path: Path) -> None:
     assert "1 passed" in run_pytest(tmp_path, "-p", "_hypothesis_pytestplugin")
 
 
+@pytest.mark.costly
 def test_lost_update_and_summary_of_a_pass_are_printed_as_shown(tmp_path: Path) -> None:
     (tmp_path / "index.py").write_text(INDEX)
     (tmp_path / "test_index.py").write_text(TEST_INDEX)

@@ -20,6 +20,7 @@ import statistics
 import sys
 import tempfile
 import time
+import urllib.error
 import urllib.request
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -178,6 +179,9 @@ def measure(member: Member) -> tuple[float, ...] | None:
     try:
         with urllib.request.urlopen(f"http://{member.endpoint}/metrics", timeout=5) as response:
             lines = response.read().decode().splitlines()
+    except urllib.error.HTTPError as error:
+        error.close()
+        return None
     except OSError:
         return None
     wanted = "\n".join(line for line in lines if line.startswith(tuple(one.metric for one in RESOURCES)))

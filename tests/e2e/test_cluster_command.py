@@ -224,7 +224,8 @@ def try_remove(port: int, body: bytes) -> bool:
     try:
         with urllib.request.urlopen(request, timeout=TIMEOUT):
             return True
-    except urllib.error.HTTPError:
+    except urllib.error.HTTPError as error:
+        error.close()
         return False
 
 

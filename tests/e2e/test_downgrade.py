@@ -19,7 +19,8 @@ def downgrade(member: Member, body: str) -> str:
         with urllib.request.urlopen(request, timeout=TIMEOUT) as response:
             return str(response.read().decode())
     except urllib.error.HTTPError as error:
-        return error.read().decode()
+        with error:
+            return error.read().decode()
 
 
 def restart_as(member: Member, version: str) -> None:

@@ -9,6 +9,7 @@ import resource
 import subprocess
 import sys
 import time
+import urllib.error
 import urllib.parse
 import urllib.request
 from collections.abc import Callable, Iterator
@@ -84,6 +85,9 @@ class Prometheus:
                 f"{self.address}/api/v1/query?{query_string}", timeout=30
             ) as response:
                 return list(json.load(response)["data"]["result"])
+        except urllib.error.HTTPError as error:  # Prometheus is starting
+            error.close()
+            return []
         except OSError:
             return []
 

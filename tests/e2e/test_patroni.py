@@ -100,7 +100,8 @@ class PatroniNode:
             with urllib.request.urlopen(f"http://{HOST}:{self.api_port}/patroni", timeout=3) as response:
                 return dict(json.loads(response.read()))
         except urllib.error.HTTPError as error:
-            return dict(json.loads(error.read()))
+            with error:
+                return dict(json.loads(error.read()))
         except (OSError, ValueError):
             return {}
 

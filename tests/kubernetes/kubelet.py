@@ -120,7 +120,8 @@ class Pod:
                 claim_name = volume["persistentVolumeClaim"]["claimName"]
                 try:
                     claim = api(f"{CORE}/persistentvolumeclaims/{claim_name}")
-                except HTTPError:
+                except HTTPError as error:
+                    error.close()
                     return False
                 if "deletionTimestamp" in claim["metadata"]:
                     return False
@@ -186,6 +187,9 @@ class Pod:
             else:
                 url = f"http://{self._ip}:{probe['httpGet']['port']}{probe['httpGet']['path']}"
                 urllib.request.urlopen(url, timeout=timeout).close()
+        except HTTPError as error:
+            error.close()
+            return False
         except (OSError, subprocess.SubprocessError):
             return False
         return True

@@ -151,6 +151,7 @@ def can_evict(name: str) -> bool:
     try:
         api(f"{CORE}/pods/{name}/eviction?dryRun=All", "POST", eviction)
     except HTTPError as error:
+        error.close()
         if error.code != 429:
             raise
         return False

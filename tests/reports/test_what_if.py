@@ -124,8 +124,9 @@ def test_server_rejects_foreign_and_malformed_requests(served: PlayerServer) -> 
     assert "view" in json.loads(post(served, request))
     assert "invalid request" in json.loads(post(served, b"{"))["problem"]
     for headers in ({"Host": "elsewhere.example"}, {"Origin": "null"}, {"Content-Type": "text/plain"}):
-        with pytest.raises(urllib.error.HTTPError):
+        with pytest.raises(urllib.error.HTTPError) as rejected:
             post(served, request, **headers)
+        rejected.value.close()
 
 
 @needs_browser

@@ -6,6 +6,7 @@ import os
 import secrets
 import ssl
 import time
+import urllib.error
 import urllib.request
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -296,6 +297,8 @@ def _memory(settings: Settings, when: str) -> float:
     try:
         return _resident(settings, settings.endpoints[0].strip())
     except (OSError, ValueError) as error:
+        if isinstance(error, urllib.error.HTTPError):
+            error.close()
         write(f"fetch error: {error}\n")
     write(f"FAIL: Could not read {RESIDENT} {when} the put operations.\n")
     raise Failure(ERROR, "")
