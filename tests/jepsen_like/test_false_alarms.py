@@ -7,12 +7,15 @@ import trio
 
 from tercet.core import rpc_errors
 from tercet.core.errors import OutcomeUnknown
-from tercet.jepsen_like.campaign.plan import Plan, run_plan
+from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.jepsen_like.campaign.plan import Plan, Record, run_plan
+from tercet.jepsen_like.history.format import Operation
 from tercet.jepsen_like.workloads.accepted_errors import ERRORS
 from tercet.jepsen_like.workloads.clients.v2 import V2Client
 from tercet.jepsen_like.workloads.pacing import Pacing
 from tercet.net.request_memory import HOLD_SECONDS
 from tercet.net.server.http.uploads import Uploads
+from tercet.sim.checkers.lease_timing import LeaseTimingChecker
 from tercet.sim.cluster import Cluster
 from tercet.sim.faults import operator
 from tercet.sim.faults.catalog import Fault
@@ -21,24 +24,24 @@ from tercet.sim.world.world import SimWorld
 from ..simulated_cluster import in_cluster
 
 PLANS: Final = {
-    "a client's first library watch starts after the last write": Plan(
+    "late watch": Plan(
         seed=1, nodes=1, seconds=2.0, clients=3, workloads=("kubernetes",), knobs={},
         schedule=(Fault(0, "isolate", 2000, ("c2",)),), pacing=Pacing(seconds=0.5),
     ),
-    "a client's clock leaps while it waits for a token to expire": Plan(
+    "clock leap": Plan(
         seed=1, nodes=1, seconds=1.5, clients=1, workloads=("register", "tokens"), knobs={}, pause_ms=2000,
         schedule=(Fault(0, "auth", 1500), Fault(1000, "clock-leap", 0, ("c1",), 3000)),
     ),
-    "startup fsyncs on a slow disk finish long after healing": Plan(
+    "slow startup": Plan(
         seed=19_000_023, nodes=5, seconds=5.0, clients=3, workloads=("watch", "signed-tokens"),
         knobs={}, pause_ms=1000,
         schedule=(Fault(3537, "slow-disk", 500, ("n4",), 20_000), Fault(3714, "power-cut", 200, ("n4",))),
     ),
-    "a feature workload restarts a compacted watch until it times out": Plan(
+    "compacted watch": Plan(
         seed=19_000_042, nodes=5, seconds=8.0, clients=2, workloads=("mix", "leases", "auto-compaction"),
         knobs={}, pause_ms=2000, schedule=(),
     ),
-    "a member defers a transaction behind the same client's unread range streams": Plan(
+    "unread streams": Plan(
         seed=1, seconds=1.0, clients=1, workloads=("register", "large-range"), pause_ms=2000, schedule=(),
         knobs={
             "limits.max_unread_bytes": 200, "net.work_budget.STEPS_MAX": 1,
@@ -46,44 +49,76 @@ PLANS: Final = {
             "net.client.rpc.framing.STREAM_WINDOW": 300,
         },
     ),
-    "a restarted member leads, and tracks a lease, before the checker observes it": Plan(
-        seed=2_614_055, nodes=3, seconds=6.0, clients=5, workloads=("watch", "lock", "upgrades"),
-        pause_ms=1000,
-        schedule=(
-            Fault(259, "black-hole", 2500, ("n3",), 0),
-            Fault(259, "disk-errors:snapshot.receive.written", 4000, ("n3",), 1),
-            Fault(300, "rolling-restart", 0, (), 0),
-            Fault(431, "disk-errors:committer.commit.before", 4000, ("n2",), 1),
-            Fault(1385, "black-hole", 2500, ("n3",), 0),
-            Fault(1385, "disk-errors:snapshot.receive.written", 4000, ("n3",), 1),
-            Fault(1548, "disk-errors:committer.commit.before", 4000, ("n2",), 1),
-            Fault(2791, "clock-rate", 2403, ("leader",), -50000),
-            Fault(2791, "isolate-leader", 2403, ("leader",), 0),
-            Fault(3000, "stalled-readers", 1500, ("leader",), 0),
-            Fault(3279, "duplicate", 1736, ("n1",), 29), Fault(4700, "clock-jump", 1300, ("n1",), 29916),
-            Fault(5514, "clog", 486, ("leader",), 0),
-        ),
-        knobs={
-            "wal_segment_bytes": 4096, "snapshot_count": 5, "snapshot_catchup_entries": 3,
-            "value_cache_bytes": 4096, "compaction_batch_limit": 20, "net.work_budget.STEPS_MAX": 1,
-            "net.peers.snapshot_receive.COMMIT_CHUNKS": 1, "net.peers.snapshot_send.CHUNK_BYTES": 500,
-            "net.peers.snapshot_send.PROGRESS_SECONDS": 10, "sim.world.connection.CAPACITY": 40000,
-            "net.background.v2_expiry._EXPIRED_PER_ENTRY": 1, "limits.apply_gap": 200,
-            "net.peers.snapshot_receive.IDLE_SECONDS": 1, "limits.pause_bytes": 2000,
-            "net.peers.snapshot_send.ATTEMPTS_MAX": 1, "core.mvcc.incremental.PAGE_BYTES": 500,
-            "limits.max_unread_bytes": 4000, "net.response_memory.CONNECTION_BYTES": 12000,
-            "net.response_memory.MEMBER_BYTES": 24000, "net.response_memory.MEMBER_BYTES_MAX": 48000,
-            "net.response_memory.SMALL_BYTES": 500, "net.server.services.watcher.CHUNK_BYTES": 500,
-            "net.server.services.watcher._READ_EVENTS": 1, "core.wire.http2.send._BURST_BYTES": 262144,
-        },
-    ),
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("what", PLANS)
-def test_former_false_alarm_is_valid(what: str) -> None:
-    outcome, _ = run_plan(PLANS[what])
+def run_valid(what: str) -> Record:
+    outcome, record = run_plan(PLANS[what])
     assert outcome.verdict == "valid", outcome.reason
+    return record
+
+
+def successful(record: Record, function: str) -> list[Operation]:
+    return [call for call in record.history.operations if call.f == function and call.outcome == "ok"]
+
+
+def test_first_library_watch_may_start_after_the_last_write() -> None:
+    record = run_valid("late watch")
+    (watch,) = (watch for watch in record.history.watches if watch.process == 1)
+    assert watch.start_revision > 1 and not watch.batches
+
+
+def test_clock_of_a_client_may_leap_while_it_waits_for_a_token_to_expire() -> None:
+    record = run_valid("clock leap")
+    leap_ns = record.result.began + 10**9
+    logins = [call.invoke for call in successful(record, "tokens.log-in")]
+    assert record.result.faults_fired["clock-leap"] == 1
+    assert min(logins) < leap_ns < max(logins)
+
+
+def test_startup_fsyncs_on_a_slow_disk_may_finish_long_after_healing() -> None:
+    record = run_valid("slow startup")
+    (restart,) = (event for event in record.result.timeline if event.text.startswith("restarts"))
+    assert restart.at > 40
+
+
+def test_lease_workload_watches_for_an_expiry_during_automatic_compaction() -> None:
+    points = run_valid("compacted watch").result.points
+    assert points["entry COMPACTION"] and points["entry LEASE_EXPIRE"]
+
+
+def test_client_may_send_a_transaction_while_it_has_unread_range_streams() -> None:
+    record = run_valid("unread streams")
+    first = successful(record, "large-range.begin")[0]
+    rest = successful(record, "large-range.rest")[0]
+    assert any(first.invoke < call.invoke < rest.invoke for call in successful(record, "large-range.change"))
+
+
+def test_restarted_member_may_track_a_lease_before_the_checker_observes_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    observe = LeaseTimingChecker.__call__
+
+    def observe_only_starts(checker: LeaseTimingChecker, name: str, event: object, *step: Any) -> None:
+        if event is None:
+            observe(checker, name, event, *step)
+
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        async with cluster.client("c1") as client:
+            lease = await operator.call_unary(client, "Lease/LeaseGrant", rpc.LeaseGrantRequest(TTL=10))
+        with monkeypatch.context() as patch:
+            patch.setattr(LeaseTimingChecker, "__call__", observe_only_starts)
+            sim.kill("n1")
+            await sim.sleep(0.1)
+            sim.restart("n1")
+            await sim.sleep(6)
+        request = rpc.LeaseTimeToLiveRequest(ID=lease.ID)
+        async with cluster.client("c1") as client:
+            assert (await operator.call_unary(client, "Lease/LeaseTimeToLive", request)).TTL > 0
+            await sim.sleep(8)
+            assert (await operator.call_unary(client, "Lease/LeaseTimeToLive", request)).TTL == -1
+
+    in_cluster(test, members=1)
 
 
 def test_full_database_excuses_a_v2_workload_after_healing(monkeypatch: pytest.MonkeyPatch) -> None:

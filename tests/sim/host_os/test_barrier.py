@@ -177,17 +177,18 @@ def test_thread_that_outlives_its_run_is_free_except_for_what_was_blocked(tmp_pa
 
 
 def test_run_leaves_no_filter_thread_or_descriptor_behind() -> None:
-    def state() -> object:
+    def confinement() -> list[str]:
         status = Path("/proc/thread-self/status").read_text().splitlines()
-        confinement = [line for line in status if line.startswith(("Seccomp", "NoNewPrivs"))]
-        return confinement, threading.enumerate()
+        return [line for line in status if line.startswith(("Seccomp", "NoNewPrivs"))]
 
-    before = state()
+    before = confinement()
+    threads = set(threading.enumerate())
     run(list)
     descriptors = set(os.listdir("/proc/self/fd"))
     run(list)
     assert set(os.listdir("/proc/self/fd")) <= descriptors
-    assert state() == before
+    assert set(threading.enumerate()) <= threads  # idle threads of earlier tests may end at any time
+    assert confinement() == before
 
 
 def test_summary_names_what_is_trusted_without_a_barrier(

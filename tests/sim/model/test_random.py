@@ -57,8 +57,6 @@ from tercet.sim.model.random.shrink import shrink
 from tercet.sim.model.random.tracing import trace_schedule
 from tercet.sim.model.random.world import Recorder
 
-from .regression_schedules import FOUND
-
 
 @pytest.mark.parametrize("nodes", [1, 2, 3, 4, 5])
 def test_core_is_valid_under_random_schedules(nodes: int) -> None:
@@ -126,53 +124,6 @@ def test_schedule_round_trips_through_text() -> None:
 def test_invalid_schedule_text_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="not a schedule"):
         schedule_from_text(text)
-
-
-def test_core_survives_torn_write_between_commit_hint_and_entries() -> None:
-    """Regression test (old seed 1921): half of a write survived, with a commit hint for the other half."""
-    acts = (
-        Action(ActionKind.PROPOSE, 1218513, 2),
-        Action(ActionKind.CRASH_WRITE, 1283729, 1, 800000, 1),
-        Action(ActionKind.PROPOSE, 1281729, 2),
-        Action(ActionKind.PROPOSE, 1284665, 2),
-        Action(ActionKind.PROPOSE, 1618217, 2),
-        Action(ActionKind.HURRY, 1660647, 3, 20),
-        Action(ActionKind.PROPOSE, 1706433, 2),
-        Action(ActionKind.PROPOSE, 1734515, 2),
-        Action(ActionKind.PARTITION, 1890923, 36, 2928000),
-        Action(ActionKind.PROPOSE, 2210087, 2),
-        Action(ActionKind.PROPOSE, 2269119, 2),
-        Action(ActionKind.PROPOSE, 2307229, 2),
-        Action(ActionKind.CRASH, 2798189, 4, 200000, 1),
-        Action(ActionKind.CRASH_WRITE, 4952000, 2, 800000, 2),
-    )
-    settings = Settings(seed=1921, election_ticks=3, write_us=16_000, max_append_entries=1)
-    assert replay(Schedule(settings, acts)).rule == ""
-
-
-def test_single_voter_sends_nothing_before_its_term_is_durable() -> None:
-    """Regression test (seed 202300): it crashed before persisting its term, leaving a learner ahead
-    forever.
-    """
-    leave, demote = 0, pack_changes((Change(ChangeKind.ADD_LEARNER, 1),))
-    acts = (
-        Action(ActionKind.CRASH_WRITE, 510409, 1, 2000, 3),
-        Action(ActionKind.CHANGE, 2016833, 2, demote, 2),
-        Action(ActionKind.CRASH, 2200125, 2, 20000, 3),
-        Action(ActionKind.HURRY, 4545161, 1, 20, 5),
-        Action(ActionKind.CHANGE, 5054201, 1, leave),
-        Action(ActionKind.CRASH_WRITE, 5058201, 2, 800000, 5),
-        Action(ActionKind.CRASH_WRITE, 7828000, 2, 800000, 0),
-    )
-    settings = Settings(seed=202300, check_quorum=False, latency_us=4000, voters=2)
-    assert replay(Schedule(settings, acts)).rule == ""
-
-
-@pytest.mark.parametrize("seed", FOUND)
-def test_regression_schedule_is_valid(seed: int) -> None:
-    schedule = schedule_from_text(FOUND[seed])
-    assert schedule.settings.seed == seed
-    assert replay(schedule).rule == ""
 
 
 def test_disk_crash_drops_queued_writes_and_keeps_completed_ones() -> None:

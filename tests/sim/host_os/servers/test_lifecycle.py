@@ -181,7 +181,7 @@ def test_no_process_or_descriptor_outlives_the_run(new_world, server_directory):
             new_world(db="postgresql", cache="redis").run(test)
         assert not processes_in(server_directory)
         descriptors.append(len(os.listdir("/proc/self/fd")))
-    assert descriptors[0] == descriptors[1]
+    assert descriptors[1] <= descriptors[0]  # the garbage collector may close those of earlier tests
 
 
 _KILLED_TEST = """
