@@ -214,5 +214,8 @@ def test_removed_member_stuck_at_startup_is_not_a_stalled_watch(seed: int) -> No
         seed=seed, seconds=4.0, clients=3, workloads=("watch",), pause_ms=500, knobs={},
         schedule=schedule,
     )  # fmt: skip
-    outcome, _ = run_plan(plan)
+    outcome, record = run_plan(plan)
     assert outcome.verdict == "valid", outcome.reason
+    assert outcome.faults_fired == {"replace": 1, "slow-disk": 1, "kill": 2}
+    events = [event.text for event in record.result.timeline if event.host == "n1"]
+    assert events[-1] == "is killed", "n1 has completed its restart"

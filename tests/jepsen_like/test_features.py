@@ -29,7 +29,7 @@ from tercet.jepsen_like.mutations import MUTATIONS
 from tercet.jepsen_like.mutations.locks import keys_only_without_lease
 from tercet.jepsen_like.workloads.features import leases, membership
 from tercet.jepsen_like.workloads.features.auth.revoke import error_of
-from tercet.jepsen_like.workloads.features.base import Indeterminate
+from tercet.jepsen_like.workloads.features.base import FeatureClient, Indeterminate
 from tercet.jepsen_like.workloads.features.machines import failures
 from tercet.jepsen_like.workloads.features.machines.upgrades import TallyNext
 from tercet.jepsen_like.workloads.features.v2 import keys as features_tree
@@ -188,13 +188,25 @@ BUGS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
 }
 
 
-def test_upgrades_workload_accepts_a_machine_that_starts_at_version_2() -> None:
+def test_upgrades_workload_accepts_a_machine_that_starts_at_version_2(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    check = FeatureClient.check
+    counts = []
+
+    def check_and_record(self: FeatureClient, condition: bool, message: str) -> None:
+        if message.startswith("version 1 counted"):
+            counts.append(message)
+        check(self, condition, message)
+
+    monkeypatch.setattr(FeatureClient, "check", check_and_record)
     schedule = (Fault(0, "rolling-restart"),)
     plan = Plan(
         seed=3, nodes=1, seconds=1.0, workloads=("register", "upgrades"), clients=1, schedule=schedule
     )
     outcome, _ = run_plan(plan)
     assert outcome.verdict == "valid", outcome.reason
+    assert counts[-1] == "version 1 counted 0 calls, but its count was -1 at the upgrade"
 
 
 @pytest.mark.parametrize("place", ["command", "timer", "upgrade", "item"])
@@ -505,36 +517,46 @@ def test_v2_workload_finds_wrong_role_matching(monkeypatch: pytest.MonkeyPatch) 
     assert not re.search(r"set\(\)|\{'[^']*'[,}]", outcome.reason), "a set's order depends on the hash seed"
 
 
-@pytest.mark.parametrize("seed", [37, 38])
-def test_v2_watch_on_a_lagging_member_may_see_earlier_changes(seed: int) -> None:
+def test_v2_watch_on_a_lagging_member_may_see_earlier_changes(
+    monkeypatch: pytest.MonkeyPatch, scan: Scan
+) -> None:
+    wait_for = features_tree._Tree.wait_for
+    earlier_changes = []
+
+    async def wait_and_record(self: features_tree._Tree, inner: str) -> None:
+        check_equal = self.feature.check_equal
+
+        def check_and_record(what: str, actual: Any, expected: Any) -> None:
+            if what == "the watch event" and actual != self.responses[-1]:
+                earlier_changes.append(actual)
+            check_equal(what, actual, expected)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(self.feature, "check_equal", check_and_record)
+            await wait_for(self, inner)
+
+    monkeypatch.setattr(features_tree._Tree, "wait_for", wait_and_record)
     behind = tuple(Fault(at, "no-appends", 300, (f"n{at // 500 % 3 + 1}",)) for at in range(0, 3000, 500))
-    outcome, _ = run_plan(
-        Plan(
-            seed=seed,
-            seconds=3.0,
-            workloads=("register", "v2-keys"),
-            clients=1,
-            pause_ms=2000,
-            schedule=behind,
-        )
-    )
-    assert outcome.verdict == "valid", outcome.reason
+    workloads = ("register", "v2-keys")
+    for seed in scan(range(10, 110)):
+        plan = Plan(seed=seed, seconds=3.0, workloads=workloads, clients=1, pause_ms=2000, schedule=behind)
+        outcome, _ = run_plan(plan)
+        assert outcome.verdict == "valid", outcome.reason
+        if earlier_changes:
+            return
+    pytest.fail("no watch saw an earlier change")
 
 
-@pytest.mark.parametrize(("feature", "seed"), [("lock", 3), ("queues", 7)])
-def test_clock_jumps_expire_leases_without_false_alarms(feature: str, seed: int) -> None:
+@pytest.mark.parametrize("feature", ["lock", "queues"])
+def test_clock_jumps_cause_no_false_alarm_about_leases(feature: str) -> None:
     leaps = tuple(Fault(at, "clock-leap", 0, (f"n{at // 500 % 3 + 1}",), 2500) for at in range(0, 4000, 500))
-    outcome, _ = run_plan(
-        Plan(
-            seed=seed,
-            seconds=4.0,
-            workloads=("register", feature),
-            clients=3,
-            pause_ms=2000,
-            schedule=leaps,
-        )
+    workloads = ("register", feature)
+    outcome, record = run_plan(
+        Plan(seed=7, seconds=4.0, workloads=workloads, clients=3, pause_ms=2000, schedule=leaps)
     )
     assert outcome.verdict == "valid", outcome.reason
+    assert outcome.faults_fired == {"clock-leap": len(leaps)}
+    assert any(call.f == f"{feature}.hold" and call.outcome == "ok" for call in record.history.operations)
 
 
 def test_killed_client_restarts_as_a_new_process() -> None:

@@ -95,6 +95,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("impatient")
 @pytest.mark.parametrize("kind", ["thread", "Trio task"])
+@pytest.mark.leaks("the simulator freezes a thread that hangs")
 def test_watchdog_names_the_line_that_waits_for_a_real_lock(kind: str) -> None:
     real = threading.Lock()
     real.acquire()
@@ -117,6 +118,7 @@ def test_watchdog_names_the_line_that_waits_for_a_real_lock(kind: str) -> None:
 
 @pytest.mark.costly
 @pytest.mark.usefixtures("impatient")
+@pytest.mark.leaks("the simulator freezes a thread that hangs")
 def test_watchdog_stops_a_thread_that_spins_and_catches_everything() -> None:
     steps = [0]
 
@@ -134,6 +136,7 @@ def test_watchdog_stops_a_thread_that_spins_and_catches_everything() -> None:
     assert steps[0] == seen
 
 
+@pytest.mark.leaks("the simulator freezes a thread that hangs")
 def test_watchdog_stops_a_loop_that_only_reads_a_flag_before_the_cpu_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

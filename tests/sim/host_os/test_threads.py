@@ -340,6 +340,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("impatient")
+@pytest.mark.leaks("the simulator freezes a thread that hangs")
 def test_watchdog_lets_no_further_thread_block_after_its_report() -> None:
     get, entered = queue.SimpleQueue[int]().get, list[bool]()  # bound before the run, so it stays real
 
@@ -355,6 +356,7 @@ def test_watchdog_lets_no_further_thread_block_after_its_report() -> None:
 
 @pytest.mark.costly
 @pytest.mark.usefixtures("impatient")
+@pytest.mark.leaks("the simulator freezes a thread that hangs")
 def test_run_that_a_preemption_hangs_is_repeated_without_it() -> None:
     def program() -> None:
         def work() -> None:
