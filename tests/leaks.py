@@ -59,7 +59,7 @@ def _child_ids() -> set[int]:
 
 
 def _command_line(pid: int) -> str:
-    """Return a process's command line, or "" if it has exited, even if nobody has waited for it."""
+    """Return a process's command line, or "" if it has exited, even if it has not been reaped."""
     try:
         arguments = Path(f"/proc/{pid}/cmdline").read_bytes()
     except OSError:

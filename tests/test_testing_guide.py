@@ -127,6 +127,7 @@ def test_race_is_found_and_its_commands_and_its_fix_work(
     assert "1 passed" in run_pytest(tmp_path, *replay[1:4])
 
 
+@pytest.mark.costly
 def test_example_with_fixtures_passes(tmp_path: Path) -> None:
     (tmp_path / "test_greeting.py").write_text(block("python", "# test_greeting.py"))
     assert "1 passed" in run_pytest(tmp_path, "-p", "_hypothesis_pytestplugin")
