@@ -3,7 +3,7 @@
 When its election timeout elapses, a node first checks whether it could win (PreVote), so a partitioned node
 does not force a new term when it rejoins. A node that heard from a leader within the minimum election timeout
 rejects RequestVote. A leader that has not heard from a quorum for that long steps down (CheckQuorum).
-Together, these rules keep a working leader in place and remove an isolated one. A follower that learns
+Together, these rules keep a working leader and remove an isolated one. A follower that learns
 that the leader's process has exited does not wait for the whole timeout (``member_down``).
 
 A candidate sends RequestVote only after its own vote is durable, and a voter responds only after votedFor is
@@ -60,8 +60,8 @@ def tick(state: RaftState, event: Tick, out: EffectsBuilder) -> RaftState:
 def member_down(state: RaftState, event: MemberDown, out: EffectsBuilder) -> RaftState:
     """Forget a leader that has exited, and campaign as soon as its heartbeat is overdue.
 
-    If the report is wrong, the leader's next message restores the timer, and the voters that still hear it
-    reject the PreVote. A promise not to vote (``leader_lease``) stays in force.
+    If the report is wrong, the leader's next message restores the timer, and the voters that still receive
+    its messages reject the PreVote. A promise not to vote (``leader_lease``) stays in force.
     """
     if state.leadership is not None or event.member != state.leader_id:
         return state
@@ -73,7 +73,7 @@ def member_down(state: RaftState, event: MemberDown, out: EffectsBuilder) -> Raf
         return state
     # The promises of the other voters may end one tick after that of this node.
     earliest = max(config.heartbeat_ticks, state.election_elapsed + state.lease_guard) + 1
-    # All followers get the report at once, and would split the vote. They take turns, two ticks apart,
+    # All followers get the report together, and would split the vote. They take turns, two ticks apart,
     # because their ticks are not aligned.
     timeout = earliest + 2 * voters.index(config.node_id)
     return replace(state, election_timeout=min(timeout, state.election_timeout))
