@@ -52,7 +52,7 @@ def real_file(path: str) -> str:
 def authorize(action: int, name: str | None, value: str | None, *_: object) -> int:
     """Deny ``ATTACH`` and ``VACUUM INTO``, which would write real files, and ignore pragmas that wait.
 
-    This is a callback for ``Connection.set_authorizer``. ``name`` is the file to attach or the pragma's name,
+    This is a callback for sqlite3's ``set_authorizer``. ``name`` is the file to attach or the pragma's name,
     and ``value`` is the pragma's new value.
     """
     # SQLite performs ``VACUUM INTO`` by attaching its target. Temporary and in-memory databases are allowed.
