@@ -370,8 +370,8 @@ def test_lease_workload_finds_missed_expiry_after_leader_flap(
         )
         for seed in scan(range(10))
     )
-    outcome = next(one for one, _ in map(run_plan, plans) if one.verdict != "valid")
-    assert "still existed" in outcome.reason
+    # With some seeds, the checker of the member's counters reports the bug before a client sees it.
+    assert any("still existed" in outcome.reason for outcome, _ in map(run_plan, plans))
 
 
 def test_renewal_without_a_quorum_round_is_found_without_faults(monkeypatch: pytest.MonkeyPatch) -> None:
