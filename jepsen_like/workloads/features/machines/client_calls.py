@@ -52,6 +52,10 @@ _CANCEL_SECONDS: Final = (0.0, 0.0002, 0.001, 0.003, 0.008, *[None] * 10)
 #: A batch waits 5 ms and a retry 50 ms. These ticks together are longer.
 _TICK_SECONDS: Final = 0.04
 _IDLE_TICKS: Final = 3
+#: The numbers of runs that the outcome of a call allows.
+_NEVER_RAN: Final = (0,)
+_RAN_ONCE: Final = (1,)
+_MAY_HAVE_RUN: Final = (0, 1)
 #: The ways to make a call, with their weights.
 _WAYS: Final = {
     "credit": 10,
@@ -115,7 +119,7 @@ class _CallModel:
         self.client = group.participants[0].client  # the client under test
         self.proxy = group.participants[0].proxy  # sees its requests, and injects its faults
         self.db = group.participants[0].db  # its public interface
-        self.runs: dict[int, tuple[int, ...]] = {}  # the possible numbers of runs, by token
+        self.possible_runs: dict[int, tuple[int, ...]] = {}  # the possible numbers of runs, by token
         self.in_flight: set[int] = set()  # the tokens of the calls that have not ended
         self.has_expired = False  # a call has raised ``SessionExpired``
         self.released: LockHandle  # of a lock that is certainly no longer held
@@ -135,7 +139,7 @@ class _CallModel:
             await self._burst()
             await self.group.pause()
         self.proxy.ignored_method = self.rng.choice(("", "", "Call"))  # the next query may get no response
-        await self._check_runs(through_proxy=True)
+        await self._check_runs_through_proxy()
         await self._check_outdated_class()
         if self.has_expired:
             await self._check_expiry_is_justified(auth, began_at)
@@ -230,20 +234,24 @@ class _CallModel:
         """Make two calls, each with a timeout from ``cancellations``. The second joins the next batch."""
         await self.feature.clock.sleep(self.rng.choice(_DELAYS))
         for _ in range(2):
-            token = unique_number(self.feature)
-            # Until its outcome is known, the call may have run once or not at all.
-            self.runs[token] = (0, 1)
-            seconds = self.rng.choice(cancellations)
-            self.in_flight.add(token)
-            # A scope without a deadline never cancels the call.
-            timeout = trio.CancelScope() if seconds is None else self.feature.clock.timeout(seconds)
-            with timeout as scope:
-                await self._call(token)
-            self.in_flight.remove(token)
-            # A call that was cancelled before the proxy saw it must never run. That is certain only if the
-            # client is not sending: the call may be in a part of a batch that waits for flow-control credit.
-            if scope.cancelled_caught and not self.proxy.is_sending and not self._was_sent(token):
-                self.runs[token] = (0,)
+            await self._call_with_timeout(cancellations)
+
+    async def _call_with_timeout(self, cancellations: Sequence[float | None]) -> None:
+        """Make a call, and cancel it after a random number of seconds from ``cancellations``; None: never."""
+        token = unique_number(self.feature)
+        # Until its outcome is known, the call may have run once or not at all.
+        self.possible_runs[token] = _MAY_HAVE_RUN
+        seconds = self.rng.choice(cancellations)
+        self.in_flight.add(token)
+        # A scope without a deadline never cancels the call.
+        timeout = trio.CancelScope() if seconds is None else self.feature.clock.timeout(seconds)
+        with timeout as scope:
+            await self._call(token)
+        self.in_flight.remove(token)
+        # A call that was cancelled before the proxy saw it must never run. That is certain only if the
+        # client is not sending: the call may be in a part of a batch that waits for flow-control credit.
+        if scope.cancelled_caught and not self.proxy.is_sending and not self._was_sent(token):
+            self.possible_runs[token] = _NEVER_RAN
 
     async def _call(self, token: int) -> None:
         """Make a call in a random way, check its outcome, and narrow its possible numbers of runs."""
@@ -258,14 +266,14 @@ class _CallModel:
                 self.has_expired = True
             # Such a call never counts as a run, even if its rejection was lost.
             if way in _FAILING_WAYS:
-                self.runs[token] = (0,)
+                self.possible_runs[token] = _NEVER_RAN
             self.feature.record("unknown", key=way, value=token)
         except Rejected as error:
-            self.runs[token] = (0,)
+            self.possible_runs[token] = _NEVER_RAN
             self.feature.record("rejected", key=way, value=token)
             self.feature.check(_is_justified(way, token, error), f"{what} raised {error!r}")
         else:
-            self.runs[token] = (1,)
+            self.possible_runs[token] = _RAN_ONCE
             self.feature.record("applied", key=way, value=token)
             self.feature.check(way not in _FAILING_WAYS, f"{what} returned {receipt}")
             self.feature.check(receipt.runs == 1, f"{what} ran {receipt.runs} times", violates="exactly-once")
@@ -302,25 +310,29 @@ class _CallModel:
                 receipt: Receipt = await db.call(getattr(Journal, way), token, padding=padding)
                 return receipt
 
-    async def _check_runs(self, *, through_proxy: bool = False) -> None:
+    async def _check_runs(self) -> None:
+        """Query the numbers of runs with the workload's own client, and check them."""
+        tokens = list(self.possible_runs)
+        counts = await call(self.feature, Journal.count, tokens)
+        self._compare_runs(tokens, counts, may_be_stale=False)
+
+    async def _check_runs_through_proxy(self) -> None:
+        """Query the numbers of runs with the client under test, and check them."""
+        tokens = list(self.possible_runs)
+        is_serializable = self.rng.random() < 0.3
+        method_or_name: Any = self.rng.choice((Journal.count, "journal.count"))
+        counts = await self.db.call(method_or_name, tokens, serializable=is_serializable)
+        self._compare_runs(tokens, counts, may_be_stale=is_serializable)
+
+    def _compare_runs(self, tokens: list[int], counts: list[int], *, may_be_stale: bool) -> None:
         """Check that each call has run as often as its outcome allows.
 
         Args:
-            through_proxy: Query the counts with the client under test instead of the workload's own.
+            may_be_stale: The counts may come from a member that has not applied the calls yet.
         """
-        tokens = list(self.runs)
-        may_be_stale = False
-        if through_proxy:
-            # A serializable query may read from a member that has not applied the call yet, and then counts
-            # 0.
-            may_be_stale = self.rng.random() < 0.3
-            method: Any = self.rng.choice((Journal.count, "journal.count"))
-            counts = await self.db.call(method, tokens, serializable=may_be_stale)
-        else:
-            counts = await call(self.feature, Journal.count, tokens)
         for token, count in zip(tokens, counts, strict=True):
-            is_allowed = count in self.runs[token] or (may_be_stale and count == 0)
-            text = f"call {token} ran {count} times, but its outcome allows only {self.runs[token]}"
+            is_allowed = count in self.possible_runs[token] or (may_be_stale and count == 0)
+            text = f"call {token} ran {count} times, but its outcome allows only {self.possible_runs[token]}"
             self.feature.check(is_allowed, text, violates="exactly-once")
 
     async def _check_outdated_class(self) -> None:

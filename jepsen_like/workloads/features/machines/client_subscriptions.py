@@ -14,6 +14,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import dataclass, make_dataclass
 from functools import partial
+from random import Random
 from typing import Any, Final
 
 from tercet.core.errors import Rejected, TercetError
@@ -59,30 +60,35 @@ def _next_story(position: int) -> int:
 
 
 @dataclass
-class _Known:
-    """The known state of the events and the named subscription. It outlives iterations and clients."""
+class _Progress:
+    """How far the events and the named subscription have advanced. It outlives iterations and clients."""
 
-    since: int | None  # the ``since`` argument that creates the subscription
+    creation_since: int | None  # the ``since`` argument with which a consumer creates the subscription
     acknowledged: int  # the highest event whose acknowledgment is known to have succeeded
     attempted: int  # the highest event that a consumer has tried to acknowledge
-    last: int = 0  # the last event that is known to exist
-    exists: bool = False  # a consumer has opened the subscription
+    last_event: int = 0  # the last event that is known to exist
+    is_created: bool = False  # a consumer has opened the subscription
 
 
-def _known(feature: FeatureClient) -> _Known:
-    """Return the run's ``_Known``. The first call creates it, with a random start for the subscription."""
-    since = feature.rng.choice((None, 0, 2, _FIRST_EVENTS))
-    start = 0 if since is None else since
-    initial = _Known(since, acknowledged=start, attempted=start)
-    # ``shared`` lasts for the whole run, so only the first ``initial`` is kept.
-    known: _Known = feature.recorder.shared.setdefault("g/machine-client/known", initial)
-    return known
+def _draw_initial_progress(rng: Random) -> _Progress:
+    """Choose where the named subscription will start. The events up to there count as acknowledged."""
+    position = rng.choice((None, 0, 2, _FIRST_EVENTS))
+    if position is None:
+        # Without ``since``, a named subscription starts before the first event.
+        return _Progress(creation_since=None, acknowledged=0, attempted=0)
+    return _Progress(creation_since=position, acknowledged=position, attempted=position)
 
 
-async def _post(feature: FeatureClient, known: _Known, count: int) -> None:
+def _shared_progress(feature: FeatureClient, default: _Progress) -> _Progress:
+    """Return the progress that all iterations of the run share. If there is none yet, store ``default``."""
+    progress: _Progress = feature.recorder.shared.setdefault("g/machine-client/known", default)
+    return progress
+
+
+async def _post(feature: FeatureClient, progress: _Progress, count: int) -> None:
     """Emit ``count`` more events, or fewer if more than ``_BACKLOG_MAX`` would be unacknowledged."""
-    last = min(known.last + count, known.acknowledged + _BACKLOG_MAX)
-    known.last = await retry(partial(call, feature, Journal.post, last))
+    last = min(progress.last_event + count, progress.acknowledged + _BACKLOG_MAX)
+    progress.last_event = await retry(partial(call, feature, Journal.post, last))
 
 
 # -- named subscriptions --------------------------------------------------------------------------
@@ -101,125 +107,137 @@ class _NamedModel:
         self.group = group
         self.feature = group.feature
         self.rng = group.feature.rng
-        self.known = _known(self.feature)  # shared with earlier and later iterations
+        self.progress = _shared_progress(self.feature, default=_draw_initial_progress(self.rng))
         self.abandonments_left = 3  # the number of turns that may still end without an acknowledgment
         self.has_begun = False  # a consumer has had its turn
 
     async def run(self) -> None:
         """Emit events while the consumers suffer faults, and wait until they have acknowledged them."""
         group = self.group
-        known = self.known
+        progress = self.progress
         await self._check_usage_errors()
         # The ``since`` that creates the subscription may be as high as ``_FIRST_EVENTS``, so those must
         # exist.
-        missing_events = 0 if known.exists else _FIRST_EVENTS - known.last
-        await _post(self.feature, known, missing_events)
+        missing_events = 0 if progress.is_created else _FIRST_EVENTS - progress.last_event
+        await _post(self.feature, progress, count=missing_events)
         for participant in group.participants:
             group.start(self._consume, participant)
         await group.until("the turn of a consumer", lambda: self.has_begun)
         for _ in range(3):
             # The consumers may be offline or lose responses while these events are emitted.
             async with group.disturbing(*group.participants, compacts=False):
-                await _post(self.feature, known, self.rng.choice((1, 3, 6, 13)))
+                await _post(self.feature, progress, self.rng.choice((1, 3, 6, 13)))
             await group.pause()
         await self._wait_for_acknowledgments()
         # End with a comment. The consumers never see it, so their clients must acknowledge it for them.
-        while is_story(known.last):
-            await _post(self.feature, known, 1)
+        while is_story(progress.last_event):
+            await _post(self.feature, progress, 1)
         await self._wait_for_acknowledgments()
-        await group.read_until("the acknowledgment of skipped events", self._has_no_lag)
+        await group.read_until("the acknowledgment of skipped events", self._check_stored_position)
 
     async def _wait_for_acknowledgments(self) -> None:
         """Wait until the consumers have acknowledged every story that is known to exist."""
-        known = self.known
+        progress = self.progress
         await self.group.until(
-            f"the acknowledgment of the events up to {known.last}",
-            lambda: _next_story(known.acknowledged) > known.last,
+            f"the acknowledgment of the events up to {progress.last_event}",
+            lambda: _next_story(progress.acknowledged) > progress.last_event,
         )
 
-    async def _has_no_lag(self) -> bool:
-        """Return whether the stored position is at the last event. Check that it has skipped no story."""
+    async def _check_stored_position(self) -> bool:
+        """Check that the stored position has skipped no story. Return whether it is at the last event."""
         summary = await expect(self.feature, "Inspect", rpc.InspectRequest(machine="journal"))
         (stored,) = summary.subscriptions
-        text = f"the stored position is {stored.position}, but only {self.known.attempted} was acknowledged"
-        # The client may acknowledge comments by itself, so the position may be anywhere before the next
-        # story.
-        self.feature.check(stored.position < _next_story(self.known.attempted), text)
-        return bool(stored.position >= self.known.last)
+        attempted = self.progress.attempted
+        # The client may acknowledge comments by itself, but never a story.
+        first_unacknowledged_story = _next_story(attempted)
+        text = f"the stored position is {stored.position}, but only {attempted} was acknowledged"
+        self.feature.check(stored.position < first_unacknowledged_story, text)
+        return bool(stored.position >= self.progress.last_event)
 
     def _subscribe(self, participant: Participant) -> NamedSubscription[Story]:
         """Return a new handle. Once the subscription exists, the client must ignore ``since``."""
-        if self.known.exists:
-            since = self.rng.choice((None, 0, self.known.last))
+        if self.progress.is_created:
+            since = self.rng.choice((None, 0, self.progress.last_event))
         else:
-            since = self.known.since
+            since = self.progress.creation_since
         return participant.db.subscribe(Journal, Story, name=_NAME, since=since, ttl=_TTL)
 
     async def _consume(self, participant: Participant) -> None:
-        """Take turns forever, and check that none starts before an event that was already acknowledged."""
+        """Take turns forever. Each uses either the previous handle of the subscription, or a new one."""
         events = self._subscribe(participant)
         while True:
-            # These errors mean that the consumer has lost its lock, which faults can cause. It then tries
-            # again.
+            # These errors mean that the consumer has lost its lock, which faults can cause.
             with suppress(LeaseLost, Conflict):
-                async with events:
-                    acknowledged_before = self.known.acknowledged
-                    start = events.position
-                    self.known.exists = True
-                    self.has_begun = True
-                    # Entering a subscription that is already open must fail.
-                    await expect_usage_error(self.feature, RuntimeError, "a second entry", events.__aenter__)
-                    await self._take_turn(events)
-                # The normal exit proves that no other consumer has moved the position since the entry.
-                text = (
-                    f"a consumer began after event {start}, but {acknowledged_before} had been acknowledged"
-                )
-                self.feature.check(start is not None and start >= acknowledged_before, text)
-            # The next turn uses either the same handle again, or a new one.
+                await self._take_turn(events)
             if self.rng.random() < 0.4:
                 events = self._subscribe(participant)
 
     async def _take_turn(self, events: NamedSubscription[Story]) -> None:
+        """Take the lock and consume. Check that the turn has not begun before an acknowledged event."""
+        async with events:
+            acknowledged_before = self.progress.acknowledged
+            start = events.position
+            self.progress.is_created = True
+            self.has_begun = True
+            # Entering a subscription that is already open must fail.
+            await expect_usage_error(self.feature, RuntimeError, "a second entry", events.__aenter__)
+            await self._receive_stories(events)
+        # The normal exit proves that no other consumer has moved the position since the entry.
+        text = f"a consumer began after event {start}, but {acknowledged_before} had been acknowledged"
+        self.feature.check(start is not None and start >= acknowledged_before, text)
+
+    async def _receive_stories(self, events: NamedSubscription[Story]) -> None:
         """Receive stories in order and acknowledge some, until this consumer abandons or loses its turn."""
-        feature = self.feature
-        known = self.known
         position = events.position or 0
-        text = f"a consumer began after event {position}, but only {known.attempted} was acknowledged"
-        feature.check(position < _next_story(known.attempted), text, violates="at-least-once")
-        # The previous consumer may have lost its turn before it got the response to an acknowledgment.
-        known.acknowledged = max(known.acknowledged, position)
+        self._record_start(position)
         while True:
             try:
-                number, story = await next_despite_cancellations(feature, events)
+                position = await self._receive_story(events, after=position)
             except EventsLost:
                 # Another consumer can have moved on, if this one has not noticed the loss of its turn.
                 await self._check_turn_was_lost(events, "unacknowledged events were dropped")
                 return
-            feature.record("receive", key=_NAME, value=number)
-            expected = _next_story(position)
-            feature.check_equal(f"the event after {position}", (number, story), (expected, Story(expected)))
-            position = number
-
-            # A consumer sometimes leaves without acknowledging, so that the next one must get the events
-            # again.
-            is_last = _next_story(position) > known.last
-            abandon_probability = 0.4 if is_last else 0.15
+            is_last_story = _next_story(position) > self.progress.last_event
+            # If a consumer leaves without acknowledging, the next one must get the same events again.
+            abandon_probability = 0.4 if is_last_story else 0.15
             if self.abandonments_left > 0 and self.rng.random() < abandon_probability:
                 self.abandonments_left -= 1
                 await self._abandon(events, position)
                 return
             # The last story is always acknowledged, because ``run`` waits for that.
-            if is_last or self.rng.random() < 0.3:
-                # The client must refuse to acknowledge an event that it has not delivered yet.
-                acknowledge_unseen = partial(events.acknowledge, number + 1)
-                await expect_usage_error(feature, ValueError, "an early acknowledgment", acknowledge_unseen)
-                await self._acknowledge(events, number)
+            if is_last_story or self.rng.random() < 0.3:
+                await self._check_early_acknowledgment_fails(events, undelivered=position + 1)
+                await self._acknowledge(events, position)
+
+    def _record_start(self, position: int) -> None:
+        """Check that a turn's first position skips no unacknowledged story, and count it as acknowledged."""
+        progress = self.progress
+        text = f"a consumer began after event {position}, but only {progress.attempted} was acknowledged"
+        self.feature.check(position < _next_story(progress.attempted), text, violates="at-least-once")
+        # The previous consumer may have lost its turn before it got the response to an acknowledgment.
+        progress.acknowledged = max(progress.acknowledged, position)
+
+    async def _receive_story(self, events: NamedSubscription[Story], after: int) -> int:
+        """Receive an event, check that it is the first story after ``after``, and return its number."""
+        feature = self.feature
+        number, story = await next_despite_cancellations(feature, events)
+        feature.record("receive", key=_NAME, value=number)
+        expected = _next_story(after)
+        feature.check_equal(f"the event after {after}", (number, story), (expected, Story(expected)))
+        return expected
+
+    async def _check_early_acknowledgment_fails(
+        self, events: NamedSubscription[Story], undelivered: int
+    ) -> None:
+        """Check that the client refuses to acknowledge an event that it has not delivered yet."""
+        acknowledge = partial(events.acknowledge, undelivered)
+        await expect_usage_error(self.feature, ValueError, "an early acknowledgment", acknowledge)
 
     async def _acknowledge(self, events: NamedSubscription[Story], number: int) -> None:
         """Acknowledge an event, and record first the attempt and then its success."""
-        self.known.attempted = max(self.known.attempted, number)
+        self.progress.attempted = max(self.progress.attempted, number)
         await events.acknowledge(number)
-        self.known.acknowledged = max(self.known.acknowledged, number)
+        self.progress.acknowledged = max(self.progress.acknowledged, number)
         self.feature.record("acknowledge", key=_NAME, value=number)
 
     async def _abandon(self, events: NamedSubscription[Story], position: int) -> None:
@@ -266,24 +284,25 @@ class _NamedModel:
 
 async def check_subscription(feature: FeatureClient) -> None:
     """Follow the events from several starting points, and check the errors of impossible subscriptions."""
-    known = _known(feature)
+    progress = _shared_progress(feature, default=_draw_initial_progress(feature.rng))
     async with open_group(feature, 1, request_timeout=_TIMEOUT_SECONDS) as group:
         (participant,) = group.participants
         # The proxy may lose this many responses to the client.
         participant.proxy.losses_left = 4
-        past_event = feature.rng.randint(0, known.last)
+        past_event = feature.rng.randint(0, progress.last_event)
         # One reader starts after the newest event, and the other after a random earlier one.
-        readers = [_Reader(group, known, since=None), _Reader(group, known, since=past_event)]
+        readers = [_Reader(group, progress, since=None), _Reader(group, progress, since=past_event)]
         for reader in readers:
             group.start(reader.run)
         await group.until("the start of a subscription", lambda: all(reader.has_begun for reader in readers))
         for _ in range(3):
             # The client may be offline or lose responses while these events are emitted.
             async with group.disturbing(participant, compacts=False):
-                await _post(feature, known, feature.rng.choice((1, 3, 6)))
+                await _post(feature, progress, feature.rng.choice((1, 3, 6)))
             await group.pause()
         await group.until(
-            f"the events up to {known.last}", lambda: all(reader.has_caught_up() for reader in readers)
+            f"the events up to {progress.last_event}",
+            lambda: all(reader.has_caught_up() for reader in readers),
         )
         # Restart the deadline for progress, and check one kind of subscription that must fail.
         group.begin_step("the error of a subscription")
@@ -294,56 +313,62 @@ async def check_subscription(feature: FeatureClient) -> None:
 class _Reader:
     """Checks the events of a subscription, which it sometimes resumes as a restarted program would."""
 
-    def __init__(self, group: ClientGroup, known: _Known, since: int | None) -> None:
+    def __init__(self, group: ClientGroup, progress: _Progress, since: int | None) -> None:
         self.feature = group.feature
         self.db = group.participants[0].db  # the client under test
-        self.known = known  # has the number of the last event
+        self.progress = progress  # has the number of the last event
         self.since = since  # where the first subscription starts
-        self.has_comments = self.feature.rng.random() < 0.4  # it subscribes to both classes
+        self.wants_comments = self.feature.rng.random() < 0.4  # it subscribes to both classes
         self.position = 0  # the last event that it has received, or its start
         self.has_begun = False  # ``position`` is set
 
-    def _expected(self) -> int:
+    def _next_event_number(self) -> int:
         """Return the number of the next event that this reader must receive."""
-        return self.position + 1 if self.has_comments else _next_story(self.position)
+        return self.position + 1 if self.wants_comments else _next_story(self.position)
 
     def has_caught_up(self) -> bool:
-        return self._expected() > self.known.last
+        return self._next_event_number() > self.progress.last_event
 
     def _subscribe(self, since: int | None) -> Subscription[Any]:
         """Return a new subscription, which names the state machine by its class or by its name."""
         machine = self.feature.rng.choice((Journal, "journal"))
-        others = [Comment] if self.has_comments else []
+        others = [Comment] if self.wants_comments else []
         return self.db.subscribe(machine, Story, *others, since=since)
 
     async def run(self) -> None:
         """Receive events forever. A gap is legal only if this reader is further behind than the retention."""
-        feature = self.feature
-        earliest_start = self.known.last if self.since is None else self.since
-        # Entering determines the starting position. The subscription remains usable after the block.
-        async with self._subscribe(self.since) as events:
-            assert events.position is not None
-            self.position = events.position
-            feature.check(
-                self.position >= earliest_start,
-                f"a subscription began at {self.position}, before {earliest_start}",
-            )
-            self.has_begun = True
+        events = await self._begin()
         while True:
             try:
                 await self._receive(events)
             except EventsLost as gap:
-                # ``post(0)`` emits nothing, and returns the number of the last event.
-                last_event = await call(feature, Journal.post, 0)
-                feature.check(
-                    last_event - self.position > layout.EVENTS_MAX, f"{gap}, but the last one is {last_event}"
-                )
+                await self._check_gap_is_justified(gap)
                 # Continue with the oldest event that the cluster still has.
                 self.position = gap.first - 1
                 events = self._subscribe(self.position)
             # Sometimes resume from the position in a new subscription, as a restarted program would.
-            if feature.rng.random() < 0.15:
+            if self.feature.rng.random() < 0.15:
                 events = self._subscribe(events.position)
+
+    async def _begin(self) -> Subscription[Any]:
+        """Return the first subscription, after checking that it does not start too early."""
+        # Without ``since``, a subscription that has no name starts after the newest event.
+        earliest_start = self.progress.last_event if self.since is None else self.since
+        # Entering determines the starting position. The subscription remains usable after the block.
+        async with self._subscribe(self.since) as events:
+            assert events.position is not None
+            self.position = events.position
+            text = f"a subscription began at {self.position}, before {earliest_start}"
+            self.feature.check(self.position >= earliest_start, text)
+            self.has_begun = True
+        return events
+
+    async def _check_gap_is_justified(self, gap: EventsLost) -> None:
+        """Check that this reader is further behind than the number of events that the cluster retains."""
+        # ``post(0)`` emits nothing, and returns the number of the last event.
+        last_event = await call(self.feature, Journal.post, 0)
+        lag = last_event - self.position
+        self.feature.check(lag > layout.EVENTS_MAX, f"{gap}, but the last one is {last_event}")
 
     async def _receive(self, events: Subscription[Any]) -> None:
         """Receive one event and check its number and content. A transient error must not reach the reader."""
@@ -352,7 +377,7 @@ class _Reader:
         except TercetError as error:
             self.feature.check(not is_transient(error), f"a subscription raised {error!r} instead of waiting")
             raise
-        expected = self._expected()
+        expected = self._next_event_number()
         content = Story(expected) if is_story(expected) else Comment(expected)
         self.feature.check_equal(f"the event after {self.position}", (number, event), (expected, content))
         self.position = number
@@ -360,20 +385,27 @@ class _Reader:
 
 async def _check_future_start(group: ClientGroup) -> None:
     """Check that a subscription from beyond the last event raises ``EventsLost``, as after a restore."""
+    (participant,) = group.participants
+    future_event = 1 << 40
     with suppress(EventsLost):
-        event = await anext(group.participants[0].db.subscribe(Journal, Story, since=1 << 40))
+        event = await anext(participant.db.subscribe(Journal, Story, since=future_event))
         raise Anomaly(f"a subscription from a future event delivered {event}")
 
 
 async def _check_incompatible_class(group: ClientGroup) -> None:
     """Check that a subscription raises ``Rejected`` for an undecodable event, and does not skip it."""
-    since = _known(group.feature).last - 5  # any 5 events include a story
-    events: Subscription[Any] = group.participants[0].db.subscribe(Journal, _INCOMPATIBLE_STORY, since=since)
-    # The check passes if ``anext`` raises ``Rejected``, so that the ``Anomaly`` is never created.
-    with suppress(Rejected):
-        raise Anomaly(f"a subscription decoded {await anext(events)} with an incompatible class")
-    position = events.position or 0
-    group.feature.check(position < _next_story(since), f"an undecodable event was skipped up to {position}")
+    feature = group.feature
+    (participant,) = group.participants
+    progress = _shared_progress(feature, default=_draw_initial_progress(feature.rng))
+    since = progress.last_event - 5  # any 5 events include a story
+    events: Subscription[Any] = participant.db.subscribe(Journal, _INCOMPATIBLE_STORY, since=since)
+    try:
+        event = await anext(events)
+    except Rejected:
+        position = events.position or 0
+        feature.check(position < _next_story(since), f"an undecodable event was skipped up to {position}")
+    else:
+        raise Anomaly(f"a subscription decoded {event} with an incompatible class")
 
 
 async def _check_unknown_machine(group: ClientGroup) -> None:

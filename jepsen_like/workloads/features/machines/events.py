@@ -95,18 +95,29 @@ class _Model:
 
     async def load(self) -> None:
         """Make sure that no request of an earlier model can still change the state, and then read it."""
+        await self._replace_earlier_locks()
+        await self._complete_removals()
+        await self._read_state()
+
+    async def _replace_earlier_locks(self) -> None:
+        """Delete the locks of earlier models, so that their late requests fail, and create this model's."""
         feature = self.feature
-        # Every request but a removal names its model's lock, and fails once that key is gone.
         delete_earlier_locks = partial(feature.client.delete, _LOCKS, range_end=self.held.key)
         await feature.expect_ok("delete", delete_earlier_locks)
         put = await feature.expect_ok("put", partial(feature.client.put, self.held.key, b""))
         self.held.create_revision = put.header.revision
-        # A removal needs no lock, so complete those whose outcome is unknown. NOT_FOUND is fine here.
+
+    async def _complete_removals(self) -> None:
+        """Repeat each removal whose outcome is unknown. It needs no lock, so it could take effect late."""
         while self.removing:
             request = _Change(machine="feed", name=self.removing[-1], action=_Change.REMOVE)
-            await send(feature, "Subscription", request)
+            await send(self.feature, "Subscription", request)  # may return NOT_FOUND
             self.removing.pop()
-        response = await expect(feature, "Call", self._post_request(0))  # emits nothing
+
+    async def _read_state(self) -> None:
+        """Read the range of the retained events and the positions of the subscriptions."""
+        feature = self.feature
+        response = await expect(feature, "Call", self._post_request(last=0))  # emits nothing
         self.last = int(response.result)
         summary = await expect(feature, "Inspect", rpc.InspectRequest(machine="feed"))
         self.first = self.last - summary.event_count + 1
@@ -123,10 +134,7 @@ class _Model:
         if slowest_position is not None:
             last_allowed = slowest_position + subscriptions.UNACKNOWLEDGED_MAX
             if self.last + count > last_allowed:
-                if last_allowed >= layout.EVENTS_MAX:  # the limit applies only beyond the usual retention
-                    # Check that the cluster refuses the first event beyond the limit.
-                    one_too_many = self._post_request(last_allowed + 1)
-                    await expect(self.feature, "Call", one_too_many, Status.RESOURCE_EXHAUSTED)
+                await self._check_limit_is_enforced(last_allowed)
                 count = last_allowed - self.last
                 if count <= 0:
                     return
@@ -134,6 +142,13 @@ class _Model:
         # The request names the last event instead of a count, so repeating it is harmless.
         await retry(partial(expect, self.feature, "Call", self._post_request(self.last)))
         self._drop_old_events(count, slowest_position)
+
+    async def _check_limit_is_enforced(self, last_allowed: int) -> None:
+        """Check that the cluster refuses to emit the event after the number ``last_allowed``."""
+        if last_allowed < layout.EVENTS_MAX:
+            return  # the limit on unacknowledged events applies only beyond the usual retention
+        one_too_many = self._post_request(last=last_allowed + 1)
+        await expect(self.feature, "Call", one_too_many, Status.RESOURCE_EXHAUSTED)
 
     def _drop_old_events(self, emitted_count: int, slowest_position: int | None) -> None:
         """Advance ``first`` as a call does that has emitted ``emitted_count`` events."""
@@ -148,25 +163,40 @@ class _Model:
     async def change(self) -> None:
         """Open, advance or remove a random subscription, and compare the response with the model."""
         request = self._random_change()
-        name = request.name
-        expected = self._expected_outcome(request)
         if request.action == _Change.REMOVE:
-            # If the outcome stays unknown, ``expect`` raises, and the next model finds the name in this list.
-            self.removing.append(name)
+            await self._remove(request)
         elif self.rng.random() < 0.1:
-            # Sometimes claim the lock wrongly. A removal is exempt, because it needs no lock.
-            request.held.lease = 1  # the lock's key has no lease, so the request does not hold it
-            expected = _Expected(Status.FAILED_PRECONDITION)
+            await self._check_wrong_lock_is_rejected(request)
+        else:
+            await self._open_or_acknowledge(request)
+
+    async def _remove(self, request: rpc.SubscriptionRequest) -> None:
+        """Send a request to remove a subscription, and remove it from the model if it exists."""
+        expected = self._expected_outcome(request)
+        # If the outcome stays unknown, ``expect`` raises, and the next model finds the name in this list.
+        self.removing.append(request.name)
         response = await expect(self.feature, "Subscription", request, expected.status)
-        self.removing.clear()
-        if expected.status != Status.OK:
-            return
-        what = f"the position of the subscription {name}"
-        self.feature.check_equal(what, response.position, expected.position)
-        self.positions[name] = expected.position
-        self.opened.add(name)
-        if request.action == _Change.REMOVE:
-            del self.positions[name]
+        self.removing.remove(request.name)
+        if expected.status == Status.OK:
+            self._compare_position(request.name, response.position, expected.position)
+            del self.positions[request.name]
+
+    async def _check_wrong_lock_is_rejected(self, request: rpc.SubscriptionRequest) -> None:
+        """Make a request describe this model's lock wrongly, and check that the cluster rejects it."""
+        request.held.lease = 1  # the lock's key has no lease
+        await expect(self.feature, "Subscription", request, Status.FAILED_PRECONDITION)
+
+    async def _open_or_acknowledge(self, request: rpc.SubscriptionRequest) -> None:
+        """Send a request to open or advance a subscription, and record the position if it succeeds."""
+        expected = self._expected_outcome(request)
+        response = await expect(self.feature, "Subscription", request, expected.status)
+        if expected.status == Status.OK:
+            self._compare_position(request.name, response.position, expected.position)
+            self.positions[request.name] = expected.position
+            self.opened.add(request.name)
+
+    def _compare_position(self, name: str, actual: int, expected: int) -> None:
+        self.feature.check_equal(f"the position of the subscription {name}", actual, expected)
 
     def _random_change(self) -> rpc.SubscriptionRequest:
         """Return a request for an existing or new subscription, with a position near an end of the events."""
@@ -241,12 +271,13 @@ class _Model:
     async def _compare_delivered_events(self) -> None:
         """Read the events with ``Events``, starting at the oldest one or at one of its neighbors."""
         feature = self.feature
-        # ``first - 1`` starts at the oldest event, ``first`` skips it, and ``first - 2`` asks for a dropped
-        # one.
-        after = max(0, self.first - self.rng.randrange(3))
+        before_oldest = self.first - 1
+        # The offset 1 skips the oldest event, and -1 asks for one that has been dropped.
+        offset = self.rng.choice((1, 0, -1))
+        after = max(0, before_oldest + offset)
         response = await expect(feature, "Events", rpc.EventsRequest(machine="feed", after=after))
         feature.check_equal("the retained events", (response.first, response.last), (self.first, self.last))
-        has_gap = after + 1 < self.first  # the event after that position has been dropped
+        has_gap = after < before_oldest
         expected = [] if has_gap else list(range(after + 1, self.last + 1))
         feature.check_equal("the events", _numbers(response.events), expected)
 

@@ -127,8 +127,7 @@ async def run_exactly_once(feature: FeatureClient) -> None:
     model: _Model | None = feature.recorder.shared.get(key)
     # The model lasts across iterations, unless the client has restarted or its subscription has a gap.
     if model is None or model.feature is not feature or model.has_lost_events:
-        # Only the number of the last event is needed, so any client ID will do.
-        _, last_event = await call(feature, Meter.read, 0)
+        last_event = await _read_last_event(feature)
         model = _Model(feature, last_event)
         feature.recorder.shared[key] = model
     # The workload ``machines`` also runs this function, with fewer calls.
@@ -140,6 +139,13 @@ async def run_exactly_once(feature: FeatureClient) -> None:
     # All faults have healed in the final iteration, so only then must every timer fire in time.
     if feature.is_final:
         await model.wait_for_timers()
+
+
+async def _read_last_event(feature: FeatureClient) -> int:
+    """Return the number of the newest event of ``Meter``."""
+    any_client = 0
+    _count, last_event = await call(feature, Meter.read, any_client)
+    return last_event
 
 
 class _Model:
@@ -299,7 +305,8 @@ class _Model:
     async def wait_for_timers(self) -> None:
         """Wait until this client's timers have fired."""
         # An alarm stops timers. It also fails this call, which has no effect otherwise, and so ends the wait.
-        cancel_nothing = partial(self.feature.db.call, Meter.cancel, self.client, 0)
+        unused_token = 0
+        cancel_nothing = partial(self.feature.db.call, Meter.cancel, self.client, unused_token)
         await self.feature.expect_ok("cancel", cancel_nothing)
         while any(client == self.client for client, _ in self.timers):
             await self._receive()
@@ -311,27 +318,36 @@ class _Model:
         with feature.clock.timeout(_WAIT_SECONDS * feature.timeout_scale) as scope:
             try:
                 number, change = await anext(self.events)
-            except EventsLost as gap:  # legal only if another workload has set a short retention
-                _, newest_event = await call(feature, Meter.read, 0)
-                feature.check(newest_event - self.last_event > layout.EVENTS_MAX, str(gap))
+            except EventsLost as gap:
+                await self._check_gap_is_justified(gap)
                 self.has_lost_events = True
                 raise Indeterminate(str(gap)) from gap
         if scope.cancelled_caught:
             await time_out(feature, f"event {self.last_event + 1}; {len(self.timers)} timers are set")
+        self._check_order(number, change)
+        self.last_event = number
+        self.last_event_time = change.time
+        if change.kind in ("fired", "cancelled"):
+            self._check_timer_end(change)
+        else:  # an "added" or "moved" event sets a timer
+            self.timers[change.client, change.token] = change.due
+        if change.kind == "added" and change.client == self.client:
+            self._check_added(change)
+
+    async def _check_gap_is_justified(self, gap: EventsLost) -> None:
+        """Check that the subscription is further behind than the retention, which a run may shorten."""
+        newest_event = await _read_last_event(self.feature)
+        lag = newest_event - self.last_event
+        self.feature.check(lag > layout.EVENTS_MAX, str(gap))
+
+    def _check_order(self, number: int, change: Change) -> None:
+        """Check that an event has the next number, and that its time is not before that of the last one."""
+        feature = self.feature
         feature.check_equal("the number of the next event", number, self.last_event + 1)
         # Another workload may have called ``ResetTime``, after which the replicated time can go back.
         if TIME_WAS_RESET not in feature.recorder.shared:
             text = f"the time went back from {self.last_event_time}: {change}"
             feature.check(change.time >= self.last_event_time, text)
-        self.last_event = number
-        self.last_event_time = change.time
-        if change.kind in ("added", "moved"):
-            # These two kinds set a timer. The others, "fired" and "cancelled", end one.
-            self.timers[change.client, change.token] = change.due
-            if change.kind == "added" and change.client == self.client:
-                self._check_added(change)
-        else:
-            self._check_timer_end(change)
 
     def _check_added(self, change: Change) -> None:
         """Check and record the event of one of this client's calls. A call has at most one."""

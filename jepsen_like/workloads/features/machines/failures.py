@@ -31,7 +31,7 @@ from tercet.sim.world.user_code import HARMS, simulate_harm
 from ...workload import feature_workload
 from ..base import FeatureClient, OpenClient
 from .operations import finish, import_request, random_operation_id
-from .requests import Step, call, expect, export, poll, run_steps, send
+from .requests import Step, call, expect, export, polling_rounds, run_steps, send
 
 __all__ = ["run_failures"]
 
@@ -216,8 +216,8 @@ def _all_steps(rng: Random) -> Iterator[Step | None]:
         check = _Check(number, place, mistake)
         yield check.prepare
         if place in ("command", "timer"):
-            yield check.run
-            yield check.count_runs
+            yield check.trigger
+            yield check.verify_run_count
         else:  # an import into the second release runs the upgrade and the conversions
             yield check.export
             request = import_request(check.exported, "fragile_b", random_operation_id(rng))
@@ -256,7 +256,7 @@ class _Check:
     async def _wait_until_settled(self, feature: FeatureClient) -> None:
         await feature.clock.sleep(max(0.0, self._settled_at - feature.now))
 
-    async def run(self, feature: FeatureClient) -> None:
+    async def trigger(self, feature: FeatureClient) -> None:
         """Wait for the faulty timer, or call the faulty command once."""
         if self.place == "timer":
             await self._wait_until_settled(feature)
@@ -269,7 +269,7 @@ class _Check:
             # After an unknown outcome, ``request`` has raised, and both 0 and 1 remain possible.
             self._possible_runs = (0,) if isinstance(outcome, RpcError) else (1,)
 
-    async def count_runs(self, feature: FeatureClient) -> None:
+    async def verify_run_count(self, feature: FeatureClient) -> None:
         """Check that a failed command or timer has left no write, and a successful one exactly one."""
         runs = await call(feature, FragileA.read)
         text = f"a {self.place} ({self.mistake}) has left the count {runs}"
@@ -284,30 +284,26 @@ class _Check:
         if always_fails and feature.rng.random() < 0.5:
             await _check_query_is_rejected(feature)
         state = await expect(feature, "Inspect", rpc.InspectRequest(machine="fragile_b", field="runs"))
-        version_and_runs = (state.version, state.fields[0].value)
-        # ``upgrade`` increments the field ``runs``, which ``Inspect`` shows as JSON. So the state is either
-        # at version 1 without a run, or at version 2 with one.
-        allowed = [(1, "0")]
-        if not always_fails:
-            allowed.append((2, "1"))
-        text = f"an upgrade ({self.mistake}) has left the version and count {version_and_runs}"
-        feature.check(version_and_runs in allowed, text)
+        # ``upgrade`` increments the field ``runs``, which ``Inspect`` shows as JSON.
+        runs_json = state.fields[0].value
+        is_unchanged = state.version == 1 and runs_json == "0"
+        is_upgraded = state.version == 2 and runs_json == "1"
+        text = f"an upgrade ({self.mistake}) has left the version and count {(state.version, runs_json)}"
+        feature.check(is_unchanged or (is_upgraded and not always_fails), text)
 
     async def verify_conversions(self, feature: FeatureClient) -> None:
         """Check that the values without the mistake are converted exactly once."""
-
-        async def are_converted() -> bool:
-            counts = await self._conversion_counts(feature)
-            text = f"a conversion ({self.mistake}) has left the counts {counts}"
-            feature.check(set(counts) <= {0, 1}, text)
-            if self.mistake == "exit":  # after a conversion has ended members, all may wait for a new release
-                return True
-            # Only the first value has the mistake.
-            without_mistake = counts[1:]
-            return len(without_mistake) == _JOBS - 1 and all(without_mistake)
-
         await self._wait_until_settled(feature)
-        await poll(feature, "the conversion of the other values", are_converted)
+        async for _ in polling_rounds(feature, "the conversion of the other values"):
+            conversions_per_value = await self._conversion_counts(feature)
+            text = f"a conversion ({self.mistake}) has left the counts {conversions_per_value}"
+            feature.check(set(conversions_per_value) <= {0, 1}, text)
+            if self.mistake == "exit":  # after a conversion has ended members, all may wait for a new release
+                return
+            without_mistake = conversions_per_value[1:]  # only the first value has the mistake
+            are_all_present = len(conversions_per_value) == _JOBS
+            if are_all_present and all(conversions == 1 for conversions in without_mistake):
+                return
 
     async def _conversion_counts(self, feature: FeatureClient) -> list[int]:
         """Return how often each of this check's table items or events has been converted."""
@@ -335,24 +331,31 @@ async def _check_query_is_rejected(feature: FeatureClient) -> None:
 
 async def _check_stalled_caller(feature: FeatureClient) -> None:
     """Check that a caller that never reads its responses does not keep others from getting large results."""
-
-    async def read(text: str) -> None:
-        result = await call(feature, FragileA.repeat, text, _RESULT_BYTES)
-        feature.check(result == text * _RESULT_BYTES, f"the query for {text!r} returned {result[:20]!r}")
-
     writes = _stalled_caller_writes(feature)
-    with ExitStack() as stack:  # keeps the stalled connection open during the reads
-        # Faults may keep the stalled caller from connecting or sending. The reads must succeed either way.
+    with ExitStack() as stack:  # keeps the stalled connection open during the queries
+        # Faults may keep the stalled caller from connecting or sending. The queries must succeed either way.
         with suppress(OSError), feature.clock.timeout(1.0):
-            connection = await dial(feature.context.world, feature.rng.choice(feature.context.endpoints))
+            endpoint = feature.rng.choice(feature.context.endpoints)
+            connection = await dial(feature.context.world, endpoint)
             stack.callback(connection.close)
             for data in writes:
                 await connection.send_all(data)
                 # Let the member handle the first part before the second one arrives.
                 await feature.clock.sleep(0.05)
-        # Six well-behaved callers, each of which expects its own letter, repeated.
-        readers = [partial(read, text) for text in "abcdef"]
-        await feature.concurrently(*readers)
+        other_callers = [partial(_check_large_result, feature, letter) for letter in "abcdef"]
+        await feature.concurrently(*other_callers)
+
+
+async def _check_large_result(feature: FeatureClient, letter: str) -> None:
+    """Query a long repetition of a letter, and check the result."""
+    result = await call(feature, FragileA.repeat, letter, _RESULT_BYTES)
+    feature.check(result == letter * _RESULT_BYTES, f"the query for {letter!r} returned {result[:20]!r}")
+
+
+def _encode_call(method: str, **arguments: object) -> bytes:
+    """Return an encoded request for a method of ``FragileA``, which passes the arguments by position."""
+    arguments_json = json.dumps(list(arguments.values()))
+    return rpc.CallRequest(machine="fragile_a", method=method, arguments=arguments_json).SerializeToString()
 
 
 def _stalled_caller_writes(feature: FeatureClient) -> tuple[bytes, bytes]:
@@ -361,16 +364,12 @@ def _stalled_caller_writes(feature: FeatureClient) -> tuple[bytes, bytes]:
     The reads of the first part fill a member's memory for responses. The second part has a command, and a
     request that is too large for the member's queue.
     """
-
-    def encode_call(method: str, *arguments: object) -> bytes:
-        request = rpc.CallRequest(machine="fragile_a", method=method, arguments=json.dumps(arguments))
-        return request.SerializeToString()
-
     export_request = rpc.ExportRequest(machine="fragile_b").SerializeToString()
     # ``repeat`` is a query that returns its text many times, and ``removed`` a command that does nothing.
-    large_query = encode_call("repeat", "x", _RESULT_BYTES)
-    small_command = encode_call("removed")
-    oversized = encode_call(feature.rng.choice(("repeat", "removed")), "x" * _QUEUED_BYTES, 0)
+    large_query = _encode_call("repeat", text="x", times=_RESULT_BYTES)
+    small_command = _encode_call("removed")
+    query_or_command = feature.rng.choice(("repeat", "removed"))
+    oversized = _encode_call(query_or_command, text="x" * _QUEUED_BYTES, times=0)
     calls = [("/tercetpb.Machines/Export", export_request)] * 5
     calls += [(CALL, large_query)] * 8
     calls += [(CALL, small_command), (CALL, oversized)]

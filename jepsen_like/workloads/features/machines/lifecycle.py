@@ -8,8 +8,8 @@ that contain a copy of an item. The conversion to version 2 fails for an item wh
 Some releases give the parts of an item a color, which the others hide but must preserve. The rewrite is the
 leader's background work that converts the stored rows after a change of release.
 
-``expect`` sends a request to the Machines service and checks its status. ``poll`` repeats a function until it
-returns True.
+``expect`` sends a request to the Machines service and checks its status. A loop over ``polling_rounds``
+repeats at growing intervals, and times out unless its body leaves it.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from ...workload import feature_workload
 from ..base import Anomaly, FeatureClient
 from .operations import Manage, check_operations, finish, import_request, random_operation_id
 from .releases import BROKEN, SUCCESSORS, ItemModel, PartModel, Review, Shelf, StockA
-from .requests import TIME_WAS_RESET, Step, call, expect, export, inspect_all, poll, run_steps
+from .requests import TIME_WAS_RESET, Step, call, expect, export, inspect_all, polling_rounds, run_steps
 
 __all__ = ["run_lifecycle"]
 
@@ -87,7 +87,7 @@ class _Model:
         self.prices: list[int]  # by key, the initial price of each item, and of its event and timer
         self.items: list[ItemModel]  # by key, the current items
         self.delays: list[float]  # by key, the delay of each timer in seconds
-        self.edits: int  # the value of the field ``edits``, which only the releases with colors have
+        self.edit_count: int  # the value of the field ``edits``, which only the releases with colors have
 
     def all_steps(self, rng: Random) -> Iterator[Step | None]:
         """Yield the steps for ``run_steps``: fill the first release, move on to the last, and start again."""
@@ -116,7 +116,7 @@ class _Model:
         self.delays = [rng.choice((0.05, 0.2, 1.0, _NEVER)) for _ in range(_TIMERS)]
         # The state machine ignores a command whose step number is not new, so the next one needs its own.
         self.step += 1
-        self.edits = 0
+        self.edit_count = 0
 
     def _move(self, release: Any) -> Iterator[Step]:
         """Yield the steps that move the state to another release, by an import or by renaming."""
@@ -158,7 +158,7 @@ class _Model:
         # An edit replaces an item, reverses its parts, or gives its first part the color that it names.
         actions = ["replace", "reverse"]
         if self.release.has_color:
-            self.edits += 1
+            self.edit_count += 1
             actions += ["blue"] * 4  # the most likely action
         edits = []
         for key in self.rng.sample(range(len(self.items)), 3):
@@ -181,7 +181,7 @@ class _Model:
             new_item = ItemModel(price=key)
             if not self.release.has_color:
                 # A new record inherits the hidden attributes of the one that it replaces.
-                new_item.parts = (PartModel(1, first.color), PartModel(2, second.color))
+                new_item.parts = (PartModel(size=1, color=first.color), PartModel(size=2, color=second.color))
             self.items[key] = new_item
         elif action == "reverse":
             item.parts = (second, first)
@@ -200,7 +200,7 @@ class _Model:
         if item.price in BROKEN:
             return item.plain(version=1, has_color=False)
         # Once a release with colors has had the state, the rows keep them, even while they are hidden.
-        return item.plain(self.release.machine_version, has_color=self.edits > 0)
+        return item.plain(self.release.machine_version, has_color=self.edit_count > 0)
 
     async def compare(self, feature: FeatureClient) -> None:
         """Compare the values that a query reads with the model, and update ``fired``.
@@ -215,10 +215,10 @@ class _Model:
             "grade": "good!",
             "label": "5/6",
             "upgrades": list(range(2, self.release.machine_version + 1)),
-            "edits": self.edits if self.release.has_color else None,
-            "best": self._read_json(ItemModel(20)),
-            "growing": {"1": self._read_json(ItemModel(21))},
-            "shrinking": {"2": self._read_json(ItemModel(22))},
+            "edits": self.edit_count if self.release.has_color else None,
+            "best": self._read_json(ItemModel(price=20)),
+            "growing": {"1": self._read_json(ItemModel(price=21))},
+            "shrinking": {"2": self._read_json(ItemModel(price=22))},
             "items": {str(key): self._read_json(item) for key, item in enumerate(self.items)},
         }
         for field, value in expected.items():
@@ -252,26 +252,29 @@ class _Model:
     async def _compare_events(self, feature: FeatureClient) -> None:
         """Wait until the events of ``StockA.fill`` are converted. Exactly the broken ones must fail."""
         # ``fill`` has emitted one event per item, and these are the last events.
-        request = rpc.EventsRequest(machine=self.name, after=self.last_event - len(self.prices))
-
-        async def are_converted() -> bool:
+        before_first = self.last_event - len(self.prices)
+        request = rpc.EventsRequest(machine=self.name, after=before_first)
+        async for _ in polling_rounds(feature, "the converted events"):
             response = await expect(feature, "Events", request)
             feature.check_equal(f"the last event of {self.name}", response.last, self.last_event)
-            # The response may end before the last event. ``poll`` then tries again.
+            # The response ends early if the later events are not converted yet.
             for price, event in zip(self.prices, response.events, strict=False):
-                feature.check(bool(event.error) == (price in BROKEN), f"the event for {price} is {event}")
-                if not event.error:
-                    data = json.loads(event.data)
-                    item = data.get("item", data)  # the event contains an item, or is one
-                    self._compare_json(feature, "an event", item, price)
-            return len(response.events) == len(self.prices)
-
-        await poll(feature, "the converted events", are_converted)
+                self._compare_event(feature, event, price)
+            if len(response.events) == len(self.prices):
+                break
         # Check a subscription at the first broken event, if there is one.
-        for number, price in enumerate(self.prices, request.after + 1):
+        for number, price in enumerate(self.prices, start=before_first + 1):
             if price in BROKEN:
                 await self._check_subscription_stops(feature, number)
                 break
+
+    def _compare_event(self, feature: FeatureClient, event: Any, price: int) -> None:
+        """Check that the event for the item with this price has that item, or an error if it is broken."""
+        feature.check(bool(event.error) == (price in BROKEN), f"the event for {price} is {event}")
+        if not event.error:
+            data = json.loads(event.data)
+            item = data.get("item", data)  # the event contains an item, or is one
+            self._compare_json(feature, "an event", item, price)
 
     async def _check_subscription_stops(self, feature: FeatureClient, number: int) -> None:
         """Check that a subscription neither delivers nor skips an event that cannot be converted.
@@ -292,24 +295,29 @@ class _Model:
 
     async def _compare_stored(self, feature: FeatureClient) -> None:
         """Wait for the rewrite, and compare the stored items and timers, which ``Inspect`` shows as is."""
-        # Give the rewrite some time before the first poll.
-        await feature.clock.sleep(0.1)
-        await poll(feature, "the rewrite", partial(self._is_rewritten, feature))
+        await self._wait_for_rewrite(feature)
         stored_items = await inspect_all(feature, "items", limit=100, machine=self.name, field="items")
         for stored, item in zip(stored_items, self.items, strict=False):
             what = f"the stored item {stored.key} of {self.name}"
             feature.check_equal(what, json.loads(stored.value), self._stored_json(item))
         await self._compare_timers(feature)
 
-    async def _is_rewritten(self, feature: FeatureClient) -> bool:
-        """Return whether the rewrite has converted every row that it can. Also check the hidden fields."""
-        summary = await expect(feature, "Inspect", rpc.InspectRequest(machine=self.name))
-        hidden = [field.name for field in summary.fields if field.is_hidden]
-        # Only the releases with colors have the field ``edits``. After a move back, it is kept but hidden.
-        is_rolled_back = self.edits > 0 and not self.release.has_color
+    async def _wait_for_rewrite(self, feature: FeatureClient) -> None:
+        """Wait until the rewrite has converted every row that it can. Meanwhile, check the hidden fields."""
+        await feature.clock.sleep(0.1)  # it is unlikely to be complete earlier
+        async for _ in polling_rounds(feature, "the rewrite"):
+            summary = await expect(feature, "Inspect", rpc.InspectRequest(machine=self.name))
+            self._compare_hidden_fields(feature, summary.fields)
+            # A rewrite is listed until it is complete, which it never is if a row fails.
+            if all(rewrite.failed and rewrite.visited == rewrite.total for rewrite in summary.rewrites):
+                return
+
+    def _compare_hidden_fields(self, feature: FeatureClient, fields: Any) -> None:
+        """Check that only ``edits`` is hidden, and only after a move back to a release that lacks it."""
+        hidden = [field.name for field in fields if field.is_hidden]
+        # Only the releases with colors have that field.
+        is_rolled_back = self.edit_count > 0 and not self.release.has_color
         feature.check_equal("the hidden fields", hidden, ["edits"] if is_rolled_back else [])
-        # A rewrite is listed until it is complete, which it never is if a row fails.
-        return all(rewrite.failed and rewrite.visited == rewrite.total for rewrite in summary.rewrites)
 
     async def _compare_timers(self, feature: FeatureClient) -> None:
         """Check that each timer is either stored with converted arguments or has fired."""
@@ -319,8 +327,7 @@ class _Model:
             self._compare_timer(feature, timer)
         # A timer that is due soon and has not failed must fire under this release, so wait for it.
         if any(self._is_due_soon(int(timer.name)) and not timer.failures for timer in timers):
-            await feature.clock.sleep(0.2)
-            await poll(feature, "the imported timers", partial(self._have_fired, feature))
+            await self._wait_for_due_timers(feature)
         # This updates ``fired``. It comes after ``Inspect``, so a timer that fires in between is in both
         # sets.
         await self.compare(feature)
@@ -344,9 +351,14 @@ class _Model:
         """Return whether the timer with this key has a delay that is short enough to wait for."""
         return self.delays[key] < 1
 
-    async def _have_fired(self, feature: FeatureClient) -> bool:
-        """Return whether all timers have fired that have a short delay and an item that can be converted."""
-        await self.compare(feature)
+    async def _wait_for_due_timers(self, feature: FeatureClient) -> None:
+        """Wait until all timers have fired that have a short delay and an item that can be converted."""
         due = {key for key in range(_TIMERS) if self._is_due_soon(key) and self.prices[key] not in BROKEN}
-        # An import keeps the Unix time of a timer, which is far away if the time was set back meanwhile.
-        return TIME_WAS_RESET in feature.recorder.shared or due <= self.fired
+        await feature.clock.sleep(0.2)
+        async for _ in polling_rounds(feature, "the imported timers"):
+            await self.compare(feature)  # updates ``fired``
+            if due <= self.fired:
+                return
+            # An import keeps the Unix time of a timer, which is far away if the time was set back meanwhile.
+            if TIME_WAS_RESET in feature.recorder.shared:
+                return

@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from tercet.core.machine_rows import Fence
 from tercet.core.rpc_errors import NO_SPACE, RpcError, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.statemachine import lifecycle
@@ -29,7 +30,7 @@ from tercet.net.statemachine.shape import Shape, shape_of, table_shape
 
 from ..base import FeatureClient, Indeterminate
 from .releases import ItemC, StockC
-from .requests import TIME_WAS_RESET, expect, export, poll, retry, send, unique_number
+from .requests import TIME_WAS_RESET, expect, export, polling_rounds, retry, send, unique_number
 
 __all__ = ["Manage", "check_operations", "finish", "import_request", "random_operation_id"]
 
@@ -100,18 +101,18 @@ def random_operation_id(rng: Random) -> int:
     return rng.randrange(1, 1 << 64)
 
 
-def import_request(exported: rpc.ExportResponse, machine: str, number: int) -> Manage:
-    """Return the request that starts an import with the ID ``number``."""
+def import_request(exported: rpc.ExportResponse, machine: str, operation_id: int) -> Manage:
+    """Return the request that starts an import of ``exported`` under the name ``machine``."""
     return Manage(
         kind=Manage.IMPORT,
-        id=number,
+        id=operation_id,
         machine=machine,
         replace=True,
         schema=exported.schema,
         row_count=exported.row_count,
         time_shift=exported.time_shift,
         # The checksum identifies the data of an import. Any text that is unique to this import will do.
-        checksum=str(number),
+        checksum=str(operation_id),
         size=sum(len(row.key) + len(row.value) for row in exported.rows),
     )
 
@@ -139,16 +140,13 @@ async def finish(feature: FeatureClient, request: Manage, rows: Sequence[_Row] =
         request: The request that starts the import, renaming or deletion.
         rows: All rows of an import.
     """
-
-    async def advance() -> bool:
-        """Do all that is possible without waiting for the leader. Return whether the operation is done."""
+    async for _ in polling_rounds(feature, f"an operation on {request.machine}"):
         progress = await _advance(feature, request)
         # An import that replaces a state machine accepts rows only after the leader has deleted the old ones.
         while rows and not progress.is_done and not progress.is_deleting:
             progress = await _send_part(feature, request, rows, start=progress.rows_stored)
-        return bool(progress.is_done)
-
-    await poll(feature, f"an operation on {request.machine}", advance)
+        if progress.is_done:
+            return
 
 
 async def _send_part(feature: FeatureClient, request: Manage, rows: Sequence[_Row], start: int) -> Any:
@@ -173,17 +171,26 @@ async def _send_part(feature: FeatureClient, request: Manage, rows: Sequence[_Ro
 async def check_operations(feature: FeatureClient, exported: rpc.ExportResponse) -> None:
     """Import a state under a new name, compare it, and delete it. A late request affects only that name."""
     name = f"copy-{unique_number(feature)}"
-    # Add a subscription that has a consumer, to check that the import drops the consumer's lock.
-    imported = _with_subscription(exported, consumer=[b"lock", 1, 0])
-    request = import_request(imported, name, unique_number(feature))
-    # The name is new, so the import must work with and without ``replace``.
-    request = _changed(request, replace=feature.rng.random() < 0.5)
-    # This only starts the import, and sends no rows yet.
-    await _advance(feature, request)
+    # The state gets a subscription that has a consumer, to check that the import drops the consumer's lock.
+    consumer_lock = Fence(key=b"lock", create_revision=1, lease=0)
+    state_to_import = _with_subscription(exported, consumer_lock)
+    expected_state = _with_subscription(exported, consumer_lock=None)
+
+    request = await _start_import(feature, name, state_to_import)
     await _check_unfinished_import(feature, request)
     if feature.rng.random() < 0.7:  # otherwise the deletion abandons the import
-        await _finish_and_compare(feature, request, imported.rows, exported)
-    await _check_deletion(feature, name, imported.rows)
+        await _finish_import(feature, request, state_to_import.rows)
+        await _compare_state(feature, name, expected_state)
+    await _check_deletion(feature, name, state_to_import.rows)
+
+
+async def _start_import(feature: FeatureClient, new_name: str, state: rpc.ExportResponse) -> Manage:
+    """Start to import a state under an unused name, without sending rows. Return the starting request."""
+    request = import_request(state, new_name, operation_id=unique_number(feature))
+    # The name is new, so the import must work with and without ``replace``.
+    request = _changed(request, replace=feature.rng.random() < 0.5)
+    await _advance(feature, request)
+    return request
 
 
 async def _check_unfinished_import(feature: FeatureClient, request: Manage) -> None:
@@ -195,7 +202,10 @@ async def _check_unfinished_import(feature: FeatureClient, request: Manage) -> N
     for schema in rng.sample(_INCOMPATIBLE, 2):
         incompatible = _changed(request, id=unique_number(feature), machine="stock_c", schema=schema)
         rejections.append(_Rejection("Manage", incompatible, Status.FAILED_PRECONDITION))
-    checks = [partial(expect, feature, *rejection) for rejection in rejections]
+    checks = [
+        partial(expect, feature, rejection.method, rejection.request, rejection.status)
+        for rejection in rejections
+    ]
     await feature.concurrently(*checks)
     listed = await expect(feature, "List", rpc.ListMachinesRequest())
     is_usable = any(machine.name == name and not machine.problem for machine in listed.machines)
@@ -225,24 +235,23 @@ def _rejections_during_import(feature: FeatureClient, request: Manage) -> list[_
     ]
 
 
-async def _finish_and_compare(
-    feature: FeatureClient, request: Manage, rows: Sequence[_Row], original: rpc.ExportResponse
-) -> None:
-    """Finish an import, under its own ID or a new one, and check that it has preserved the state.
-
-    Args:
-        rows: The rows to import, which ``_with_subscription`` has made from ``original``.
-    """
+async def _finish_import(feature: FeatureClient, request: Manage, rows: Sequence[_Row]) -> None:
+    """Finish the import that ``request`` has started, and check that its name is then taken."""
     # An import of the same data under a new ID may take over the unfinished one.
     operation_id = feature.rng.choice((request.id, unique_number(feature)))
     await retry(partial(finish, feature, _changed(request, id=operation_id), rows))
     # The name now exists, so another import needs ``replace``.
     second_import = _changed(request, id=unique_number(feature), replace=False)
     await expect(feature, "Manage", second_import, Status.ALREADY_EXISTS)
-    actual = await export(feature, request.machine)
-    expected = _with_subscription(original, consumer=None)  # an import does not keep the consumer
-    feature.check_equal("the schema after an import", _stored_schema(actual), _stored_schema(original))
-    feature.check_equal("the rows after an import", _rows(feature, actual), _rows(feature, expected))
+
+
+async def _compare_state(feature: FeatureClient, name: str, expected: rpc.ExportResponse) -> None:
+    """Export a state machine, and check that it has the expected schema and rows."""
+    actual = await export(feature, name)
+    feature.check_equal("the schema after an import", _stored_schema(actual), _stored_schema(expected))
+    feature.check_equal(
+        "the rows after an import", _comparable_rows(feature, actual), _comparable_rows(feature, expected)
+    )
 
 
 async def _check_deletion(feature: FeatureClient, name: str, rows: Sequence[_Row]) -> None:
@@ -262,15 +271,20 @@ async def _wait_for_event(feature: FeatureClient, name: str, last: int) -> None:
     feature.check(isinstance(response, RpcError) or not response.events, f"a deletion has emitted {response}")
 
 
-def _with_subscription(exported: rpc.ExportResponse, consumer: object) -> rpc.ExportResponse:
+def _with_subscription(exported: rpc.ExportResponse, consumer_lock: Fence | None) -> rpc.ExportResponse:
     """Return a copy of an export with two more rows: an overdue timer, and a subscription at position 1.
 
     Args:
-        consumer: The stored form of the lock of the subscription's consumer, or None if it has none.
+        consumer_lock: The lock of the subscription's consumer, or None if it has none.
     """
-    subscription = _Row(group="/subscriptions", key=b"s", value=msgpack.encode([1, consumer]))
-    timer = _Row(group=TIMERS, key=b"overdue", value=msgpack.encode(Timer("overdue", 0.0, "ship", "")))
-    rows = [*exported.rows, subscription, timer]
+    position = 1
+    subscription_row = _Row(group="/subscriptions", key=b"s", value=msgpack.encode([position, consumer_lock]))
+    due_time = 0.0
+    method = "ship"
+    no_arguments = ""
+    timer = Timer("overdue", due_time, method, no_arguments)
+    timer_row = _Row(group=TIMERS, key=b"overdue", value=msgpack.encode(timer))
+    rows = [*exported.rows, subscription_row, timer_row]
     # An export is ordered by group. The sort is stable, so it keeps the order within each group.
     rows.sort(key=lambda row: row.group)
     return rpc.ExportResponse(
@@ -284,7 +298,7 @@ def _stored_schema(exported: rpc.ExportResponse) -> bytes:
     return msgpack.encode(replace(schema, exported=None))
 
 
-def _rows(feature: FeatureClient, exported: rpc.ExportResponse) -> list[tuple[str, bytes, bytes]]:
+def _comparable_rows(feature: FeatureClient, exported: rpc.ExportResponse) -> list[tuple[str, bytes, bytes]]:
     """Return the rows, without the values of timers if an import may have shifted their due times."""
     was_time_reset = TIME_WAS_RESET in feature.recorder.shared
     rows = []

@@ -8,13 +8,14 @@ status, which is OK by default. A permission for a state machine is a permission
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from msgspec import msgpack
 
 from tercet.core.rpc_errors import AUTH_FAILED, PERMISSION_DENIED, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.core.wire.proto import rpc_pb2 as etcd
+from tercet.net.client.rpc import RpcClient
 from tercet.net.statemachine.schema import Schema, Stored
 from tercet.net.statemachine.shape import Shape
 from tercet.sim.faults.operator import call_unary
@@ -84,27 +85,36 @@ _STATUSES: Final[dict[Status, tuple[tuple[str, Any], ...]]] = {
     ),
 }
 
-#: Requests without effects, and what they need below ``machine/gate/``. No user gets "all".
-_NEEDS: Final[tuple[tuple[str, Any, dict[str, int]], ...]] = (
-    ("Call", _call(), {"time": WRITE}),
-    ("Call", _call(held=_LOST), {"time": WRITE, "lock": READ}),
-    ("Call", _query(), {"serials": READ}),
-    ("Call", _query(is_retry=True), {"serials": READ}),
-    ("OpenSession", _call(), {"time": WRITE}),
-    (
+
+class _Probe(NamedTuple):
+    """A request without effects, which shows whether a user has certain permissions."""
+
+    method: str
+    request: Any
+    needs: dict[str, int]  # READ or WRITE, by key below ``machine/gate/``
+
+
+#: No user gets a permission for "all".
+_PROBES: Final[tuple[_Probe, ...]] = (
+    _Probe("Call", _call(), needs={"time": WRITE}),
+    _Probe("Call", _call(held=_LOST), needs={"time": WRITE, "lock": READ}),
+    _Probe("Call", _query(), needs={"serials": READ}),
+    _Probe("Call", _query(is_retry=True), needs={"serials": READ}),
+    _Probe("OpenSession", _call(), needs={"time": WRITE}),
+    _Probe(
         "CallMany",  # the space tells the checker of rejections that these are not the calls above
         rpc.CallManyRequest(
             calls=[
                 rpc.Calls(machine="gate", method=method, arguments=["[ ]"]) for method in ("time", "serials")
             ]
         ),
-        {"time": WRITE, "serials": READ},
+        needs={"time": WRITE, "serials": READ},
     ),
-    ("Events", rpc.EventsRequest(machine="gate"), {"@events": READ}),
-    ("Subscription", _subscription(), {"@subscriptions/s": WRITE, "@events": READ}),
-    ("Inspect", _inspect(), {"all": READ}),
-    ("Manage", _manage(), {"all": WRITE}),
-    ("ChangeTimers", rpc.ChangeTimersRequest(machine="gate", names=["t"]), {"all": WRITE}),
+    _Probe("Events", rpc.EventsRequest(machine="gate"), needs={"@events": READ}),
+    _Probe("Subscription", _subscription(), needs={"@subscriptions/s": WRITE, "@events": READ}),
+    _Probe("Inspect", _inspect(), needs={"all": READ}),
+    _Probe("Manage", _manage(), needs={"all": WRITE}),
+    _Probe("ChangeTimers", rpc.ChangeTimersRequest(machine="gate", names=["t"]), needs={"all": WRITE}),
 )
 
 
@@ -135,7 +145,7 @@ async def _check_listed_methods(feature: FeatureClient) -> None:
 
 
 async def check_permissions(feature: FeatureClient) -> None:
-    """Create a user with random permissions, and check which requests of ``_NEEDS`` it is denied."""
+    """Create a user with random permissions, and check which requests of ``_PROBES`` it is denied."""
     rng = feature.rng
     user = f"machine-{unique_number(feature)}"
     keys = ("time", "lock", "serials", "@events", "@subscriptions/s")
@@ -144,24 +154,12 @@ async def check_permissions(feature: FeatureClient) -> None:
     await _create_user(feature, user, granted)
     auth_before = await auth_status(feature)
     violations: list[str] = []
-
-    async def attempt(method: str, request: Any, needs: dict[str, int]) -> None:
-        response = await send(feature, method, request, client)
-        if response == AUTH_FAILED:
-            raise Indeterminate("the member has not applied the new user yet")
-        is_permitted = all(granted.get(key) == permission for key, permission in needs.items())
-        # Any other error means that the request has passed the check of permissions.
-        was_accepted = response != PERMISSION_DENIED
-        if was_accepted != is_permitted:
-            violations.append(
-                f"{method} needs {needs} and the user has {granted}, but it returned {response}"
-            )
-
-    async with feature.context.client(request_timeout=2.0, login=(user, user)) as client:
+    async with feature.context.client(request_timeout=2.0, login=(user, user)) as user_client:
+        send_probe = partial(_send_probe, feature, user_client, granted, violations)
         # The first request runs alone, so that the client has logged in before the concurrent ones.
-        await attempt(*rng.choice(_NEEDS))
-        attempts = [partial(attempt, *case) for case in rng.sample(_NEEDS, 7)]
-        await feature.concurrently(*attempts)
+        await send_probe(rng.choice(_PROBES))
+        senders = [partial(send_probe, probe) for probe in rng.sample(_PROBES, 7)]
+        await feature.concurrently(*senders)
     # The responses prove nothing if another workload has disabled or changed authentication meanwhile.
     if auth_before.is_enabled:
         auth_after = await auth_status(feature)
@@ -169,19 +167,43 @@ async def check_permissions(feature: FeatureClient) -> None:
             feature.check(not violations, "; ".join(violations), violates="authorization")
 
 
+async def _send_probe(
+    feature: FeatureClient,
+    user_client: RpcClient,
+    granted: dict[str, int],
+    violations: list[str],
+    probe: _Probe,
+) -> None:
+    """Send a request as a user. If it is wrongly accepted or denied, add a description to ``violations``.
+
+    Args:
+        granted: The user's permission, READ or WRITE, for each key.
+    """
+    response = await send(feature, probe.method, probe.request, user_client)
+    if response == AUTH_FAILED:
+        raise Indeterminate("the member has not applied the new user yet")
+    is_permitted = all(granted.get(key) == permission for key, permission in probe.needs.items())
+    # Any other error means that the request has passed the check of permissions.
+    was_accepted = response != PERMISSION_DENIED
+    if was_accepted != is_permitted:
+        text = f"{probe.method} needs {probe.needs} and the user has {granted}, but it returned {response}"
+        violations.append(text)
+
+
+async def _administer(feature: FeatureClient, method: str, **fields: Any) -> None:
+    """Call a method of etcd's Auth service, such as "UserAdd", with a request that has these fields."""
+    request_class = getattr(etcd, f"Auth{method}Request")
+    attempt = partial(call_unary, feature.client, f"Auth/{method}", request_class(**fields))
+    await feature.expect_ok(method, attempt)
+
+
 async def _create_user(feature: FeatureClient, name: str, permissions: dict[str, int]) -> None:
     """Create a user whose password and role are also ``name``, with permissions below ``machine/gate/``."""
-
-    async def administer(method: str, **fields: Any) -> None:
-        request_class = getattr(etcd, f"Auth{method}Request")
-        attempt = partial(call_unary, feature.client, f"Auth/{method}", request_class(**fields))
-        await feature.expect_ok(method, attempt)
-
-    await administer("RoleAdd", name=name)
-    await administer("UserAdd", name=name, password=name)
+    await _administer(feature, "RoleAdd", name=name)
+    await _administer(feature, "UserAdd", name=name, password=name)
     # The role and the user exist now, so the grants can run in any order.
-    grants = [partial(administer, "UserGrantRole", user=name, role=name)]
+    grants = [partial(_administer, feature, "UserGrantRole", user=name, role=name)]
     for key, permission_type in permissions.items():
         permission = {"permType": permission_type, "key": f"machine/gate/{key}".encode()}
-        grants.append(partial(administer, "RoleGrantPermission", name=name, perm=permission))
+        grants.append(partial(_administer, feature, "RoleGrantPermission", name=name, perm=permission))
     await feature.concurrently(*grants)

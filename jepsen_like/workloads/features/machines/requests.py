@@ -7,7 +7,7 @@ raises ``Anomaly`` if a response is wrong. ``feature.recorder.shared`` is a dict
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from random import Random
@@ -33,7 +33,7 @@ __all__ = [
     "expect",
     "export",
     "inspect_all",
-    "poll",
+    "polling_rounds",
     "retry",
     "run_steps",
     "send",
@@ -149,17 +149,32 @@ async def run_steps(feature: FeatureClient, all_steps: Callable[[Random], Iterat
         shared[current_key] = next(steps)
 
 
-async def poll(feature: FeatureClient, what: str, is_done: Callable[[], Awaitable[bool]]) -> None:
-    """Wait for background work of the leader: call ``is_done`` at growing intervals until it returns True.
+def polling_rounds(feature: FeatureClient, what: str) -> AsyncIterator[None]:
+    """Wait for background work of the leader, by repeating an ``async for`` loop at growing intervals.
+
+    The body of the loop returns or breaks once the work is done.
 
     Raises:
         Indeterminate: It never did. That fails the run only in the final iteration, which has no faults.
     """
-    for seconds in _POLL_SECONDS:
-        if await is_done():
-            return
-        await feature.clock.sleep(seconds)
-    await time_out(feature, what)
+    return _PollingRounds(feature, what)
+
+
+class _PollingRounds(AsyncIterator[None]):
+    """An iterator that pauses between its rounds. Unlike a generator, it needs no cleanup after a break."""
+
+    def __init__(self, feature: FeatureClient, what: str) -> None:
+        self._feature = feature
+        self._what = what  # describes what the loop waits for
+        self._rounds = 0  # the number of rounds that have begun
+
+    async def __anext__(self) -> None:
+        """Pause, except before the first round. After the last pause, raise ``Indeterminate``."""
+        if self._rounds > 0:
+            await self._feature.clock.sleep(_POLL_SECONDS[self._rounds - 1])
+        if self._rounds == len(_POLL_SECONDS):
+            await time_out(self._feature, self._what)
+        self._rounds += 1
 
 
 async def time_out(feature: FeatureClient, what: str) -> NoReturn:
@@ -195,29 +210,30 @@ async def inspect_all(feature: FeatureClient, elements: str, limit: int, **field
         page_tokens.append(page.next)
 
 
+async def _receive_export(feature: FeatureClient, machine: str) -> rpc.ExportResponse:
+    """Make one attempt of the streaming RPC ``Export``, and merge its responses."""
+    client = feature.client
+    merged = rpc.ExportResponse()
+    # The client has no method for this stream, so this uses the connection, and needs its own timeout.
+    with feature.clock.timeout(client.request_timeout):
+        connection = await client.connection()
+        stream = connection.start(f"/{_SERVICE.full_name}/Export", client.metadata)
+        try:
+            stream.send(rpc.ExportRequest(machine=machine).SerializeToString(), end=True)
+            while (message := await stream.receive()) is not None:
+                # Merging protobuf messages concatenates their rows.
+                merged.MergeFromString(message)
+        finally:
+            stream.cancel()
+        return merged
+    # Only the timeout leaves the block above without a result.
+    raise OutcomeUnknown(f"the export of {machine} timed out")
+
+
 async def export(feature: FeatureClient, machine: str) -> rpc.ExportResponse:
-    """Return the merged responses of an ``Export``."""
-
-    async def receive() -> rpc.ExportResponse:
-        client = feature.client
-        merged = rpc.ExportResponse()
-        # ``Export`` streams its responses, so this uses the connection directly, and needs its own timeout.
-        with feature.clock.timeout(client.request_timeout):
-            connection = await client.connection()
-            stream = connection.start(f"/{_SERVICE.full_name}/Export", client.metadata)
-            try:
-                stream.send(rpc.ExportRequest(machine=machine).SerializeToString(), end=True)
-                while (message := await stream.receive()) is not None:
-                    # Merging protobuf messages concatenates their rows.
-                    merged.MergeFromString(message)
-            finally:
-                stream.cancel()
-            return merged
-        # Only the timeout leaves the block above without a result.
-        raise OutcomeUnknown(f"the export of {machine} timed out")
-
+    """Export a state machine, and check that the number of rows is as announced."""
     try:
-        exported = await feature.expect_ok("Export", receive, key=machine)
+        exported = await feature.expect_ok("Export", partial(_receive_export, feature, machine), key=machine)
     except Indeterminate:
         # Switch to another member for the next attempt. A unary call would do that by itself.
         feature.client.rotate()

@@ -98,6 +98,7 @@ UNREACHED: Final = 5000
 _SIZES: Final = (0, 0, 0, 200, 600)  # of the padding in a result
 _DELAYS: Final = (0.0, 0.0005, 0.002)  # seconds before each request of a race
 _LATE_DELAY: Final = 0.05
+_NEVER_RAN: Final = 0  # the serial number that ``Gate.serials`` returns for a token without a run
 _SESSION_CALLS: Final = 8
 _WINDOW: Final = 4  # a batch has sequence numbers below its ``first_pending`` plus this
 
@@ -137,7 +138,7 @@ def _result_of(response: rpc.CallResponse) -> _EnterResult:
     return _parse_result(json.loads(response.result))
 
 
-def _enter(arguments: object, **fields: Any) -> rpc.CallRequest:
+def _enter_request(arguments: object, **fields: Any) -> rpc.CallRequest:
     """Return a request for ``Gate.enter`` whose failure is reported in the response, not as an RPC error."""
     text = json.dumps(arguments)
     return rpc.CallRequest(machine="gate", method="enter", arguments=text, inline_failure=True, **fields)
@@ -182,7 +183,7 @@ async def check_session(feature: FeatureClient) -> None:
     # If the session expires, these two show whether a change of the user or the idle time can explain it.
     auth = await auth_status(feature)
     opened_at = await call(feature, Gate.time)
-    opened = await expect(feature, "OpenSession", _enter([]))
+    opened = await expect(feature, "OpenSession", _enter_request(arguments=[]))
     session = _Session(feature, auth, opened.id, opened_at)
     # Two rounds of two concurrent batches. A client's ``first_pending`` never decreases.
     first_pendings = sorted(rng.choices(range(_SESSION_CALLS - _WINDOW + 1), k=2))
@@ -234,7 +235,10 @@ class _Session:
         feature.check_equal("the numbers of results", result_counts, [len(group) for group in groups])
         expired: list[int] = []
         for group, outcomes in zip(groups, response.groups, strict=True):
-            expired += self._check_group(group, outcomes)
+            self._check_group(group, outcomes)
+            for failure in outcomes.failures:
+                if failure.cause == _Failure.SESSION_EXPIRED:
+                    expired.append(group[failure.position])
         # The cluster may report any call below ``first_pending`` as expired. Any other call needs a reason.
         if any(sequence >= first_pending for sequence in expired):
             await self._check_expiry_is_justified(used_before)
@@ -248,23 +252,21 @@ class _Session:
             request.calls.add(machine="gate", method="enter", arguments=arguments, session=session)
         return request
 
-    def _check_group(self, sequences: list[int], outcomes: Any) -> list[int]:
-        """Check the outcomes of a group of calls. Return the sequence numbers that got SESSION_EXPIRED."""
+    def _check_group(self, sequences: list[int], outcomes: Any) -> None:
+        """Check the outcomes of a group of calls, except for those whose session has expired."""
         failures = {failure.position: failure for failure in outcomes.failures}
-        expired = []
         for position, sequence in enumerate(sequences):
             # A successful call has no failure. The empty message has the code OK and no cause.
             failure = failures.get(position, _Failure())
             if failure.cause == _Failure.SESSION_EXPIRED:
-                expired.append(sequence)
-            elif failure.cause == _Failure.RESULT_DROPPED:
+                continue
+            if failure.cause == _Failure.RESULT_DROPPED:
                 # The cluster knows that the call has run, but has not kept its result. Only a low limit
                 # allows that.
                 is_limited = min(sessions.ROW_BYTES_MAX, sessions.RESULT_BYTES_MAX) < UNREACHED
                 self.feature.check(is_limited, "a session has dropped a result below its limits")
             elif failure.code != Status.RESOURCE_EXHAUSTED:  # a call that finds no space has no outcome yet
                 self._check_outcome(sequence, outcomes.results[position], failure.message)
-        return expired
 
     def _check_outcome(self, sequence: int, result_json: str, error_message: str) -> None:
         """Check that a call has its earlier outcome, and ran once. ``result_json`` is "" if it failed."""
@@ -365,7 +367,7 @@ async def _call_with_key(feature: FeatureClient, auth: AuthStatus, token: int, s
 
 
 async def _call_inline(feature: FeatureClient, request: rpc.CallRequest) -> Any:
-    """Send a request from ``_enter``, and return its response. A lack of space is ``Indeterminate``."""
+    """Return the response to a request from ``_enter_request``. A lack of space is ``Indeterminate``."""
     response = await expect(feature, "Call", request)
     if response.failure.code == Status.RESOURCE_EXHAUSTED:
         raise Indeterminate(response.failure.message)
@@ -378,26 +380,28 @@ async def _check_failed_keys(feature: FeatureClient, auth: AuthStatus) -> None:
     After a call that fails in one of these ways, a call with other arguments uses the same key.
     """
     token = unique_number(feature)
+    # As the argument ``size``, these two values make ``Gate.enter`` raise ``Rejected`` or ``ValueError``.
     failure_kind = feature.rng.choice((_REJECT, _CRASH))
     began_at = await call(feature, Gate.time)
-    # As the argument ``size``, these two values make ``Gate.enter`` raise ``Rejected`` or ``ValueError``.
-    await _call_inline(feature, _enter([token, failure_kind], idempotency_key=str(token)))
-    reuse = await _call_inline(feature, _enter([token], idempotency_key=str(token)))
+    failing_call = _enter_request(_EnterArguments(token, size=failure_kind), idempotency_key=str(token))
+    valid_call = _enter_request(arguments=[token], idempotency_key=str(token))
+    await _call_inline(feature, failing_call)
+    response = await _call_inline(feature, valid_call)
     text = (
         f"after a failure of the kind {failure_kind}, other arguments for its idempotency key "
-        f"returned {reuse}"
+        f"returned {response}"
     )
     if failure_kind == _CRASH:
-        # The key is still unused, so the second call must run.
-        feature.check(reuse.failure.code == Status.OK, text)
-    elif reuse.result:  # legal only if the key has expired between the two calls
-        elapsed = _result_of(reuse).run.time - began_at
-        await check_for_user(
-            feature, auth, has_elapsed(feature, elapsed, idempotency.RETENTION_SECONDS), text
-        )
+        # The key is still unused, so the valid call must run.
+        feature.check(response.failure.code == Status.OK, text)
+    elif response.result:
+        # The valid call has run, which is legal only if the key has expired between the two calls.
+        elapsed = _result_of(response).run.time - began_at
+        may_have_expired = has_elapsed(feature, elapsed, idempotency.RETENTION_SECONDS)
+        await check_for_user(feature, auth, may_have_expired, text)
     else:
         # The key is in use with other arguments, which the cluster must report.
-        feature.check(reuse.failure.code == Status.INVALID_ARGUMENT, text)
+        feature.check(response.failure.code == Status.INVALID_ARGUMENT, text)
 
 
 async def _check_stored_keys(feature: FeatureClient) -> None:
@@ -430,13 +434,14 @@ def _outcome_size(outcome: Any) -> int:
         return 0
     if isinstance(outcome, bytes):
         return len(outcome)
-    return len(outcome[1])  # the message of a ``Failure``
+    _code, failure_message, *_ = outcome
+    return len(failure_message)
 
 
 def _check_user_totals(feature: FeatureClient, user_row: bytes, key_count: int, total_size: int) -> None:
     """Check that a user's row agrees with the records of its keys, and that they are within the limits."""
     # A user's keys are numbered consecutively. Its row has that range, and the size of their outcomes.
-    first_number, _, end_number, stored_size = msgpack.decode(user_row)
+    first_number, _first_with_outcome, end_number, stored_size = msgpack.decode(user_row)
     stored_totals = (end_number - first_number, stored_size)
     feature.check_equal("the number and size of the keys", stored_totals, (key_count, total_size))
     fits = key_count <= idempotency.KEYS_MAX and total_size <= idempotency.OUTCOME_BYTES_MAX
@@ -456,7 +461,7 @@ async def check_fencing(feature: FeatureClient, late_fraction: float = 0.5) -> N
     put = await feature.expect_ok("put", create_lock, key=lock)
     # A fenced call names a lock by its key and creation revision. It may run only while that key exists.
     held = rpc.Held(key=lock.encode(), create_revision=put.header.revision)
-    request = _enter([token], held=held, idempotency_key=lock)
+    request = _enter_request([token], held=held, idempotency_key=lock)
 
     response, lost_at = await _race_with_deletion(feature, request, late_fraction)
     if feature.rng.random() < 0.5:  # another holder has the same key
@@ -473,11 +478,11 @@ async def check_fencing(feature: FeatureClient, late_fraction: float = 0.5) -> N
         # if the cluster has forgotten the idempotency key.
         if retry_response.failure.cause == _Failure.NOT_HELD:
             await _check_key_may_be_forgotten(feature, auth, run)
-        await _check_stored_serial(feature, token, run.serial)
+        await _check_stored_serial(feature, token, expected=run.serial)
     else:
-        # The deletion has won, so neither the call nor its retry may have run (serial number 0).
+        # The deletion has won, so neither the call nor its retry may have run.
         feature.check_equal("the failure of a fenced call", response.failure.cause, _Failure.NOT_HELD)
-        await _check_stored_serial(feature, token, 0)
+        await _check_stored_serial(feature, token, expected=_NEVER_RAN)
 
 
 async def _race_with_deletion(
@@ -492,7 +497,7 @@ async def _race_with_deletion(
         The response to the fenced call, and the revision of the deletion.
     """
     rng = feature.rng
-    unfenced = _enter([unique_number(feature)])
+    unfenced = _enter_request([unique_number(feature)])
     responses: dict[str, Any] = {}
 
     async def call_soon(name: str, request: rpc.CallRequest) -> None:
@@ -518,17 +523,19 @@ async def _race_with_deletion(
 
 async def _check_key_may_be_forgotten(feature: FeatureClient, auth: AuthStatus, run: _Run) -> None:
     """Check that the retry of an applied fenced call was rejected only because its key may be gone."""
-    response = await _call_inline(feature, _enter([unique_number(feature)]))  # shows the serial and time now
+    response = await _call_inline(
+        feature, _enter_request([unique_number(feature)])
+    )  # shows the serial and time now
     feature.check(bool(response.result), f"an unfenced call got {response}")
     may_be_forgotten = _may_forget_key(feature, run, _result_of(response).run)
     await check_for_user(feature, auth, may_be_forgotten, "the retry of an applied fenced call was rejected")
 
 
 async def _check_stored_serial(feature: FeatureClient, token: int, expected: int) -> None:
-    """Check that the last run of a fenced call is the one in its response. ``expected`` is 0 for none."""
-    # A serializable query may read from a member that has not applied the call yet, and then returns 0.
+    """Check that the last run of a fenced call is the one in its response. It may be ``_NEVER_RAN``."""
+    # A serializable query may read from a member that has not applied the call yet.
     may_be_stale = feature.rng.random() < 0.3
     read = partial(feature.db.call, Gate.serials, [token], serializable=may_be_stale)
     (stored,) = await feature.expect_ok("serials", read)
     text = f"a fenced call has the serial number {stored}, but its response says {expected}"
-    feature.check(stored == expected or (may_be_stale and stored == 0), text, violates="fencing")
+    feature.check(stored == expected or (may_be_stale and stored == _NEVER_RAN), text, violates="fencing")

@@ -5,7 +5,7 @@ calls, unknown outcomes and restarts of the client do not end the comparison.
 
 A program is a random sequence of operations that a seed determines. It returns observations, which are short
 texts about what it has read. The ``Report`` of a call has these, and the seeds of the earlier commands from
-the position ``since`` on.
+the position ``since`` on. A position is a number of applied commands.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ async def run_machines(feature: FeatureClient) -> None:
     async def run_batches() -> None:
         for _ in range(2):  # the second batch changes items that are already stored
             command_count = feature.rng.randrange(2, 8)
-            commands = [partial(model.run, feature) for _ in range(command_count)]
+            commands = [partial(model.call_random_command, feature) for _ in range(command_count)]
             await feature.concurrently(*commands)
 
     try:
@@ -75,43 +75,51 @@ class _Model:
         self.states = [pickle.dumps(plain_state())]  # ``states[n]`` is the pickled state after n commands
         self.pending: set[int] = set()  # the seeds of the commands that may still be applied
 
-    async def run(self, feature: FeatureClient) -> None:
-        """Call one command, and check its outcome."""
+    async def call_random_command(self, feature: FeatureClient) -> None:
+        """Call a command with a new program. Afterwards it commits, rolls back, or makes a mistake."""
         rng = feature.rng
         await feature.clock.sleep(rng.choice(_DELAYS))
         seed = unique_number(feature)
-        since = len(self.seeds)  # the report lists the commands from this position on
         mistake = rng.choice(list(MISTAKES))
-        # After its program, the command returns, raises ``RolledBack``, or makes a mistake that must fail it.
-        # Only a command that returns may change the state.
-        ending = weighted_choice(rng, {"commit": 7, "roll back": 1, mistake: 2})
-        if ending == "commit":
-            self.pending.add(seed)
+        match weighted_choice(rng, {"commit": 7, "roll back": 1, "mistake": 2}):
+            case "commit":
+                await self._check_commit(feature, seed)
+            case "roll back":
+                await self._check_rollback(feature, seed)
+            case "mistake":
+                await self._check_mistake(feature, seed, mistake)
 
-        async def run() -> Any:
-            try:
-                return await feature.db.call(Ledger.run, seed, since, ending)
-            except RolledBack as error:
-                # The writes are discarded, but the observations can still be compared.
-                return error.report
+    async def _check_commit(self, feature: FeatureClient, seed: int) -> None:
+        """Run a program whose writes are kept, compare its observations, and apply it to the model."""
+        since = len(self.seeds)
+        self.pending.add(seed)
+        attempt = partial(_call_ledger, feature, seed, since, ending="commit")
+        report = await feature.expect_ok("run", attempt, key="commit", value=seed)
+        position = self._catch_up(feature, since, report)
+        _compare(feature, report, expected=run_program(self._state_at(position), seed))
+        self._record_applied(feature, position, seed)
 
-        if ending in MISTAKES:
-            outcome = await feature.request("run", run, key=ending, value=seed)
-            feature.check(isinstance(outcome, RpcError), f"a command succeeded despite its mistake: {ending}")
-            return
-        report = await feature.expect_ok("run", run, key=ending, value=seed)
-        # Bring the model to the state in which the cluster has run this program, and run it there too.
-        state_before = self._replay(feature, since, report.seeds)
-        _compare(feature, report, run_program(state_before, seed))
-        if ending == "commit":  # this command follows those in its report
-            self._replay(feature, since + len(report.seeds), [seed])
+    async def _check_rollback(self, feature: FeatureClient, seed: int) -> None:
+        """Run a program whose writes are discarded, and compare its observations."""
+        since = len(self.seeds)
+        attempt = partial(_call_ledger, feature, seed, since, ending="roll back")
+        report = await feature.expect_ok("run", attempt, key="roll back", value=seed)
+        position = self._catch_up(feature, since, report)
+        _compare(feature, report, expected=run_program(self._state_at(position), seed))
+
+    async def _check_mistake(self, feature: FeatureClient, seed: int, mistake: str) -> None:
+        """Check that a command fails if it makes one of the ``MISTAKES`` after its program."""
+        attempt = partial(_call_ledger, feature, seed, since=len(self.seeds), ending=mistake)
+        outcome = await feature.request("run", attempt, key=mistake, value=seed)
+        feature.check(isinstance(outcome, RpcError), f"a command succeeded despite its mistake: {mistake}")
 
     async def read(self, feature: FeatureClient) -> None:
         """Compare the whole state, and the observations of a query's program, with the model."""
         seed = unique_number(feature)
         since = len(self.seeds)
         report = await call(feature, Ledger.read, seed, since)
-        state = self._replay(feature, since, report.seeds)
+        position = self._catch_up(feature, since, report)
+        state = self._state_at(position)
         expected = contents(state)
         expected += run_program(state, seed)
         _compare(feature, report, expected)
@@ -120,7 +128,7 @@ class _Model:
         """Compare what ``Inspect`` shows of the fields and of one random table with the model."""
         table = feature.rng.choice(list(KEYS))
         command_count = len(self.seeds)
-        state = pickle.loads(self.states[command_count])
+        state = self._state_at(command_count)
         expected_items = sorted(getattr(state, table).items())
         fields = await inspect_all(feature, "fields", limit=6, machine="ledger")
         page_size = len(expected_items) // 2 + 1  # for two pages
@@ -135,26 +143,36 @@ class _Model:
         expected_json = json.decode(json.encode(expected_items))
         feature.check_equal(f"the inspected items of {table}", inspected_items, expected_json)
 
-    def _replay(self, feature: FeatureClient, since: int, seeds: list[int]) -> Any:
-        """Check that the cluster has applied the commands ``seeds`` from the position ``since`` on.
+    def _state_at(self, position: int) -> Any:
+        """Return a copy of the state after the first ``position`` commands."""
+        return pickle.loads(self.states[position])
 
-        Those that the model does not have yet must be pending, and are run on it.
+    def _catch_up(self, feature: FeatureClient, since: int, report: Report) -> int:
+        """Record the earlier commands that a report lists, and return the position after the last of them."""
+        for position, seed in enumerate(report.seeds, since):
+            self._record_applied(feature, position, seed)
+        return since + len(report.seeds)
 
-        Returns:
-            A copy of the state after the last of them.
-        """
-        for position, seed in enumerate(seeds, since):
-            if position == len(self.seeds):
-                # The model does not have this command yet. Any other one was already in an earlier report.
-                text = f"program {seed} was applied twice, or although it has failed"
-                feature.check(seed in self.pending, text, violates="exactly-once")
-                self.pending.remove(seed)
-                state = pickle.loads(self.states[-1])
-                run_program(state, seed)
-                self.seeds.append(seed)
-                self.states.append(pickle.dumps(state))
-            feature.check_equal(f"the program at position {position}", seed, self.seeds[position])
-        return pickle.loads(self.states[since + len(seeds)])
+    def _record_applied(self, feature: FeatureClient, position: int, seed: int) -> None:
+        """Record that the cluster has applied a command at a position. Earlier reports must agree."""
+        is_new_position = position == len(self.seeds)
+        if is_new_position:
+            text = f"program {seed} was applied twice, or although it has failed"
+            feature.check(seed in self.pending, text, violates="exactly-once")
+            self.pending.remove(seed)
+            state = self._state_at(position)
+            run_program(state, seed)
+            self.seeds.append(seed)
+            self.states.append(pickle.dumps(state))
+        feature.check_equal(f"the program at position {position}", seed, self.seeds[position])
+
+
+async def _call_ledger(feature: FeatureClient, seed: int, since: int, ending: str) -> Report:
+    """Call ``Ledger.run``, and return its report, even if the command has rolled back its writes."""
+    try:
+        return await feature.db.call(Ledger.run, seed, since, ending)
+    except RolledBack as error:
+        return error.report
 
 
 def _compare_fields(feature: FeatureClient, fields: list[Any], state: Any) -> None:

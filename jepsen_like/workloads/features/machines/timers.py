@@ -13,7 +13,7 @@ from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
 
 from ..base import FeatureClient
-from .requests import TIME_WAS_RESET, call, expect, inspect_all, poll, retry, unique_number
+from .requests import TIME_WAS_RESET, call, expect, inspect_all, polling_rounds, retry, unique_number
 
 __all__ = ["Bell", "check_timers"]
 
@@ -116,8 +116,12 @@ class _TimerCheck:
         """Wait until the broken timer has failed, and then cancel or retry it as an operator would."""
         feature = self.feature
         # The three immediate timers must disappear. The small page size makes ``Inspect`` need several pages.
-        has_broken_timer_failed = partial(self._has_only, ("broken", "far", "last"), page_size=2)
-        await poll(feature, "a timer to fail", has_broken_timer_failed)
+        remaining = ("broken", "far", "last")
+        async for _ in polling_rounds(feature, "a timer to fail"):
+            await self._inspect(page_size=2)
+            self._check_stored(required=remaining)
+            if self.stored["broken"].failures > 0 and set(self.stored) == set(remaining):
+                break
         if TIME_WAS_RESET not in feature.recorder.shared:
             self._check_due_times()
         if feature.rng.random() < 0.4:
@@ -129,25 +133,18 @@ class _TimerCheck:
         if feature.rng.random() < 0.15 and TIME_WAS_RESET not in feature.recorder.shared:
             await self._check_time_reset()
 
-    async def _has_only(self, kinds: tuple[str, ...], page_size: int = 100) -> bool:
-        """Return whether only the timers ``kinds`` remain, and "broken" has failed if it is one of them.
-
-        This updates ``stored``, and checks that none of ``kinds`` is missing.
-        """
-        await self._inspect(page_size)
-        text = f"the timers are {list(self.stored)}, without all of {kinds}"
-        self.feature.check(all(kind in self.stored for kind in kinds), text)
+    def _check_stored(self, required: tuple[str, ...]) -> None:
+        """Check that ``stored`` has at least the required kinds, and that each timer's failures are legal."""
+        text = f"the timers are {list(self.stored)}, without all of {required}"
+        self.feature.check(all(kind in self.stored for kind in required), text)
         # A timer must be suspended exactly when it has reached the limit on failures. Only "broken" may fail.
         for kind, timer in self.stored.items():
             must_be_suspended = timer.failures == timers.TIMER_FAILURES_MAX
             has_unexpected_failures = kind != "broken" and timer.failures > 0
             is_right = timer.is_suspended == must_be_suspended and not has_unexpected_failures
             self.feature.check(is_right, f"a timer is {timer}")
-        if "broken" in kinds and self.stored["broken"].failures == 0:
-            return False
-        return len(self.stored) == len(kinds)
 
-    async def _inspect(self, page_size: int) -> None:
+    async def _inspect(self, page_size: int = 100) -> None:
         """Read the timers into ``stored``."""
         part = rpc.InspectRequest.TIMERS
         inspected = await inspect_all(self.feature, "timers", page_size, machine="bell", part=part)
@@ -201,7 +198,11 @@ class _TimerCheck:
 
     async def _check_final_state(self, remaining: tuple[str, ...], fired: list[str]) -> None:
         """Wait until only the timers ``remaining`` are set, and check that exactly ``fired`` have run."""
-        await poll(self.feature, "a retried timer", partial(self._has_only, remaining))
+        async for _ in polling_rounds(self.feature, "a retried timer"):
+            await self._inspect()
+            self._check_stored(required=remaining)
+            if set(self.stored) == set(remaining):
+                break
         succeeded = await call(self.feature, Bell.read)
         self.feature.check_equal("the timers that have fired", succeeded, fired)
 
@@ -212,7 +213,8 @@ class _TimerCheck:
         feature.recorder.shared[TIME_WAS_RESET] = True
         remaining_before = await self._time_until_due("last")
         await expect(feature, "ResetTime", rpc.ResetTimeRequest())
-        await self._has_only(("last",))  # updates ``stored``
+        await self._inspect()
+        self._check_stored(required=("last",))
         remaining_after = await self._time_until_due("last")
         text = f"ResetTime has delayed a timer by {remaining_after - remaining_before} s"
         feature.check(remaining_after <= remaining_before + _ROUNDING_SECONDS, text)

@@ -68,7 +68,7 @@ class TallyNext(StateMachine, name="tally", version=2):
         return [self.old, self.new, self.kept]
 
 
-class _Known(msgspec.Struct):
+class _ReceivedResults(msgspec.Struct):
     """The highest and lowest results that any client has received. Negative ones come from version 2."""
 
     highest: int = 0
@@ -87,18 +87,18 @@ class _Known(msgspec.Struct):
 )
 async def run_upgrades(feature: FeatureClient) -> None:
     """Call the counter repeatedly, then verify the totals."""
-    known: _Known = feature.recorder.shared.setdefault("g/upgrades", _Known())
+    received: _ReceivedResults = feature.recorder.shared.setdefault("g/upgrades", _ReceivedResults())
     for _ in range(feature.rng.randint(_CALLS_MIN, _CALLS_MAX)):
-        await _add(feature, known)
+        await _add(feature, received)
         pause_ms = feature.rng.randrange(_PAUSE_MS)
         await feature.clock.sleep(pause_ms / 1000)
-    await _check_counts(feature, known)
+    await _check_counts(feature, received)
 
 
-async def _check_counts(feature: FeatureClient, known: _Known) -> None:
+async def _check_counts(feature: FeatureClient, received: _ReceivedResults) -> None:
     """Check that each version has counted only while it was active, and that no count was lost."""
-    highest = known.highest  # as of before the query; the other client changes ``known`` meanwhile
-    lowest = known.lowest
+    highest = received.highest  # as of before the query; the other client changes ``received`` meanwhile
+    lowest = received.lowest
     # ``old`` and ``new`` count the calls of version 1 and of version 2. Before the upgrade, the third is -1.
     old, new, old_at_upgrade = await feature.expect_ok("counted", partial(feature.db.call, Tally.counted))
     has_upgraded = old_at_upgrade != -1
@@ -112,20 +112,22 @@ async def _check_counts(feature: FeatureClient, known: _Known) -> None:
         has_upgraded or not have_both_counted, f"version 2 counted {new} calls before it was active"
     )
     # The query must include every call that had returned. Version 2 returns its count as a negative number.
+    returned_by_version_1 = highest
+    returned_by_version_2 = -lowest
     feature.check(
-        old >= highest and -new <= lowest,
+        old >= returned_by_version_1 and new >= returned_by_version_2,
         f"the counts are {old} and {new}, but clients received {highest} and {lowest}",
     )
 
 
-async def _add(feature: FeatureClient, known: _Known) -> None:
+async def _add(feature: FeatureClient, received: _ReceivedResults) -> None:
     """Make one call, and check that its result follows all that were returned before it began.
 
     The results are 1, 2, 3, ... under version 1, and then -1, -2, -3, ... under version 2.
     """
-    # Copy these before the call, because the other client changes ``known`` meanwhile.
-    highest = known.highest
-    lowest = known.lowest
+    # Copy these before the call, because the other client changes ``received`` meanwhile.
+    highest = received.highest
+    lowest = received.lowest
     result = await feature.request("add", partial(feature.db.call, Tally.add))
     if isinstance(result, RpcError):
         # All faults have healed in the final iteration, so a rejection is a failure only then.
@@ -136,5 +138,5 @@ async def _add(feature: FeatureClient, known: _Known) -> None:
     continues_version_2 = result < lowest
     text = f"a call returned {result} after {highest} and {lowest} had been returned"
     feature.check(continues_version_1 or continues_version_2, text)
-    known.highest = max(known.highest, result)
-    known.lowest = min(known.lowest, result)
+    received.highest = max(received.highest, result)
+    received.lowest = min(received.lowest, result)
