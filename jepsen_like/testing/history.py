@@ -227,9 +227,8 @@ class History:
         """Check the history against the built-in model of this name. See ``check``."""
         if model not in MODELS:
             raise ValueError(unknown_name_message("model", model, MODELS))
-        # The checker needs hashable values. All calls share this list, which numbers those that are not.
-        unhashable: list[object] = []
-        operations = [_builtin_operation(model, call, unhashable) for call in self._calls]
+        register_values = _RegisterValues()
+        operations = [_builtin_operation(model, call, register_values) for call in self._calls]
         verdict = check_linearizable(operations, MODELS[model])
         if verdict.verdict == "invalid":
             # ``core`` is the part of the history that suffices to show the contradiction.
@@ -347,8 +346,12 @@ def _unique_argument_words(calls: list[_Call]) -> dict[str, int]:
     return {word: indexes[0] for word, indexes in indexes_by_word.items() if len(indexes) == 1}
 
 
-def _builtin_operation(model: str, call: _Call, unhashable: list[object]) -> Operation:
-    """Convert a call to an operation of a built-in model. See ``_register_value`` for ``unhashable``.
+def _builtin_operation(model: str, call: _Call, register_values: _RegisterValues) -> Operation:
+    """Convert a call to an operation of a built-in model.
+
+    Args:
+        model: The name of the model.
+        register_values: Makes the values of a register or a counter hashable, as the checker needs.
 
     Raises:
         ValueError: The model does not support the call's arguments.
@@ -357,30 +360,46 @@ def _builtin_operation(model: str, call: _Call, unhashable: list[object]) -> Ope
         raise ValueError(
             f"the {model} model does not support {format_call(call.name, call.args, call.kwargs)}"
         )
-    name = call.name
-    # The built-in models check the results of only these operations.
-    result = call.result if name in ("read", "get", "cas", "add") else None
     if model == "kv":
-        key = repr(call.args[0])
-        values = call.args[1:]
-        if name == "delete":  # the model reads a missing key as ""
-            name = "put"
-            values = ("",)
-    else:
-        # A register or a counter is a single object, so all arguments are values.
-        key = ""
-        values = tuple(_register_value(argument, unhashable) for argument in call.args)
-        if name == "read":
-            result = _register_value(result, unhashable)
+        return _kv_operation(call)
+    return _register_operation(call, register_values)
 
-    # An ``Operation`` has one field for all arguments except the key.
-    value: Any
-    if not values:
-        value = None
-    elif len(values) == 1:
-        value = values[0]
+
+def _kv_operation(call: _Call) -> Operation:
+    """Convert a call to an operation of the "kv" model. The call's first argument is the key."""
+    key = repr(call.args[0])
+    if call.name == "delete":
+        # The model has no deletion. It reads a missing key as "", so writing "" has the same effect.
+        return _operation(call, name="put", key=key, arguments=("",), result=None)
+    return _operation(call, name=call.name, key=key, arguments=call.args[1:], result=_checked_result(call))
+
+
+def _register_operation(call: _Call, register_values: _RegisterValues) -> Operation:
+    """Convert a call to an operation of a register or a counter. That is one object, so it has no key."""
+    arguments = tuple(register_values.as_state(argument) for argument in call.args)
+    if call.name == "read":
+        # The model compares this result with the arguments of writes, so it needs the same form.
+        result = register_values.as_state(call.result)
     else:
-        value = values  # such as the expected and the new value of "cas"
+        result = _checked_result(call)
+    return _operation(call, name=call.name, key="", arguments=arguments, result=result)
+
+
+def _checked_result(call: _Call) -> Any:
+    """Return the result of a call if a built-in model checks it, and otherwise None."""
+    return call.result if call.name in ("read", "get", "cas", "add") else None
+
+
+def _operation(call: _Call, *, name: str, key: str, arguments: tuple[Any, ...], result: Any) -> Operation:
+    """Return an operation with the timing and the outcome of ``call``. ``arguments`` excludes the key."""
+    # An ``Operation`` has one field for all arguments.
+    value: Any
+    if not arguments:
+        value = None
+    elif len(arguments) == 1:
+        value = arguments[0]
+    else:
+        value = arguments  # such as the expected and the new value of "cas"
     return Operation(
         process=0,  # the check does not depend on who made the call
         f=name,
@@ -404,22 +423,24 @@ def _has_valid_arguments(model: str, call: _Call) -> bool:
     return True  # the model itself validates other operations
 
 
-def _register_value(value: Any, unhashable: list[object]) -> State:
-    """Return a value as the state of a register, which must be hashable.
+class _RegisterValues:
+    """Represents the values of one history as states of a register, which must be hashable."""
 
-    Args:
-        unhashable: The distinct unhashable values of the history so far. This function adds to it, and
-            represents such a value by its index.
-    """
-    try:
-        hash(value)
-    except TypeError:
-        if value not in unhashable:
-            unhashable.append(value)
-        # A ``Term`` is a symbol, so it cannot equal a string that the test has written.
-        return Term(f"<value {unhashable.index(value)}>")
-    # This keeps True and 1 apart, which Python considers equal.
-    return register_state(value)
+    def __init__(self) -> None:
+        #: The distinct unhashable values so far, such as lists. Each is represented by its index.
+        self._unhashable: list[object] = []
+
+    def as_state(self, value: Any) -> State:
+        """Return the state that stands for a value. Equal unhashable values get the same one."""
+        try:
+            hash(value)
+        except TypeError:
+            if value not in self._unhashable:
+                self._unhashable.append(value)
+            # A ``Term`` is a symbol, so it cannot equal a string that the test has written.
+            return Term(f"<value {self._unhashable.index(value)}>")
+        # This keeps True and 1 apart, which Python considers equal.
+        return register_state(value)
 
 
 class _Hashed:
@@ -613,11 +634,10 @@ class _ClassModel:
             # A call with an unknown outcome may have failed like this. One that returned has not.
             return state if operation.outcome == "info" else IMPOSSIBLE
         if operation.outcome == "ok" and result != call.result:
+            if not isinstance(instance, StateMachine):
+                return IMPOSSIBLE
             # The results of a state machine travel as JSON, which turns an undeclared tuple into a list.
-            is_equal_as_json = isinstance(instance, StateMachine) and _as_json(result) == _as_json(
-                call.result
-            )
-            if not is_equal_as_json:
+            if _as_json(result) != _as_json(call.result):
                 return IMPOSSIBLE
 
         # A query cannot change the instance, so skip the cost of hashing and comparing it.

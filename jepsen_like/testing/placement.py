@@ -229,6 +229,7 @@ def _classify(activity: Sequence[HostIo]) -> Iterator[tuple[str, _Operation]]:
     - "wait": a receive after which time passes before the host sends, so it may act on stale information.
     """
     writers = {io.host for io in activity if io.event == "write"}
+    # These count the operations so far, by host and event, and by host, event and peer.
     host_counts: Counter[tuple[str, str]] = Counter()
     link_counts: Counter[tuple[str, str, str]] = Counter()
     last_send: dict[str, HostIo] = {}

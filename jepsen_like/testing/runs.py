@@ -177,23 +177,8 @@ def avoiding_hangs(plan: TestPlan, run: Callable[[], SimulationResult]) -> Simul
             Preemptor.unsafe_sites.update(hung.preempted_at)
 
 
-def run_once(
-    test: SimulatedTest,
-    setup: Setup,
-    plan: TestPlan,
-    trace: Callable[[bytes], None] | None,
-    records_calls: bool,
-    prepare: Callable[[SimulatedWorld], None] = lambda world: None,
-) -> SimulationResult:
-    """Run the test once in a new world, like ``run_test`` but without repeating a run that hangs.
-
-    An error of the test is returned in the result, not raised.
-
-    Args:
-        trace: Receives the binary trace of the cluster's members, if it is not None.
-        records_calls: Also record the programs' file, lock and SQL calls, which is slow.
-        prepare: Called with the world before the test starts.
-    """
+def _create_world(setup: Setup, plan: TestPlan, trace: Callable[[bytes], None] | None) -> SimulatedWorld:
+    """Return the world for one run. ``trace`` receives the binary trace of its members, if it is not None."""
     world = SimulatedWorld(
         plan.seed,
         members=setup.members,
@@ -211,6 +196,27 @@ def run_once(
     # The search has derived the schedule from another run, so it may name a host that this run does not
     # create. This flag keeps the world from rejecting that.
     world._is_generated = True
+    return world
+
+
+def run_once(
+    test: SimulatedTest,
+    setup: Setup,
+    plan: TestPlan,
+    trace: Callable[[bytes], None] | None,
+    records_calls: bool,
+    prepare: Callable[[SimulatedWorld], None] = lambda world: None,
+) -> SimulationResult:
+    """Run the test once in a new world, like ``run_test`` but without repeating a run that hangs.
+
+    An error of the test is returned in the result, not raised.
+
+    Args:
+        trace: Receives the binary trace of the cluster's members, if it is not None.
+        records_calls: Also record the programs' file, lock and SQL calls, which is slow.
+        prepare: Called with the world before the test starts.
+    """
+    world = _create_world(setup, plan, trace)
     prepare(world)
     call_log = world._record_calls() if records_calls else None
     error: BaseException | None = None
@@ -227,6 +233,7 @@ def run_once(
             # A timeout of pytest ends the search too, and is no failure of this plan.
             raise_if_timeout(raised, plan)
             error = raised
+    # ``hypothesis.assume`` raises an exception to discard a run, which is not a failure of the test.
     is_rejected = error is not None and is_rejection(error)
     if is_rejected:
         error = None

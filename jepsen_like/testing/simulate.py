@@ -160,7 +160,8 @@ def simulate(
         name = f"{test.__module__}.{test.__qualname__}"
         if setup is not None:
             _require_valid_set_up(setup, test)
-        return _wrapped(test, DecoratedTest(name, world_setup, kinds, file_system, seeds, setup))
+        simulation = DecoratedTest(name, world_setup, kinds, file_system, seeds, prepare_world=setup)
+        return _wrapped(test, simulation)
 
     return decorate
 
@@ -196,32 +197,56 @@ class DecoratedTest:
         kinds: tuple[str, ...],
         file_system: FileSystem,
         seeds: int | Iterable[int] | None,
-        set_up: AsyncTest | None,
+        prepare_world: AsyncTest | None,
     ) -> None:
-        self.set_up = set_up  # runs once, before the search
-        self.name = name  # under pytest, the test's ID without its shard
-        self.setup = setup  # the configuration of each run's world
-        self.kinds = kinds  # the kinds of fault to inject
+        #: The name of the test. The pytest plugin replaces it with the test's ID, without the shard.
+        self.name = name
+
+        # These come from the arguments of ``simulate``.
+        #: The hosts, the servers and the time limit of each run's world.
+        self.setup = setup
+        #: The user's function that creates the data with which each run starts. It runs once, if given.
+        self.prepare_world = prepare_world
+        #: The kinds of fault to inject.
+        self.kinds = kinds
+        #: The rules for what a power cut may lose.
         self.file_system = file_system
-        self.seeds: Sequence[int] | None = None  # if set, run these instead of searching with Hypothesis
+        #: The seeds to run. If None, Hypothesis searches instead.
+        self.seeds: Sequence[int] | None = None
         if isinstance(seeds, int):
             self.seeds = range(seeds)
         elif seeds is not None:
             self.seeds = tuple(seeds)
-        self.shard = Shard()  # the part of the search that this process makes
-        self.seconds: float | None = None  # if set, the wall time of the search
-        self.repetition = 0  # of a test with ``@given``, which is repeated until that time has passed
-        self.summary: Summary | None = None  # if None, each search prints its own
-        self.replay: str | None = None  # if set, run only this plan
-        self.folder: Path | None = None  # where to write the page and the trace of a failure
-        # Returns the HTML page of a failure, given the test's name, the run, its error and the commands.
+
+        # The pytest plugin sets these later. Without the plugin, they keep their defaults.
+        #: The part of the search that this process makes. The default is the whole search.
+        self.shard = Shard()
+        #: The wall time for which the search goes on. If None, its usual budget applies.
+        self.seconds: float | None = None
+        #: The plugin repeats a test with ``@given`` until ``seconds`` have passed. This counts from 0.
+        self.repetition = 0
+        #: Collects what the searches have covered, for the plugin. If None, each search prints its own.
+        self.summary: Summary | None = None
+        #: The text of the only plan to run. If None, the test makes a search.
+        self.replay: str | None = None
+        #: The directory for the HTML page and the trace of a failure. If None, they are not saved.
+        self.folder: Path | None = None
+        #: Returns the HTML page of a failure, given the test's name, the run, its error and the commands.
         self.render_page: Callable[[str, SimulationResult, BaseException, list[str]], str] | None = None
-        self.hypothesis_seed: object = None  # from ``@hypothesis.seed``
-        self.forced_seed: object = None  # from ``--hypothesis-seed``
-        self.generated: tuple[str, ...] = ()  # the parameters that ``@given`` supplies
-        self.session: PytestSession | None = None  # None outside pytest
-        self.pytest_command: list[str] | None = None  # runs this test in a new interpreter
-        self.is_registered = False  # with Hypothesis
+        #: The value of the option ``--hypothesis-seed``, or None.
+        self.forced_seed: object = None
+        #: Gives access to pytest's fixtures and to the fork server.
+        self.session: PytestSession | None = None
+        #: The command that runs this test in a new interpreter.
+        self.pytest_command: list[str] | None = None
+
+        # These describe the test's use of Hypothesis, which is known only after all its decorators have run.
+        #: The argument of ``@hypothesis.seed``, or None.
+        self.hypothesis_seed: object = None
+        #: The names of the parameters that ``@given`` supplies.
+        self.generated: tuple[str, ...] = ()
+        #: Whether ``register_with_hypothesis`` has processed the test.
+        self.is_registered = False
 
     def run(self, test: AsyncTest, arguments: dict[str, Any], settings: hypothesis.settings) -> None:
         """Search for a failure and raise its error, with the failure report in its notes.
@@ -238,7 +263,9 @@ class DecoratedTest:
             directory = None if session is None else session.directory
             if session is None and self.setup.servers:
                 directory = Path(stack.enter_context(TemporaryDirectory(prefix="tercet-")))
-            runner = Runner(test, self.set_up, self.setup, arguments, self.generated, session, directory)
+            runner = Runner(
+                test, self.prepare_world, self.setup, arguments, self.generated, session, directory
+            )
             if session is not None and session.connection is not None:  # this process is the fork server
                 runner.serve(session.connection)
                 # The user's process has disconnected, so end this pytest session. ``pytest.exit`` would not
@@ -400,38 +427,84 @@ class DecoratedTest:
         """
         if self.replay is not None:
             return self._replay_plan(runner, read_plan(self.replay), summary)
-        is_example = hypothesis.currently_in_test_context()  # ``@given`` has called the test
-        baseline = _run_baseline(runner, may_retry=not is_example)
+        if hypothesis.currently_in_test_context():  # ``@given`` has called the test
+            return self._search_one_example(runner, summary)
+        return self._search_whole_test(runner, settings, summary, failures)
+
+    def _search_one_example(self, runner: Runner, summary: Summary) -> SimulationResult | None:
+        """Make the few runs of one example of ``@given``. Return a failing run, or None."""
+        # If ``assume`` discards this run without faults, the example's data is the likely reason, so other
+        # seeds are not tried for it.
+        baseline = runner.play(TestPlan())
         if baseline.error is not None:
             return baseline
-        # The run without faults has passed. The search uses its operations to decide where faults go.
         summary.add_run(baseline)
+        # Hypothesis already gives each shard other examples, so the runs of one example are not divided.
+        all_runs = Shard()
+        search = self._create_search(runner, baseline, summary, shard=all_runs, failures=None)
+        # Hypothesis cannot search for faults inside its own search for data, so use a few fixed seeds.
+        # Crash points are left out, because they would add runs to each of the many examples.
+        return search.with_seeds(self._seeds_for_example(), tries_crash_points=False)
+
+    def _search_whole_test(
+        self,
+        runner: Runner,
+        settings: hypothesis.settings,
+        summary: Summary,
+        failures: DistinctFailures,
+    ) -> SimulationResult | None:
+        """Make the search of a test without ``@given``. Return a failing run, or None.
+
+        Args:
+            summary: Receives the runs.
+            failures: Receives all failures if the search has a time limit, and so goes on after the first.
+        """
+        baseline = _run_baseline(runner)
+        if baseline.error is not None:
+            return baseline
+        summary.add_run(baseline)
+        has_time_limit = self.seconds is not None
+        search = self._create_search(
+            runner, baseline, summary, shard=self.shard, failures=failures if has_time_limit else None
+        )
+        # A time limit from the command line overrides the test's list of seeds.
+        if self.seeds is not None and not has_time_limit:
+            # A few random runs rarely crash a host right at a write or a sync, so also try crash points.
+            return search.with_seeds(self.seeds, tries_crash_points=True)
+        # The test's own ``@seed`` takes precedence over ``--hypothesis-seed``.
+        seed = self.forced_seed if self.hypothesis_seed is None else self.hypothesis_seed
+        return search.with_hypothesis(settings, self.name, seed, self.seconds)
+
+    def _create_search(
+        self,
+        runner: Runner,
+        baseline: SimulationResult,
+        summary: Summary,
+        *,
+        shard: Shard,
+        failures: DistinctFailures | None,
+    ) -> Search:
+        """Return a search with this test's options.
+
+        Args:
+            baseline: A run without faults that has passed. Its operations decide where faults go.
+            failures: Receives all failures. If None, the search stops at the first.
+        """
 
         def on_shrink() -> None:
             runner.progress.phase = "shrinking"
 
-        collects_failures = self.seconds is not None and not is_example
-        search = Search(
+        return Search(
             run=runner.play,
             baseline=baseline,
             kinds=self.kinds,
             members=self.setup.members,
             file_system=self.file_system,
-            # Hypothesis already gives each shard of a test with ``@given`` other examples.
-            shard=Shard() if is_example else self.shard,
+            shard=shard,
             summary=summary,
-            failures=failures if collects_failures else None,
+            failures=failures,
             on_shrink=on_shrink,
         )
-        # Hypothesis cannot search for faults inside its own search for data, so use a few fixed seeds.
-        if is_example:
-            return search.with_seeds(self._seeds_for_example(), tries_crash_points=False)
-        # A time limit from the command line overrides the test's list of seeds.
-        if self.seeds is not None and self.seconds is None:
-            return search.with_seeds(self.seeds, tries_crash_points=True)
-        # The test's own ``@seed`` takes precedence over ``--hypothesis-seed``.
-        seed = self.forced_seed if self.hypothesis_seed is None else self.hypothesis_seed
-        return search.with_hypothesis(settings, self.name, seed, self.seconds)
 
     def _replay_plan(self, runner: Runner, plan: TestPlan, summary: Summary) -> SimulationResult | None:
         """Run one plan, or with real servers a few times. Return the run that fails, or None.
@@ -466,11 +539,11 @@ class DecoratedTest:
         return [seed + block * len(seeds) for seed in seeds]
 
 
-def _run_baseline(runner: Runner, *, may_retry: bool) -> SimulationResult:
-    """Run the test without faults. With ``may_retry``, try other seeds while ``assume`` discards it."""
+def _run_baseline(runner: Runner) -> SimulationResult:
+    """Run the test without faults. Try other seeds while ``assume`` discards it."""
     baseline = runner.play(TestPlan())
     # A discarded run may have stopped early, and would not show the test's duration.
-    while may_retry and baseline.is_rejected and baseline.plan.seed < _BASELINE_SEED_MAX:
+    while baseline.is_rejected and baseline.plan.seed < _BASELINE_SEED_MAX:
         baseline = runner.play(TestPlan(baseline.plan.seed + 1))
     return baseline
 

@@ -42,6 +42,8 @@ __all__ = [
 _STAMP_MARKER: Final = b"\xc1"  # precedes a stamp; msgpack never uses this byte
 _STAMP_BYTES: Final = 4
 _PREFIX_BYTES: Final = len(_STAMP_MARKER) + _STAMP_BYTES
+#: The ``outer`` of a whole value, which no record encloses.
+_TOP_LEVEL: Final[Outer] = ()
 
 #: The conversions of a class, by name.
 Functions: TypeAlias = Mapping[str, Callable[[Any], Any]]
@@ -84,12 +86,12 @@ class Converter:
         for step, versions in self._steps:
             if stamp < step.stamp:
                 for version in versions:
-                    data = self._convert(step.shape, data, version, ())
+                    data = self._convert(step.shape, data, version, _TOP_LEVEL)
                 # A stored field also gets the defaults of that deployment, so that a later change of a
                 # default does not change it. The shapes of events and timers, which are JSON, have no
                 # defaults.
                 if not self._is_json:
-                    _complete(step.shape, data, ())
+                    _complete(step.shape, data, _TOP_LEVEL)
         return data
 
     def _convert(self, shape: Shape, data: Any, version: int, outer: Outer) -> Any:
@@ -259,27 +261,33 @@ class StampedCodec(Codec):
         """Return whether a stored value needs no step."""
         return data.startswith(self._prefix)
 
-    def _plain(self, data: bytes) -> Any:
+    def _decode_and_convert(self, data: bytes) -> Any:
         """Return a stored value as plain data in its current form, with its hidden attributes."""
         stamp, body = split_stamp(data)
         return self._converter.apply(stamp, as_plain(body))
 
     def _decode(self, data: bytes) -> Any:
+        """Return a stored value as the declared type. Convert it first if an earlier class wrote it."""
+        if self._has_hidden:
+            return self._decode_with_hidden_attributes(data)
+        if data.startswith(self._prefix):  # the value has the current stamp, so it needs no step
+            return self._base.decode(data[len(self._prefix) :])
+        return self._to_declared_type(self._decode_and_convert(data))
+
+    def _decode_with_hidden_attributes(self, data: bytes) -> Any:
         """Return a stored value as the declared type, and remember its hidden attributes for ``encode``."""
-        if not self._has_hidden:
-            # A value with the current stamp is decoded directly. An older one is converted as plain data, and
-            # encoded again, because the base codec reads only bytes.
-            if data.startswith(self._prefix):
-                return self._base.decode(data[len(self._prefix) :])
-            return self._base.decode(encode(self._plain(data)))
-        # The class may forbid unknown attributes, so decode a copy without the hidden ones. The complete form
-        # is kept until the call writes the value back.
-        complete = self._plain(data)
-        visible = as_plain(encode(complete))  # a deep copy
-        _strip(self._shape, visible, ())
-        value = self._base.decode(encode(visible))
-        self._remember(self._shape, complete, value, ())
+        with_hidden = self._decode_and_convert(data)
+        # The class may forbid unknown attributes, so it gets a copy without the hidden ones.
+        without_hidden = _copy_plain_data(with_hidden)
+        _remove_hidden_attributes(self._shape, without_hidden, _TOP_LEVEL)
+        value = self._to_declared_type(without_hidden)
+        # If the call writes the value back, ``encode`` takes the hidden attributes from ``with_hidden``.
+        self._remember(self._shape, with_hidden, value, _TOP_LEVEL)
         return value
+
+    def _to_declared_type(self, plain: Any) -> Any:
+        """Turn plain data into the declared type. The base codec reads only bytes, so encode it first."""
+        return self._base.decode(encode(plain))
 
     def encode(self, value: Any, previous: bytes | None = None) -> bytes:
         """Encode a value with its hidden attributes. ``previous`` is the stored value that it replaces."""
@@ -291,8 +299,8 @@ class StampedCodec(Codec):
         replaced = None
         if previous is not None:
             with suppress(TypeError):  # overwriting is the way to repair a value that cannot be converted
-                replaced = self._plain(previous)
-        self._restore(self._shape, plain, value, replaced, ())
+                replaced = self._decode_and_convert(previous)
+        self._restore(self._shape, plain, value, replaced, _TOP_LEVEL)
         return self._prefix + encode(plain)
 
     def check(self, value: Any, data: bytes, stored: StoredModels | None = None) -> bytes:
@@ -410,8 +418,13 @@ def _typed_children(shape: Shape, data: Any, value: Any) -> list[_Child]:
     return [_Child(key, part, elements[key]) for key, part in visible]
 
 
-def _strip(shape: Shape, data: Any, outer: Outer) -> None:
-    """Remove the hidden attributes, because a class may forbid unknown ones."""
+def _copy_plain_data(data: Any) -> Any:
+    """Return a deep copy of plain data, by encoding and decoding it."""
+    return as_plain(encode(data))
+
+
+def _remove_hidden_attributes(shape: Shape, data: Any, outer: Outer) -> None:
+    """Remove the hidden attributes from all records in plain ``data``, in place."""
     shape, outer = resolve(shape, data, outer)
     if shape.is_record:
         outer = (*outer, shape)
@@ -419,4 +432,4 @@ def _strip(shape: Shape, data: Any, outer: Outer) -> None:
             if part.is_hidden:
                 data.pop(name, None)
     for key, part in children(shape, data):
-        _strip(part, data[key], outer)
+        _remove_hidden_attributes(part, data[key], outer)

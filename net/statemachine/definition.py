@@ -114,12 +114,12 @@ class Function:
         #: Whether a result needs ``fill_defaults``.
         self._has_defaults = any(_is_dataclass_with_default(part) for part in type_parts(result_type))
 
-    def call(self, machine: Any, arguments: msgspec.Struct, stored: StoredModels) -> bytes:
+    def call(self, machine: Any, arguments: msgspec.Struct, stored_models: StoredModels) -> bytes:
         """Call the method with decoded arguments, and return its result as JSON. It may raise anything.
 
         Args:
-            stored: The models that the call has read from the state. They are not validated again in the
-                result.
+            stored_models: The models that the call has read from the state. They are not validated again
+                in the result.
         """
         function = self.function
         if self._by_position:
@@ -130,14 +130,14 @@ class Function:
         if type(result) in self._exact:
             data = to_json(result)
         else:
-            data = self._encode_result(result, stored)
+            data = self._encode_result(result, stored_models)
         if len(data) > RESULT_BYTES_MAX:
             size = f"{len(data):,} bytes, more than {RESULT_BYTES_MAX:,}"
             text = f"the result of {function.__qualname__} has {size}: return it in pages"
             raise InvalidCall(Status.RESOURCE_EXHAUSTED, text)
         return data
 
-    def _encode_result(self, result: Any, stored: StoredModels) -> bytes:
+    def _encode_result(self, result: Any, stored_models: StoredModels) -> bytes:
         """Return a result as JSON. Raises ``TypeError`` if the caller would decode another value."""
         if type(result) is Table:
             result = dict(result.items())
@@ -156,7 +156,7 @@ class Function:
         if decoded != result:
             check_round_trip(result, decoded, what)
         if self._validate_result is not None:
-            check_models(decoded, data, self._validate_result, what, stored)
+            check_models(decoded, data, self._validate_result, what, stored_models)
         return data
 
     def read(self, arguments: str) -> msgspec.Struct:
@@ -167,17 +167,33 @@ class Function:
         """Decode the arguments of a timer. No validator runs, only ``__post_init__``. Raises as ``read``."""
         return self._read(arguments, self._stored_in_order, self._stored_by_name)
 
-    def check_timer(self, name: str, arguments: str, stored: StoredModels) -> None:
+    def check_timer(self, name: str, arguments: str, stored_models: StoredModels) -> None:
         """Validate the arguments of a timer that is being set, because nothing does when it fires.
 
+        Args:
+            name: The name of the timer, for messages.
+            arguments: The arguments for this method, as a JSON array or object.
+            stored_models: The models that the command which sets the timer has read from the state. They
+                are exempt, because a validator may have become stricter since they were stored.
+
         Raises:
-            InvalidCall: They do not have the declared types.
+            InvalidCall: The arguments do not have the declared types.
             TypeError: A validator rejects or changes them.
         """
-        decoded = self.read_stored(arguments)
-        if self.has_models:
-            validate = self._by_name if _is_object(arguments) else self._in_order
-            check_models(decoded, arguments, validate, f"an argument of the timer {name!r}", stored)
+        # First check the types: decode the JSON as the timer will when it fires, which runs no validator.
+        unvalidated = self._read(arguments, self._stored_in_order, self._stored_by_name)
+        if not self.has_models:
+            return
+        # Then decode the same JSON with validators, and compare the two results. If a validator changes a
+        # value, the timer would pass the method something that no ordinary caller could.
+        read_with_validators = self._by_name if _is_object(arguments) else self._in_order
+        check_models(
+            value=unvalidated,
+            data=arguments,
+            validate=read_with_validators,
+            what=f"an argument of the timer {name!r}",
+            stored=stored_models,
+        )
 
     def _read(
         self, arguments: str, read_list: Callable[[str], Any], read_object: Callable[[str], Any]
@@ -450,7 +466,8 @@ class Definition:
                 if not get_args(kind):
                     raise TypeError("declare its key and value, as in tercet.Table[str, int]")
                 key_type, value_type = get_args(kind)
-                self.tables[name] = ItemCodec(key_type, value_type, where, f"{self.name}.{name}")
+                row_group = f"{self.name}.{name}"
+                self.tables[name] = ItemCodec(key_type, value_type, where, row_group)
                 _reject_omitted_defaults(value_type)
             else:
                 codec = Codec(kind, where)

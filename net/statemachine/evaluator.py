@@ -278,21 +278,21 @@ class Evaluator:
     def _activate(self, batch: Batch, definition: Definition) -> Job:
         """Make a class the active one, or note in ``batch`` why that has failed or must wait."""
         name = definition.name
-        stored = self.schemas.get(name)
+        stored_schema = self.schemas.get(name)
         suspected = None
-        # ``stored`` is None for a new state machine, which has no state to check or to upgrade.
-        if stored is not None:
+        # ``stored_schema`` is None for a new state machine, which has no state to check or to upgrade.
+        if stored_schema is not None:
             # The vote was on the applied rows. A command may have set a timer or emitted an event since.
-            contents = contents_of(self._rows, name, stored)
+            contents = contents_of(self._rows, name, stored_schema)
             candidate = definition.candidate(self._writes_max)
-            reason = why_unreadable(candidate, name, stored, contents)
+            reason = why_unreadable(candidate, name, stored_schema, contents)
             if reason:
                 batch.problems[name] = reason
                 return
             if definition.has_upgrade:
                 suspected = _upgrade_suspect(definition)
 
-        call = Activation(Scope(definition, self._rows, self.time, self._writes_max), stored=stored)
+        call = Activation(Scope(definition, self._rows, self.time, self._writes_max), stored=stored_schema)
         outcome = yield from self._attempt(call, suspected)
         if outcome is Decision.GIVE_UP:
             batch.problems[name] = f"{call.name} {GIVEN_UP}: change it, or raise the version"
@@ -303,7 +303,7 @@ class Evaluator:
             return
 
         # Exempt from the quota: in a full database, only the new class can run the commands that free space.
-        failure = self._commit(batch, call, outcome, freed=inf)
+        failure = self._commit(batch, call, outcome, freed=inf)  # as if it had freed unlimited space
         if failure is not None:
             batch.problems[name] = failure.message
             return
@@ -311,7 +311,7 @@ class Evaluator:
         self.schemas[name] = call.scope.definition.active
         self._start_serving(definition)
         # An import or a renaming may overwrite a state machine that still has only its initial rows.
-        if stored is None:
+        if stored_schema is None:
             self.lifecycle.record_initial_state(name)
         self.next_timer = 0.0  # the new class may have timers or values to rewrite
 
@@ -339,7 +339,8 @@ class Evaluator:
             self.waiting_timers.add(machine)
             return
 
-        if call.values == 1 and _has_run_and_failed(outcome):
+        is_single_value = call.values == 1  # ``values`` is the most that the batch may convert
+        if is_single_value and _has_run_and_failed(outcome):
             # This very value makes its conversion fail or hang. Record that, and move past it.
             failure = batch.log.failure_in(call, outcome)
             assert failure is not None
@@ -414,8 +415,8 @@ class Evaluator:
         # Remove the timer before the command's writes are added, because the command may set a new timer with
         # the same name. After a failure, the code below puts it back if it is to be retried.
         timers = TimerQueue(self._rows, machine)
-        freed = timers.remove(timer)
-        failure = self._commit(batch, call, outcome, freed)
+        freed_bytes = timers.remove(timer)
+        failure = self._commit(batch, call, outcome, freed_bytes)
         errors = 0 if failure is None else 1
         batch.log.count(machine, function.name, calls=1, errors=errors, seconds=self._clock() - began)
         had_no_thread = isinstance(outcome, Interrupted) and not outcome.has_run
@@ -565,11 +566,11 @@ class Evaluator:
         # The calls that are not run, by position: a failure, or the key of the row with the stored outcome.
         skipped = sessions.known(request.user.name, calls) if calls.session else {}
         progress.waits = None
-        first = len(outcomes)
-        errors = 0
+        first_position = len(outcomes)  # an earlier entry may have run the calls before it
+        error_count = 0
         began = self._clock()
 
-        for position in range(first, len(calls.arguments)):
+        for position in range(first_position, len(calls.arguments)):
             result: bytes | Failure
             if progress.is_full or progress.result_bytes > RESULT_BYTES_MAX:
                 # The response cannot hold more results, so the remaining calls fail without running.
@@ -585,7 +586,7 @@ class Evaluator:
                     return
                 result = single_result
                 if type(result) is Failure:
-                    errors += 1
+                    error_count += 1
             elif function is None:
                 result = unknown_method(scope.definition, calls.method)
             else:
@@ -596,7 +597,7 @@ class Evaluator:
                     result = outcome.result  # type: ignore[union-attr]
                 else:
                     result = failure
-                    errors += 1
+                    error_count += 1
             outcomes.append(result)
             progress.result_bytes += len(result) if type(result) is bytes else size_of(result)
             if batch.is_closed:
@@ -604,14 +605,16 @@ class Evaluator:
 
         # The session and the metrics record only the calls that have run.
         if skipped:
-            sequences, new_outcomes = _without_skipped(calls, outcomes, first, skipped)
+            sequences, new_outcomes = _without_skipped(calls, outcomes, first_position, skipped)
         else:
-            sequences = calls.sequences[first : len(outcomes)]
-            new_outcomes = outcomes[first:]
+            sequences = calls.sequences[first_position : len(outcomes)]
+            new_outcomes = outcomes[first_position:]
         if new_outcomes and calls.session:
             sessions.record(request.user.name, calls, sequences, new_outcomes, self.time.elapsed)
         if new_outcomes and function is not None:
-            batch.log.count(calls.machine, function.name, len(new_outcomes), errors, self._clock() - began)
+            batch.log.count(
+                calls.machine, function.name, len(new_outcomes), error_count, self._clock() - began
+            )
 
     def _run_single(
         self, batch: Batch, progress: Progress, scope: Scope, function: Function | None
@@ -621,15 +624,15 @@ class Evaluator:
         calls = request.groups[0]
         options = request.options or Options()
         keys = IdempotencyKeys(self._rows, calls.machine)
-        keyed = None
+        keyed_call = None
         if options.idempotency_key:
-            keyed = KeyedCall(request.user.name, options.idempotency_key, calls)
-            # Before every check: the command may have been applied by another release, or while its lock
-            # was still held.
-            stored = keys.find(keyed)
-            if stored is not None:
-                batch.add_bytes(size_of(stored))
-                return stored
+            keyed_call = KeyedCall(request.user.name, options.idempotency_key, calls)
+            # Look up the key before any check. A repetition must get the earlier outcome even if the class
+            # has lost the command since, or the caller has lost its lock.
+            earlier_outcome = keys.find(keyed_call)
+            if earlier_outcome is not None:
+                batch.add_bytes(size_of(earlier_outcome))
+                return earlier_outcome
 
         if function is None:
             return unknown_method(scope.definition, calls.method)
@@ -650,6 +653,7 @@ class Evaluator:
             batch.log.log(call.name, GIVEN_UP)
             return unexpected(f"{call.name} {GIVEN_UP}")
         if isinstance(outcome, Decision):
+            # The call has not run. It waits for its attempt to be replicated, or for a member's report.
             progress.waits = outcome
             return None
         if request.is_retry and isinstance(outcome, Outcome) and outcome.timers:
@@ -658,8 +662,8 @@ class Evaluator:
         failure = self._commit(batch, call, outcome)
         result = outcome.result if failure is None else failure  # type: ignore[union-attr]
         # Store the outcome in the same entry as the writes, so that a repetition of the key gets it.
-        if keyed is not None:
-            written_bytes = keys.record(keyed, result, self.time.elapsed)
+        if keyed_call is not None:
+            written_bytes = keys.record(keyed_call, result, self.time.elapsed)
             batch.add_bytes(written_bytes)
         return result
 

@@ -32,6 +32,7 @@ CUT: Final = "...(cut)"
 PREVIEW_BYTES: Final = 16 << 10
 _ELEMENT_BYTES: Final = 16
 _DEPTH_MAX: Final = 64
+_EXTENSION_TYPE_BYTES: Final = 1  # the body of an extension starts with its type
 _TIMESTAMP_TYPE: Final = 0xFF  # the extension type -1
 
 
@@ -47,27 +48,61 @@ class _Format(NamedTuple):
     fixed_length: int = 0
 
 
+#: The formats that have only one first byte. The comments give their names in the specification.
+_FORMATS_WITH_ONE_FIRST_BYTE: Final = {
+    0xC0: _Format("scalar"),  # nil
+    0xC2: _Format("scalar"),  # false
+    0xC3: _Format("scalar"),  # true
+    0xC4: _Format("bytes", length_bytes=1),  # bin 8
+    0xC5: _Format("bytes", length_bytes=2),  # bin 16
+    0xC6: _Format("bytes", length_bytes=4),  # bin 32
+    0xC7: _Format("ext", length_bytes=1, fixed_length=_EXTENSION_TYPE_BYTES),  # ext 8
+    0xC8: _Format("ext", length_bytes=2, fixed_length=_EXTENSION_TYPE_BYTES),  # ext 16
+    0xC9: _Format("ext", length_bytes=4, fixed_length=_EXTENSION_TYPE_BYTES),  # ext 32
+    0xCA: _Format("scalar", fixed_length=4),  # float 32
+    0xCB: _Format("scalar", fixed_length=8),  # float 64
+    0xCC: _Format("scalar", fixed_length=1),  # uint 8
+    0xCD: _Format("scalar", fixed_length=2),  # uint 16
+    0xCE: _Format("scalar", fixed_length=4),  # uint 32
+    0xCF: _Format("scalar", fixed_length=8),  # uint 64
+    0xD0: _Format("scalar", fixed_length=1),  # int 8
+    0xD1: _Format("scalar", fixed_length=2),  # int 16
+    0xD2: _Format("scalar", fixed_length=4),  # int 32
+    0xD3: _Format("scalar", fixed_length=8),  # int 64
+    0xD4: _Format("ext", fixed_length=_EXTENSION_TYPE_BYTES + 1),  # fixext 1
+    0xD5: _Format("ext", fixed_length=_EXTENSION_TYPE_BYTES + 2),  # fixext 2
+    0xD6: _Format("ext", fixed_length=_EXTENSION_TYPE_BYTES + 4),  # fixext 4
+    0xD7: _Format("ext", fixed_length=_EXTENSION_TYPE_BYTES + 8),  # fixext 8
+    0xD8: _Format("ext", fixed_length=_EXTENSION_TYPE_BYTES + 16),  # fixext 16
+    0xD9: _Format("str", length_bytes=1),  # str 8
+    0xDA: _Format("str", length_bytes=2),  # str 16
+    0xDB: _Format("str", length_bytes=4),  # str 32
+    0xDC: _Format("array", length_bytes=2),  # array 16
+    0xDD: _Format("array", length_bytes=4),  # array 32
+    0xDE: _Format("map", length_bytes=2),  # map 16
+    0xDF: _Format("map", length_bytes=4),  # map 32
+}
+# The first bytes of the other formats, which hold a small integer or a short length in that byte itself.
+_POSITIVE_FIXINT: Final = range(0x80)
+_FIXMAP: Final = range(0x80, 0x90)
+_FIXARRAY: Final = range(0x90, 0xA0)
+_FIXSTR: Final = range(0xA0, 0xC0)
+_NEGATIVE_FIXINT: Final = range(0xE0, 0x100)
+
+
 def _formats() -> dict[int, _Format]:
-    """Return the format for each valid first byte. The comments give the names in the specification."""
-    formats = {}
-    for first in (*range(0x80), 0xC0, 0xC2, 0xC3, *range(0xE0, 0x100)):  # fixint, nil, false, true
-        formats[first] = _Format("scalar")
-    for first, size in enumerate((4, 8, 1, 2, 4, 8, 1, 2, 4, 8), start=0xCA):  # float, uint, int
-        formats[first] = _Format("scalar", fixed_length=size)
-    for length in range(16):  # fixmap, fixarray
-        formats[0x80 + length] = _Format("map", fixed_length=length)
-        formats[0x90 + length] = _Format("array", fixed_length=length)
-    for length in range(32):  # fixstr
-        formats[0xA0 + length] = _Format("str", fixed_length=length)
-    for first, size in enumerate((1, 2, 4, 8, 16), start=0xD4):  # fixext; its type takes one more byte
-        formats[first] = _Format("ext", fixed_length=1 + size)
-    for index, length_bytes in enumerate((1, 2, 4)):  # bin, ext and str 8, 16 and 32
-        formats[0xC4 + index] = _Format("bytes", length_bytes)
-        formats[0xC7 + index] = _Format("ext", length_bytes, fixed_length=1)
-        formats[0xD9 + index] = _Format("str", length_bytes)
-    for index, length_bytes in enumerate((2, 4)):  # array and map 16 and 32
-        formats[0xDC + index] = _Format("array", length_bytes)
-        formats[0xDE + index] = _Format("map", length_bytes)
+    """Return the format of a msgpack value for each valid first byte."""
+    formats = dict(_FORMATS_WITH_ONE_FIRST_BYTE)
+    # A small integer consists of its first byte alone.
+    for first_byte in (*_POSITIVE_FIXINT, *_NEGATIVE_FIXINT):
+        formats[first_byte] = _Format("scalar")
+    # A short map, array or string has one first byte for each length, from 0 up.
+    for length, first_byte in enumerate(_FIXMAP):
+        formats[first_byte] = _Format("map", fixed_length=length)
+    for length, first_byte in enumerate(_FIXARRAY):
+        formats[first_byte] = _Format("array", fixed_length=length)
+    for length, first_byte in enumerate(_FIXSTR):
+        formats[first_byte] = _Format("str", fixed_length=length)
     return formats
 
 
@@ -153,8 +188,8 @@ class _Reader:
         # What remains is an extension, whose first byte is its type. msgspec can decode a timestamp.
         if body[0] == _TIMESTAMP_TYPE and not self.is_cut:
             return msgspec.msgpack.decode(encoded)
-        extension_type = int.from_bytes(body[:1], signed=True)
-        return {"ext": extension_type, "data": b64encode(body[1:]).decode() + suffix}
+        extension_type = int.from_bytes(body[:_EXTENSION_TYPE_BYTES], signed=True)
+        return {"ext": extension_type, "data": b64encode(body[_EXTENSION_TYPE_BYTES:]).decode() + suffix}
 
     def _take_bytes(self, start: int, length: int) -> bytes:
         """Return as many of ``length`` bytes as the budget allows, and set ``is_cut`` if some are missing."""

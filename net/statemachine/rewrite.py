@@ -305,11 +305,13 @@ class Rewrite(Transaction):
         scanned_max = VALUES_MAX * _SKIPPED_PER_VALUE
         next_key = None  # stays None if the batch reaches the last row
         for key, data in rows:
-            if old_values >= self.values or written_bytes >= _BYTES_MAX or scanned >= scanned_max:
+            is_batch_full = old_values >= self.values or written_bytes >= _BYTES_MAX
+            if is_batch_full or scanned >= scanned_max:
                 next_key = key
                 break
             try:
                 converted = convert(data)
+                # A ``writes_max`` of 0 means that there is no limit.
                 if converted is not None and 0 < self.scope.writes_max < len(converted):
                     raise TypeError(f"it would have {len(converted):,} bytes, more than --max-request-bytes")
             except Exception as problem:
@@ -317,7 +319,8 @@ class Rewrite(Transaction):
                 # start.
                 old_values += 1
                 if position.failed == 0:
-                    first_failed = (key, position.visited + scanned)
+                    rows_before = position.visited + scanned  # in all batches of this pass
+                    first_failed = (key, rows_before)
                     error = self._describe_failure(key, data, problem)
                     position = replace(position, first_failed=first_failed, error=error)
                 position = replace(position, failed=position.failed + 1)

@@ -280,6 +280,7 @@ class Merger:
         if new.kind.startswith(("set", "frozenset")):
             can_hide = False  # an element has no position by which its hidden attributes could be found
 
+        # If ``new`` also lacks an attribute, one of those that it adds may be that attribute renamed.
         added = self._check_added_parts(path, old, new)
         parts = dict(new.parts)
         for name, old_part in old.parts.items():

@@ -397,11 +397,20 @@ class Kernel:
         the result is None even though the other process still has it open.
         """
         description = self.descriptors.get(descriptor)
+        if description is None:
+            return None
+        # ``sharers`` is empty until a child inherits the description. From then on, it has every process that
+        # has ever had the description, even one that has closed it since.
+        if not description.sharers:
+            return description
         # A finalizer may flush the file in any of the processes, so the caller does not matter then.
-        if description is not None and description.sharers and not description.is_finalizing:
-            caller = CURRENT_PROCESS.get(None) if self.thread is None else self.thread.process
-            if caller in description.sharers and caller not in self.holders[descriptor]:
-                return None
+        if description.is_finalizing:
+            return description
+        caller = CURRENT_PROCESS.get(None) if self.thread is None else self.thread.process
+        was_open_in_caller = caller in description.sharers
+        # ``holders`` has only the processes in which this descriptor is open now.
+        if was_open_in_caller and caller not in self.holders[descriptor]:
+            return None
         return description
 
     def was_issued(self, descriptor: int) -> bool:

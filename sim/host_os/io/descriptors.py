@@ -476,16 +476,21 @@ def control_device(descriptor: Any, request: int, argument: Any = 0, mutate_flag
     # Linux would take an integer as the address of the buffer.
     if isinstance(argument, int):
         raise os_error(errno.EFAULT)
-    # Both requests take a buffer that starts with a C int.
-    given = argument.encode() if isinstance(argument, str) else bytes(argument)
+    # Both requests take a buffer that starts with a C int. Any bytes after that int stay as they are.
+    buffer_before = argument.encode() if isinstance(argument, str) else bytes(argument)
+    int_bytes = buffer_before[: _C_INT.size]
+    trailing_bytes = buffer_before[_C_INT.size :]
     if request == _FIONBIO:
-        description.blocking = not any(given[: _C_INT.size])
-        result = given
+        # The int is an input. Any value other than 0 selects non-blocking mode.
+        description.blocking = not any(int_bytes)
+        buffer_after = buffer_before
     else:
-        available = _C_INT.pack(description.available())
-        result = available[: len(given)] + given[_C_INT.size :]
-    # Like ``fcntl.ioctl``, return the result, or store it in a mutable buffer.
+        # The int is an output. A buffer that is shorter than an int receives only the bytes that fit.
+        unread_count = _C_INT.pack(description.available())
+        buffer_after = unread_count[: len(int_bytes)] + trailing_bytes
+    # Like ``fcntl.ioctl``, return the new contents, unless the caller's buffer may be changed in place.
     if not mutate_flag or isinstance(argument, str) or memoryview(argument).readonly:
-        return result
-    scatter([argument], lambda _: result)
+        return buffer_after
+    with writable_view(argument) as view:
+        view[:] = buffer_after
     return 0

@@ -564,7 +564,17 @@ def _use_by(caller: FrameType | None) -> _Use:
 def _acquire(lock: Any, caller: FrameType, use: _Use, seconds: float | None, is_with: bool) -> bool:
     """Acquire a lock in the simulation. First allow a preemption, and record the call for a failure report.
 
-    The arguments and the result are those of ``_take``.
+    Args:
+        lock: A built-in ``Lock`` or ``RLock``.
+        caller: The frame that has called the lock.
+        use: How the call is simulated. Only a ``_SWITCHING`` call, which comes from the program or from a
+            library, can be preempted and is recorded. The internal calls of ``Condition`` and of the
+            simulator only take the lock.
+        seconds: The timeout in virtual seconds; 0 for no wait, and None for no limit.
+        is_with: Whether a ``with`` statement acquires the lock, which is then sure to be released.
+
+    Returns:
+        True if the caller now holds the lock, and False if the timeout has expired.
     """
     table = _table
     assert table is not None
@@ -584,6 +594,8 @@ def _take(
 
     Args:
         caller: The frame that has called the lock.
+        use: How the call is simulated. ``_SWITCHING`` is an ordinary call of the program. ``_SIGNAL`` is the
+            sleep in ``Condition.wait``, and ``_RESTORING`` takes the condition's lock back after it.
         seconds: The timeout; 0 for no wait, and None for no limit.
         is_with: A ``with`` statement acquires the lock.
     """

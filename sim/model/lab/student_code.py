@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from copy import deepcopy
 from enum import Enum
 from pathlib import Path
-from types import CodeType, FrameType
+from types import CodeType, FrameType, FunctionType
 from typing import Any, NamedTuple
 
 from tercet.net.real.user_code import raise_in_thread
@@ -304,13 +304,31 @@ class SharedState:
 
 
 def _variables_in(owner_id: int, attributes: dict[str, Any]) -> Iterator[tuple[_Variable, Any]]:
-    """Yield the data among the attributes of a module or class, and the defaults of its functions."""
+    """Yield each variable of a module or class in which servers could share state, with its value.
+
+    Args:
+        owner_id: The ``id`` of the module's globals, or of the class.
+        attributes: Its attributes, by name.
+    """
     for name, value in attributes.items():
         if inspect.isfunction(value):
-            for position, default in enumerate(value.__defaults__ or ()):
-                yield _Variable(id(value), f"a default argument of {name}", position), default
-        elif not name.startswith("__") and not callable(value) and not inspect.ismodule(value):
-            yield _Variable(owner_id, name), value
+            yield from _default_arguments(name, value)
+        elif _is_student_data(name, value):
+            yield _Variable(owner_id=owner_id, name=name), value
+
+
+def _default_arguments(name: str, function: FunctionType) -> Iterator[tuple[_Variable, Any]]:
+    """Yield each default argument of a function, with its value. All calls share one such as ``log=[]``."""
+    label = f"a default argument of {name}"
+    for position, default in enumerate(function.__defaults__ or ()):
+        yield _Variable(owner_id=id(function), name=label, position=position), default
+
+
+def _is_student_data(name: str, value: object) -> bool:
+    """Return whether an attribute holds data, as opposed to code or to Python's own, such as ``__doc__``."""
+    if name.startswith("__"):
+        return False
+    return not callable(value) and not inspect.ismodule(value)
 
 
 class LineFinder:

@@ -18,6 +18,8 @@ figures are those of the Raft paper (Ongaro and Ousterhout 2014).
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from ...random.schedule import ActionKind
 from ..actions import node_mask
 from ..rules import MAX_SILENCE
@@ -39,6 +41,13 @@ __all__ = [
 
 
 _OUTGOING_ONLY = 1  # the ``extra`` of a PARTITION action that loses only the messages from its side
+
+
+class _Request(NamedTuple):
+    """An AppendEntries request that the lab builds from a leader's log."""
+
+    after_index: int  # its ``prev_log_index``
+    entries: int  # the most entries that it carries
 
 
 def figure_8(script: Script) -> None:
@@ -115,21 +124,30 @@ def partial_requests(script: Script) -> None:
     script.write(new, count=2)
     last_index = script.state(new).log.last_index
 
-    # Each request is a prev_log_index and a number of entries. These leave the stale entries in place:
+    # The old leader is now a follower, whose entries after ``last_common`` are stale.
+    first_stale = last_common + 1
+    # None of these requests gives it a reason to delete them.
     before_repair = [
-        (last_common, 0),
-        (last_common - 1, 1),
-        (last_common + 1, 0),
-        (last_common + 1, 1),
-        (last_index, 0),
+        _Request(after_index=last_common, entries=0),  # a heartbeat that matches before the stale entries
+        _Request(after_index=last_common - 1, entries=1),  # the last common entry, which it already has
+        _Request(after_index=first_stale, entries=0),  # a heartbeat that fails the consistency check
+        _Request(after_index=first_stale, entries=1),  # an entry that fails the consistency check
+        _Request(after_index=last_index, entries=0),  # a heartbeat for the end of the leader's log
     ]
     rng.shuffle(before_repair)
-    # These replace the stale entries, first with one entry and then with all of the leader's:
-    repair = [(last_common, 1), (last_common, ALL)]
-    # These repeat entries that the follower has by then, and must not shorten its log:
-    after_repair = [(last_index - 2, 1), (last_common, 0), (0, 1)]
-    for prev_log_index, count in before_repair + repair + after_repair:
-        script.probe(new, old, after_index=max(0, prev_log_index), count=count)
+    repair = [
+        _Request(after_index=last_common, entries=1),  # a conflicting entry, which removes all stale ones
+        _Request(after_index=last_common, entries=ALL),  # the rest of the leader's log
+    ]
+    # These look like delayed requests. The follower has their entries, and must not shorten its log.
+    after_repair = [
+        _Request(after_index=last_index - 2, entries=1),  # the last entry but one
+        _Request(after_index=last_common, entries=0),  # a heartbeat for the middle of the log
+        _Request(after_index=0, entries=1),  # the very first entry
+    ]
+    for request in before_repair + repair + after_repair:
+        after_index = max(0, request.after_index)  # ``last_common - 1`` is negative if no entry is common
+        script.probe(leader=new, follower=old, after_index=after_index, count=request.entries)
 
 
 def divergent_logs(script: Script) -> None:
