@@ -120,6 +120,10 @@ class _Unclearable(dict[object, object]):
     def clear(self) -> None:
         pass
 
+    def __len__(self) -> int:
+        """Hide the keys from the check of a member's counters, which would end the run at healing."""
+        return 0
+
 
 def _keep_effects(call: Any, run: Callable[[Any], Any] = transaction.Transaction.run) -> Any:
     """Commit the timers and events of a call that has failed."""
@@ -370,8 +374,8 @@ def test_lease_workload_finds_missed_expiry_after_leader_flap(
         )
         for seed in scan(range(10))
     )
-    # With some seeds, the checker of the member's counters reports the bug before a client sees it.
-    assert any("still existed" in outcome.reason for outcome, _ in map(run_plan, plans))
+    outcome = next(outcome for outcome, _ in map(run_plan, plans) if outcome.verdict != "valid")
+    assert "still existed" in outcome.reason
 
 
 def test_renewal_without_a_quorum_round_is_found_without_faults(monkeypatch: pytest.MonkeyPatch) -> None:
