@@ -384,7 +384,9 @@ class Operator(Generic[HostsT, ClusterT]):
         gone = member
 
         async def absent() -> bool:
-            return gone not in (await self._ids(client)).values()
+            # A lagging member that has yet to apply the addition does not list the member either.
+            members = await with_login(client, partial(client.members, linearizable=True))
+            return gone not in {listed.id for listed in members}
 
         request = rpc.MemberRemoveRequest(ID=gone)
         return await _change_membership(client, "Cluster/MemberRemove", request, absent, give_up=give_up)

@@ -137,3 +137,21 @@ def test_grow_leaves_no_member_if_an_add_request_takes_effect_late(monkeypatch: 
     monkeypatch.setattr(operator, "call_unary", delay_first_add)
     result, _ = run(3, seconds=26.0, clients=1, schedule=(Fault(6000, "grow", 500),))
     assert (result.violations, sizes) == ([], [3])
+
+
+@pytest.mark.costly
+def test_stale_member_list_does_not_confirm_a_removal(monkeypatch: pytest.MonkeyPatch) -> None:
+    """n3 is isolated before n4 is added, so its list lacks n4 although the removal has not happened."""
+    lost_requests: list[str] = []
+
+    async def lose_removals(client: RpcClient, method: str, request: Any) -> Any:
+        if method.endswith("MemberRemove") and len(lost_requests) < 4:  # enough to try every endpoint
+            lost_requests.append(method)
+            raise OutcomeUnknown("the request was lost")
+        return await call_unary(client, method, request)
+
+    monkeypatch.setattr(operator, "call_unary", lose_removals)
+    faults = (Fault(100, "isolate", 5800, ("n3",)), Fault(200, "grow", 3000, (), 1))
+    result, _ = run(3, seconds=6.0, schedule=faults)
+    assert result.violations == []
+    assert len(lost_requests) == 4
