@@ -345,7 +345,7 @@ def simulated_tests_phrases() -> list[str]:
         f"{search._EXAMPLES_MAX:,} runs or used {search._SEARCH_CPU_SECONDS:g} CPU seconds",
         f"makes at least {search._HYPOTHESIS_EXAMPLES}",
         f"at every line, up to {search._LINES_MAX}",
-        f"up to {max(placement._SIZES)} random faults",
+        f"up to {max(placement._SCHEDULE_SIZES)} random faults",
         f"for at most {search._SHRINK_CPU_SECONDS:g} CPU seconds",
         f"up to {distinct_failures._FAILURES_MAX} distinct failures",
     ]

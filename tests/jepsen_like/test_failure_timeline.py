@@ -86,6 +86,7 @@ def test_state_machine_calls_have_arguments_and_results(monkeypatch: pytest.Monk
     assert (outcome.verdict, outcome.checker) == ("invalid", "machines")
     calls = "\n".join(map(describe, record.history.operations))
     assert re.search(r"^meter\.add\(\d+, \d+, [\d.]+, False\) -> .*\d+, \d+", calls, re.MULTILINE)
+    assert " object>" not in calls
     trace = "\n".join(lines_of(read_trace(b"".join(parts))))
     assert "write meter.counts" in trace or "meter.tickets" in trace, "log entries name their fields"
     assert "machine writes" not in trace

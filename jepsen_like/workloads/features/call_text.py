@@ -28,10 +28,16 @@ def describe_call(name: str, call: object, *known: object) -> str:
     """
     if isinstance(call, partial) and getattr(call.func, "__func__", None) is Client.call:
         return format_call("call", call.args, call.keywords)
-    if isinstance(call, partial) and (values := [one for one in call.args if not callable(one)]):
+    if isinstance(call, partial) and (values := list(filter(_is_data, call.args))):
         named = (f"{key}={describe_response(value)}" for key, value in call.keywords.items())
         return f"{name}({', '.join([*map(describe_response, values), *named])})"
     return format_call(name, [one for one in known if one not in (None, "")], {})
+
+
+def _is_data(argument: object) -> bool:
+    """Return whether an argument has a text that means something to a reader, unlike a client or a method."""
+    has_default_repr = type(argument).__repr__ is object.__repr__
+    return not (callable(argument) or has_default_repr)
 
 
 def describe_response(value: object) -> str:

@@ -210,7 +210,8 @@ class _Model:
 
     async def _record_add(self, token: int, delay: float, undo: bool) -> None:
         """Make a call as an operation of the history, and remember when it was invoked."""
-        await self.feature.request("meter.add", partial(self._add, token, delay, undo), value=token)
+        add = partial(self._add, self.client, token, delay, undo)  # a report shows these arguments
+        await self.feature.request("meter.add", add, value=token)
         self.invoked_at[token] = self.feature.last_call
 
     async def _read_soon(self) -> None:
@@ -237,12 +238,12 @@ class _Model:
         feature.check(events.last >= last_event, text, violates="committed read")
         return count, last_event
 
-    async def _add(self, token: int, delay: float, undo: bool) -> tuple[int, int] | Undone:
+    async def _add(self, client: int, token: int, delay: float, undo: bool) -> tuple[int, int] | Undone:
         """Call ``Meter.add``, and record its outcome in the model. Return its result or its rejection.
 
         ``delay`` is that of the call's timer. With ``undo``, the command raises ``Undone`` after its writes.
         """
-        arguments = (self.client, token, delay, undo)
+        arguments = (client, token, delay, undo)
         try:
             # A quarter of the normal calls are sent twice at once, and must still be applied only once.
             if not undo and self.rng.random() < 0.25:
