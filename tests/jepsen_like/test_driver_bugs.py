@@ -45,19 +45,22 @@ def test_planted_driver_bug_is_found(mutation: str, cause: tuple[str, str], scan
     assert any(violation.cause() == cause for outcome in outcomes for violation in outcome.violations)
 
 
-def test_applied_changes_decide_a_history_with_many_unobserved_writes() -> None:
-    plan = Plan(seed=1, seconds=0.3, clients=3, pause_ms=100, workloads=("mix",), schedule=())
-    _, record = run_plan(plan)
-    # As after an outage: the writes took effect, but no client saw their responses.
-    writes = [one for one in record.history.operations if one.f in ("txn", "delete", "put")]
-    last_read = max(
-        (one for one in record.history.operations if (one.f, one.outcome) == ("get", "ok")),
-        key=lambda one: one.invoke,
-    )
-    lost = (replace(one, returned=None, outcome="info", result=None) for one in writes)
-    history = replace(record.history, operations=(*lost, last_read), watches=())
+def test_applied_changes_decide_a_history_with_many_unobserved_writes(scan: Scan) -> None:
     limits = Limits(steps=1000)
-    assert check_history(history, limits=limits).verdict == "unknown"
+    for seed in scan(range(1, 20)):
+        plan = Plan(seed=seed, seconds=0.3, clients=3, pause_ms=100, workloads=("mix",), schedule=())
+        _, record = run_plan(plan)
+        operations = record.history.operations
+        # As after an outage: the writes took effect, but no client saw their responses.
+        writes = [call for call in operations if call.f in ("txn", "delete", "put")]
+        reads = [call for call in operations if (call.f, call.outcome) == ("get", "ok")]
+        last_read = max(reads, key=lambda read: read.invoke)
+        lost = (replace(write, returned=None, outcome="info", result=None) for write in writes)
+        history = replace(record.history, operations=(*lost, last_read), watches=())
+        if check_history(history, limits=limits).verdict == "unknown":
+            break
+    else:
+        pytest.fail("the search decided every history without the applied changes")
     guided = with_applied_changes(history, record.result.changes, 10**12)
     assert check_history(guided, limits=limits).verdict == "valid"
 
