@@ -19,7 +19,7 @@ def tests(tmp_path: Path) -> Path:
     """Return an empty test directory with this project's configuration."""
     (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = --import-mode=importlib\n")
     (tmp_path / "tests").mkdir()
-    for name in ("conftest.py", "durations.py", "seeds.py"):
+    for name in ("conftest.py", "durations.py", "leaks.py", "seeds.py", "shuffle.py"):
         shutil.copy(HERE / name, tmp_path / "tests")
     for name in ("durations.json", "seeds.json"):
         (tmp_path / "tests" / name).write_text("{}")

@@ -141,6 +141,7 @@ def test_lost_update_and_summary_of_a_pass_are_printed_as_shown(tmp_path: Path) 
     output = run_pytest(tmp_path)
     assert "1 failed, 1 passed" in output
     excerpt = block("text", "index.py").splitlines()
-    printed = [line.removeprefix("E").strip() for line in output.splitlines()]
+    report = output.partition("short test summary info")[0]  # with CI=true, the summary repeats the report
+    printed = [line.removeprefix("E").strip() for line in report.splitlines()]
     assert [line for line in printed if line in excerpt] == excerpt, output
     assert block("text", "test_save") in output
