@@ -5,10 +5,11 @@ from __future__ import annotations
 import sys
 
 import pytest
+from msgspec.structs import replace
 
 from tercet.core.machine import Command, encode_command
 from tercet.core.raft import NO_EFFECTS, RaftState
-from tercet.core.raft.types import Effects, Entry, Event, Propose, Receive, SoftState, Tick
+from tercet.core.raft.types import AppendRequest, Effects, Entry, Event, Propose, Receive, SoftState, Tick
 from tercet.core.trace import Replay, Start, Step, Trace, read_trace
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.real.world import real_world
@@ -90,6 +91,19 @@ def test_data_is_retained_until_it_is_read_only_if_it_is_small(
     recorder = record([(Tick(), Effects(committed=(Entry(1, 9, data),)), state)])
     assert (sys.getrefcount(data) > references) == is_retained
     recorder.steps()
+    assert sys.getrefcount(data) == references
+
+
+def test_large_entry_of_a_received_message_is_not_retained(lives: dict[int, list[Row]]) -> None:
+    """A follower that rejects the request has the entry only in the event."""
+    state = max(lives.values(), key=len)[-1][2]
+    events = [event for rows in lives.values() for event, _, _ in rows]
+    messages = [event.message for event in events if isinstance(event, Receive)]
+    request = next(message for message in messages if isinstance(message, AppendRequest))
+    data = encode_command(Command.PUT, 1, 1, rpc.PutRequest(value=bytes(1_000_000)).SerializeToString())
+    references = sys.getrefcount(data)
+    recorder = record([(Receive(replace(request, entries=(Entry(1, 9, data),))), NO_EFFECTS, state)])
+    assert recorder.count > 0
     assert sys.getrefcount(data) == references
 
 
