@@ -140,24 +140,30 @@ net/statemachine/activation.py:
 net/statemachine/attempts.py:
   code_identity: All conversions and upgrades of the workloads are plain functions.
   Attempts.decide: A second request must repeat a call whose leader stays down, which few runs draw.
+  Attempts._decide_after_unfinished_attempt: A second request must repeat a call whose leader stays down, which few runs draw.
+  Attempts._attempt_for_all_requests: A second request must repeat a call whose leader stays down, which few runs draw.
   Attempts._store: An abandoned attempt expires only after ten minutes.
 net/statemachine/base.py:
   StateMachine.__init_subclass__: The classes of the workloads are valid.
   StateMachine._standalone: Only unit tests create an instance outside a cluster.
-  _declare_fields: The classes of the workloads are valid.
+  _declare_field: The classes of the workloads are valid.
   _empty_container: The classes of the workloads are valid.
   _annotations: The branch depends on the version of Python.
   StateMachine.__delattr__: These mistakes are two of many that machines draws.
 net/statemachine/codec.py:
   Codec.check: No workload uses Pydantic, which is optional.
   StoredModels.__contains__: No workload uses Pydantic, which is optional.
-  _content: No workload uses Pydantic, which is optional.
+  _is_valid_without_exemptions: No workload uses Pydantic, which is optional.
+  _equality_key: No workload uses Pydantic, which is optional.
   check_models: No workload uses Pydantic, which is optional.
   _declared_names: No workload uses Pydantic, which is optional.
 net/statemachine/compatibility.py:
-  _check_fields: Every release that skips a version has an upgrade, and no table outgrows a dict.
+  _check_fields: No table outgrows a dict.
+  _check_tables_fit_in_dicts: No table outgrows a dict.
+  _check_skipped_versions: Every release that skips a version has an upgrade.
   merged_events: Only the model test of releases has classes that cannot read their events.
   _check_omitted_event: No release of a workload omits a class of event.
+  _is_event_being_converted: No release of a workload omits a class of event.
   _check_omitted_command: The only command that a release of a workload omits has no parameters.
   _has_convertible_class: The only command that a release of a workload omits has no parameters.
   merged_commands: Only the model test of releases has classes that cannot read their timers.
@@ -165,31 +171,32 @@ net/statemachine/compatibility.py:
   _name_at_position: No release of a workload renames, moves, adds or removes a parameter.
 net/statemachine/conversion.py:
   _typed_children: No release has a TypedDict next to hidden attributes.
-  _complete_dict_record: This mistake of a conversion is one of many that machine-lifecycle draws.
+  _normalize_dict_record: This mistake of a conversion is one of many that machine-lifecycle draws.
   _copy_hidden_attributes: A release must write a new value that lacks a hidden field with a default, which is rare.
 net/statemachine/errors.py:
   error_of: Simulated clients share a process with the members, so they have every error class.
   _find_error_class: Simulated clients share a process with the members, so they have every error class.
 net/statemachine/evaluator.py:
-  Evaluator._fire_timer: A timer must end two leaders, or lack a thread right after an election, which few runs draw.
+  Evaluator._fire_timer: A timer must end two leaders, which few runs draw.
+  Evaluator._commit_timer: A timer must lack a thread right after an election, which few runs draw.
   Evaluator._run_single: A command must end two leaders before the faults heal, which few runs draw.
   Evaluator._needs_space: A command must clear a table while the database is full, which is rare.
 net/statemachine/idempotency.py:
   IdempotencyKeys._drop_outcome: It needs small ROW_BYTES_MAX and OUTCOME_BYTES_MAX and several large outcomes, which is rare.
-  IdempotencyKeys._drop_outcomes: It needs a small OUTCOME_BYTES_MAX and several outcomes, which few runs draw.
-  IdempotencyKeys.record: A large outcome must follow many small ones at the limit, which is rare.
+  IdempotencyKeys._make_room_for_outcome: It needs a small OUTCOME_BYTES_MAX and several outcomes, which few runs draw.
+  IdempotencyKeys.record: It needs a small OUTCOME_BYTES_MAX and several outcomes, which few runs draw.
 net/statemachine/inspection.py:
   summarize: Only the offline commands for snapshot files and data directories call it.
 net/statemachine/lifecycle.py:
   Lifecycle._import: The database must fill up between two requests of an import, which is rare.
-  Lifecycle._check_can_end: The workload finishes a renaming before it deletes the old name.
+  Lifecycle._check_can_replace: The workload finishes a renaming before it deletes the old name.
 net/statemachine/operations.py:
   logged_changes: No entry ends and starts an operation on one name.
 net/statemachine/preview.py:
-  _Reader.read: No workload stores a msgpack extension type other than a timestamp.
+  _Reader._show_extension: No workload stores a msgpack extension type other than a timestamp.
 net/statemachine/rewrite.py:
   Rewrite._convert_timer: No release removes the command of a timer whose conversion is still pending.
-  Rewrite.skip.fail: The conversion of an event must be interrupted twice, which few runs draw.
+  Rewrite.skip.fail_to_convert: The conversion of an event must be interrupted twice, which few runs draw.
 net/statemachine/schema.py:
   _check_order: No conversion moves a nested record that an earlier version converts.
   Merger._merge_alternative: This incompatible schema is one of many that machine-lifecycle draws.
@@ -201,6 +208,7 @@ net/statemachine/shape.py:
   as_plain: No stored value is invalid msgpack.
 net/statemachine/subscriptions.py:
   change_subscription: A replaced consumer must acknowledge an event, which few runs draw.
+  _why_not_acknowledged: A replaced consumer must acknowledge an event, which few runs draw.
 net/statemachine/table.py:
   Table._remaining: Only a unit test outside a cluster gives a table other stored rows during a loop.
 net/statemachine/table_keys.py:

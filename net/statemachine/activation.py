@@ -23,7 +23,7 @@ from .compatibility import contents_of, merged_commands, merged_events
 from .conversion import Converter, split_stamp
 from .definition import Definition
 from .layout import EVENTS, REWRITES, SCHEMAS, TIMERS, Write
-from .schema import Plan, Schema, Step, Stored
+from .schema import Contents, Plan, Schema, Step, Stored
 from .shape import TABLE, Shape, as_plain
 from .table_keys import decode_key
 from .transaction import Outcome, Transaction
@@ -37,45 +37,48 @@ _MOVE_FACTOR: Final = 4
 class Activation(Transaction):
     """Records what old values need, runs ``upgrade``, and stores the initial values of new fields."""
 
-    stored: Schema | None = None  # the schema that is active so far; None: the state machine is new
+    previous_schema: Schema | None = None  # the one that is active so far; None: the state machine is new
     plan: Plan | None = None  # what becomes of each stored field; set by ``execute``
     read_fields: tuple[str, ...] = ()  # the fields that ``upgrade`` has read with ``former_value``
 
+    @property
+    def new_schema(self) -> Schema:
+        """The schema that has become active. This is valid only after a successful run."""
+        return self.scope.definition.active
+
     def execute(self) -> Outcome:
-        """Run the activation, and propagate its exception."""
+        """Return the writes that make the new class active. An error of its ``upgrade`` propagates."""
         definition = self.scope.definition
-        name = definition.name
         # The stored shapes include today's defaults, so that old values get those even if a later class has
         # others.
         schema_with_defaults = replace(definition.schema, fields=definition.shapes(defaults=True))
-        plan = Plan(schema_with_defaults, self.stored)
+        plan = Plan(schema_with_defaults, self.previous_schema)
         self.plan = plan
 
         schema = self._new_active_schema(plan)
         writes = self._restart_changed_rewrites(schema)
-        writes.append((SCHEMAS, name.encode(), encode(schema)))
+        writes.append((SCHEMAS, definition.name.encode(), encode(schema)))
+        writes += _delete_replaced_fields(definition.name, plan)
 
-        # From here on, this transaction reads and writes the fields as the new schema stores them.
-        definition = definition.bind(schema)
-        writes_max = self.scope.writes_max
-        # The items of a dict take more space as the rows of a table, so the limit is raised.
-        if plan.moved:
-            writes_max *= _MOVE_FACTOR
-        self.scope = replace(self.scope, definition=definition, writes_max=writes_max)
-
-        # Delete the old rows of the fields that are not carried over in place.
-        for field in (*plan.unreadable, *plan.moved):
-            row = plan.before[field].row
-            writes.append((name, row.encode(), None))  # if it was an ordinary field
-            writes.append((f"{name}.{row}", None, None))  # if it was a table
-        outcome = self._upgrade(definition, plan)
+        self._switch_to(schema, plan)
+        outcome = self._upgrade(self.scope.definition, plan)
         # The deletions come first, because ``upgrade`` may write the same rows again.
         return replace(outcome, writes=[*writes, *outcome.writes])
+
+    def _switch_to(self, schema: Schema, plan: Plan) -> None:
+        """Make this transaction read and write the fields as the new active ``schema`` stores them."""
+        writes_max = self.scope.writes_max
+        if plan.moved:
+            # The items of a dict take more space as the rows of a table, so the limit on the writes is
+            # raised.
+            writes_max *= _MOVE_FACTOR
+        definition = self.scope.definition.bind(schema)
+        self.scope = replace(self.scope, definition=definition, writes_max=writes_max)
 
     def _new_active_schema(self, plan: Plan) -> Schema:
         """Return the schema of the new class, extended by how the existing values are stored."""
         declared = self.scope.definition.schema
-        old = self.stored
+        old = self.previous_schema
         stored = dict(plan.after)
         if old is None:
             # A new state machine has no history: only the declared events and commands can be stored.
@@ -87,14 +90,8 @@ class Activation(Transaction):
                 stored_commands=declared.commands,
             )
 
-        # If events or timers need conversions, they get an entry in ``stored`` as a field does. Only its
-        # steps matter, so its shape is "any". Their stamp is the version of the class that wrote them.
         contents = contents_of(self.scope.rows, self.scope.definition.name, old)
-        retained_events = {name: shape for name, shape in declared.events.items() if name in contents.events}
-        for target, shapes in ((EVENTS, retained_events), (TIMERS, declared.commands)):
-            steps = _steps_after_activation(old, target, shapes, declared.version)
-            if steps:
-                stored[target] = Stored(target, Shape("any"), declared.version, steps)
+        stored |= _stored_events_and_timers(declared, old, contents)
         return replace(
             declared,
             stored=stored,
@@ -104,28 +101,27 @@ class Activation(Transaction):
         )
 
     def _restart_changed_rewrites(self, schema: Schema) -> list[Write]:
-        """Return the writes that delete the position of each rewrite whose rows or steps ``schema`` changes.
+        """Return the writes that restart each unfinished rewrite whose work the new ``schema`` changes.
 
-        The next pass of such a rewrite starts at the first row.
+        A rewrite stores its progress in a row. Without that row, it starts again at the first value.
         """
-        if self.stored is None:
+        if self.previous_schema is None:
             return []
         group = self.scope.definition.name + REWRITES
         writes: list[Write] = []
         for row_key, _ in self.scope.rows[group].scan():
             # A row is named after what is being rewritten: a field, the events or the timers.
             target = row_key.decode()
-            before = self.stored.stored.get(target)
+            before = self.previous_schema.stored.get(target)
             after = schema.stored.get(target)
             if before is None or after is None or before.row != after.row or before.steps != after.steps:
                 writes.append((group, row_key, None))
         return writes
 
     def _upgrade(self, definition: Definition, plan: Plan) -> Outcome:
-        """Run ``upgrade`` for each new version, and return the writes of all new and changed fields."""
+        """Run the user's ``upgrade`` for each new version, and return the writes of the changed fields."""
         machine = self._instance()
-        # An instance keeps the fields that it has used in its ``__dict__``, and ``finish`` writes those. So
-        # an entry here is both what ``upgrade`` sees and what is stored.
+        # An entry in the instance's ``__dict__`` is both what ``upgrade`` sees and what ``finish`` stores.
         fields = vars(machine)
         for name, steps in plan.moved.items():
             fields[name] = self._moved(name, plan.before[name], steps)
@@ -134,22 +130,24 @@ class Activation(Transaction):
                 # The old value has another type, so ``finish`` rejects it unless ``upgrade`` replaces it.
                 fields[name] = self.former_value(name)
 
-        if self.stored is not None:
-            for version in range(self.stored.version + 1, definition.schema.version + 1):
+        if self.previous_schema is not None:
+            for version in range(self.previous_schema.version + 1, definition.schema.version + 1):
                 machine.upgrade(version)
 
         for name in definition.schema.fields:
-            if name not in plan.before and name not in fields:
+            is_new_and_untouched = name not in plan.before and name not in fields
+            if is_new_and_untouched:
                 self._check_not_renamed(name, plan)
                 # Store the initial value, so that a later class with another one does not change the state.
                 fields[name] = self.load(name)
-        # An activation has no result. The rows of the unreadable fields are replaced, not compared.
-        return self.finish(b"", fields, plan.unreadable)
+        return self.finish(result=b"", fields=fields, replaced=plan.unreadable)
 
     def _check_not_renamed(self, added: str, plan: Plan) -> None:
         """Raise ``TypeError`` if ``upgrade`` has ignored both a new field and a similar removed one.
 
-        An ``upgrade`` that remains from an earlier version must not turn a rename into a deletion.
+        The user has then probably renamed the field and forgotten ``formerly``. Having an ``upgrade``, which
+        may remain from an earlier version, excuses any change of the fields, so the data would be deleted
+        silently.
 
         Args:
             added: A new field that ``upgrade`` has neither read nor assigned.
@@ -158,32 +156,37 @@ class Activation(Transaction):
             kinds = {plan.before[name].shape.kind, plan.after[added].shape.kind}
             # The two fields have the same kind of type, or one is a dict and the other a table.
             is_similar = len(kinds) == 1 or kinds == {"dict", TABLE}
-            if is_similar and name not in self.read_fields:
+            was_read_by_upgrade = name in self.read_fields
+            if is_similar and not was_read_by_upgrade:
                 raise TypeError(
                     f"the field {name} would be deleted, and {added} is new. For a rename, write "
                     f'tercet.field(formerly="{name}"). Otherwise assign or clear self.{added} in upgrade'
                 )
 
     def _moved(self, name: str, stored: Stored, steps: Sequence[Step]) -> Any:
-        """Return the items of a dict that becomes a table, or the reverse.
+        """Return the items of a field that changes between a dict and a table, as a dict of the new types.
 
         Args:
             stored: How the field is stored so far.
             steps: The conversions that its items may need.
 
         Raises:
-            ValueError: No command could write the dict. A far larger table is not even read.
+            ValueError: A table is too large for a dict, which each command must be able to write whole.
         """
         definition = self.scope.definition
-        moved_bytes_max = self.scope.writes_max or inf  # ``execute`` has multiplied it by _MOVE_FACTOR
+        # A move raises the limit of this activation, but later commands have the ordinary one. 0 is no limit.
+        activation_bytes_max = self.scope.writes_max or inf
+        command_bytes_max = activation_bytes_max / _MOVE_FACTOR
         too_large = f"the table {name} is too large for a dict: keep it a tercet.Table"
-        if self.scope.rows[f"{definition.name}.{stored.row}"].size > moved_bytes_max:
-            raise ValueError(too_large)
 
+        # Reject a table that is far too large without reading it. If the field is a dict, this group is
+        # empty.
+        table_rows = self.scope.rows[f"{definition.name}.{stored.row}"]
+        if table_rows.size > activation_bytes_max:
+            raise ValueError(too_large)
         data = encode(self._read_plain(stored, steps))
         becomes_dict = name not in definition.tables
-        # Later commands must write the whole dict within the ordinary limit, so undo the factor.
-        if becomes_dict and len(data) > moved_bytes_max / _MOVE_FACTOR:
+        if becomes_dict and len(data) > command_bytes_max:
             raise ValueError(too_large)
 
         decode = Codec(definition.dict_type(name), name).decode
@@ -192,7 +195,7 @@ class Activation(Transaction):
         return decode(data)
 
     def former_value(self, name: str) -> Any:
-        """Implement ``StateMachine.former_value``."""
+        """Return what the previous class has stored in a field as plain data, for ``upgrade``."""
         assert self.plan is not None
         if name not in self.plan.before:
             available = ", ".join(self.plan.before) or "none"
@@ -219,12 +222,43 @@ class Activation(Transaction):
         return {decode_key(key): read(row) for key, row in table.scan()}
 
 
+def _delete_replaced_fields(machine: str, plan: Plan) -> list[Write]:
+    """Return the writes that delete the old rows of the unreadable and the moved fields."""
+    writes: list[Write] = []
+    for field in (*plan.unreadable, *plan.moved):
+        row = plan.before[field].row
+        # Delete the field in both forms. The value None deletes a row, and the key None a whole group.
+        writes.append((machine, row.encode(), None))  # an ordinary field
+        writes.append((f"{machine}.{row}", None, None))  # a table
+    return writes
+
+
+def _stored_events_and_timers(new: Schema, old: Schema, contents: Contents) -> dict[str, Stored]:
+    """Return the entries of ``Schema.stored`` that make the leader rewrite old events and timers.
+
+    There is one for the events and one for the timers, each only if they may need a conversion.
+
+    Args:
+        contents: Tells which classes of event are retained.
+    """
+    retained_events = {name: shape for name, shape in new.events.items() if name in contents.events}
+    entries = {}
+    for target, shapes in ((EVENTS, retained_events), (TIMERS, new.commands)):
+        steps = _steps_after_activation(old, target, shapes, new.version)
+        if steps:
+            # Only the steps matter, so the shape is a placeholder. Each event and timer records the version
+            # of the class that wrote it, which serves as its stamp.
+            entries[target] = Stored(row=target, shape=Shape("any"), stamp=new.version, steps=steps)
+    return entries
+
+
 def _steps_after_activation(
     old: Schema, target: str, shapes: Mapping[str, Shape], version: int
 ) -> tuple[Step, ...]:
     """Return the unfinished steps of the events or the timers, plus one for the new class's conversions.
 
     Args:
+        old: The schema that is active so far.
         target: ``EVENTS`` or ``TIMERS``.
         shapes: The new shape of each class of event, or of the arguments of each command.
         version: The version of the new class.
@@ -233,8 +267,8 @@ def _steps_after_activation(
     to_convert = {}
     for name, shape in shapes.items():
         if any(to_version > old.version for to_version in shape.conversion_versions()):
-            to_convert[name] = shape.after(old.version)
+            to_convert[name] = shape.with_conversions_after(old.version)
     if not to_convert:
         return steps
     # The step applies to what a lower version wrote. Its shape has one part per class of event or command.
-    return (*steps, Step(version, Shape("record", to_convert)))
+    return (*steps, Step(stamp=version, shape=Shape("record", parts=to_convert)))

@@ -70,49 +70,56 @@ def encode_arguments(
     is_stored: bool = False,
     is_stable: bool = False,
 ) -> str:
-    """Return the arguments of a method as JSON. Arguments of the wrong type are left to the member.
+    """Return the arguments of a method as a JSON array, or as a JSON object if any is passed by name.
 
-    A built-in value is converted to the declared type of its parameter, such as a tuple to ``list[int]``.
+    An argument of the wrong type is not an error here, because the member rejects it.
 
     Args:
         args, named: The positional and the keyword arguments of the call, without ``self``.
-        is_stored: Include the unset fields of models, because a later class may have other defaults, and
-            leave their validation to the caller.
+        is_stored: The arguments are for a timer. Include the unset fields of Pydantic models, because a later
+            class may have other defaults, and leave their validation to the caller of this function.
         is_stable: Return the same text in every process, as the retry of an idempotency key needs.
 
     Raises:
         TypeError: the names do not match the signature, or the method would receive another value.
     """
-    if not named:
-        # Fast path: JSON represents each argument exactly. The loop is faster than ``all``.
+    if named:
+        by_name = _bind(function, args, named)
+    else:
+        # Fast path: if all arguments are None, bool, int or str, JSON preserves them, so they need no check.
         for value in args:
             if type(value) not in EXACT_IN_JSON:
                 break
         else:
             return arguments_to_json(args).decode()
-
-    if named:
-        by_name = _bind(function, args, named)
-    else:
         # The member reports a wrong number of arguments, so the lengths may differ here.
         by_name = dict(zip(_parameters(function), args, strict=False))
 
-    # Check that the method would receive each value unchanged.
     encode: Callable[[Any], bytes] = to_json if is_stored else arguments_to_json
     for name, value in by_name.items():
-        if type(value) in EXACT_IN_JSON:
-            continue
-        try:
-            decode = json_reader(function, name, validate=not is_stored)
-            decoded = decode(encode(value))
-        except msgspec.ValidationError:
-            continue  # the member reports the wrong type
-        what = f"the argument {name} of {function.__qualname__}"
-        check_round_trip(value, decoded, what, convert=_is_fully_typed(function, name))
-
+        if type(value) not in EXACT_IN_JSON:
+            _check_argument(function, name, value, encode, validate=not is_stored)
     if is_stable:
         encode = arguments_to_stable_json
     return encode(by_name if named else args).decode()
+
+
+def _check_argument(
+    function: Callable[..., Any], name: str, value: Any, encode: Callable[[Any], bytes], *, validate: bool
+) -> None:
+    """Raise ``TypeError`` if the parameter ``name`` would receive ``value`` changed by the trip through JSON.
+
+    Args:
+        validate: Run the validators of Pydantic models, as the member will for the arguments of a caller.
+    """
+    try:
+        decode = json_reader(function, name, validate=validate)
+        decoded = decode(encode(value))
+    except msgspec.ValidationError:
+        return  # the value does not have the declared type at all, which the member reports
+    # A tuple may become a list if the parameter is declared as a list, but not if it is ``Any``.
+    may_convert = _is_fully_typed(function, name)
+    check_round_trip(value, decoded, f"the argument {name} of {function.__qualname__}", convert=may_convert)
 
 
 def _bind(function: Callable[..., Any], args: Sequence[Any], named: Mapping[str, Any]) -> dict[str, Any]:

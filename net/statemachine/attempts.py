@@ -73,6 +73,14 @@ class Suspect(msgspec.Struct, frozen=True):
     is_upgrade: bool  # every attempt is counted, and a rejection lasts
     request: bytes = b""  # distinguishes the requests with equal calls; b"": this is not a call
 
+    @property
+    def unlogged_failures(self) -> int:
+        """The number of failures that are assumed before the log records the first attempt.
+
+        The first attempt of a call or a timer is not recorded, and its failure is what makes it a suspect.
+        """
+        return 0 if self.is_upgrade else 1
+
 
 class Attempt(msgspec.Struct, frozen=True, array_like=True):
     """The last attempt of a suspect."""
@@ -89,16 +97,23 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True):
         """Whether the suspect gets no further attempt."""
         return self.member == _NO_MEMBER
 
+    def blames_other_request(self, suspected: Suspect) -> bool:
+        """Return whether this attempt counts against one request only, and ``suspected`` is another."""
+        return self.request not in (_ALL_REQUESTS, suspected.request)
+
 
 def suspect(machine: str, *identity: object, is_upgrade: bool = False, request: object = None) -> Suspect:
     """Return the ``Suspect`` for a call, a timer, an upgrade or a batch of a rewrite.
 
     Args:
-        identity: Values that distinguish it from all others in ``machine``. msgpack must support them.
+        machine: The name of the state machine.
+        identity: Values that distinguish the suspect from all others in ``machine``. msgpack must support
+            them. Their hash is the key of the row that counts the attempts.
+        is_upgrade: Count even the first attempt, and never let a rejection expire.
         request: For a call, a value that the retries of one request share, such as its idempotency key.
     """
     request_hash = b"" if request is None else _hash(request)
-    return Suspect(machine + ATTEMPTS, _hash(identity), is_upgrade, request_hash)
+    return Suspect(group=machine + ATTEMPTS, key=_hash(identity), is_upgrade=is_upgrade, request=request_hash)
 
 
 def _hash(value: object) -> bytes:
@@ -106,10 +121,15 @@ def _hash(value: object) -> bytes:
 
 
 def code_identity(function: object) -> tuple[object, ...]:
-    """Return what changes with the code of a function, so that a corrected release gets new attempts."""
+    """Return values that change when the code of a function changes.
+
+    They become part of the identity of a suspect, so that a release which corrects it gets new attempts.
+    """
     code = getattr(function, "__code__", None)
     if code is None:
-        return ()
+        return ()  # a callable object has no bytecode of its own
+    # The result must be equal on all members. That excludes constants such as nested functions, whose
+    # ``repr`` contains a memory address.
     constants = [repr(value) for value in code.co_consts if isinstance(value, str | bytes | int | float)]
     return code.co_code, code.co_names, constants
 
@@ -141,66 +161,86 @@ class Attempts:
         return blake2b(suspected.key + row, digest_size=16).hexdigest()
 
     def decide(self, suspected: Suspect, now: float) -> Decision:
-        """Return what to do with a suspect, and write its next attempt if it is its turn."""
-        if (suspected.group, suspected.key) in self._own and self.has(suspected):
-            # This leader has written the attempt. It may run once that entry has taken effect.
-            if self.token(suspected) == self.replicating:
-                return Decision.AWAIT_ENTRY
-            return Decision.RUN
+        """Return whether a suspect may run now, must wait, or is given up.
 
-        # The first attempt of a call or a timer is not in the log. Its failure is what makes it a suspect.
-        unlogged_failures = 0 if suspected.is_upgrade else 1
+        The leader asks again until the suspect no longer has to wait. Usually, the first call writes an
+        attempt and returns ``AWAIT_ENTRY``, and a call after that entry has taken effect returns ``RUN``.
+        """
+        is_written_by_this_leader = (suspected.group, suspected.key) in self._own and self.has(suspected)
+        if is_written_by_this_leader:
+            is_still_replicating = self.token(suspected) == self.replicating
+            return Decision.AWAIT_ENTRY if is_still_replicating else Decision.RUN
+
         last = self._load(suspected, now)
         if last is None:
-            return self._try_again(suspected, now, count=0, failures=unlogged_failures)
-
-        token = self.token(suspected)
-        # The last attempt is unproven if no member can confirm that it was harmful: the row of a suspect that
-        # was given up names no member, or the member does not respond.
-        is_unproven = last.is_given_up or token in self.unanswered
-        if is_unproven and last.request not in (_ALL_REQUESTS, suspected.request):
-            # A leader has crashed for good during another request, which may have been harmless. This
-            # request gets its own attempt, which then counts against all equal calls.
-            for_all_requests = replace(suspected, request=_ALL_REQUESTS)
-            return self._try_again(for_all_requests, now, last.count, unlogged_failures)
+            return self._attempt_or_give_up(suspected, now, count=0, failures=suspected.unlogged_failures)
         if last.is_given_up:
-            # The suspect was given up earlier, and that rejection has not expired yet.
+            if last.blames_other_request(suspected):
+                return self._attempt_for_all_requests(suspected, last, now)
             return Decision.GIVE_UP
+        return self._decide_after_unfinished_attempt(suspected, last, now)
+
+    def _decide_after_unfinished_attempt(self, suspected: Suspect, last: Attempt, now: float) -> Decision:
+        """Decide on a suspect whose attempt ``last``, by an earlier leader, has no outcome in the log.
+
+        Either the suspect has stopped that leader, or the leader was lost for another reason. Only the member
+        that made the attempt can tell, so the decision waits for its answer. If that member stays silent, the
+        answer eventually defaults to "stopped".
+        """
+        token = self.token(suspected)
+        is_member_silent = token in self.unanswered
+        if is_member_silent and last.blames_other_request(suspected):
+            return self._attempt_for_all_requests(suspected, last, now)
         if token not in self.answers:
-            # Whether the last attempt counts as a failure depends on its member, so have the leader ask it.
-            self.questions[token] = last.member
+            self.questions[token] = last.member  # the leader sends the question after this evaluation
             return Decision.AWAIT_MEMBER
 
         failures = last.failures
         has_stopped_member = self.answers[token]
         if has_stopped_member:
             failures += 1
-        # Without proof, a rejection affects only the request of the last attempt, and not all equal calls.
-        blamed = last.request if is_unproven else _ALL_REQUESTS
-        return self._try_again(suspected, now, last.count, failures, blamed)
+        # Silence does not prove that the call is harmful, so it must not get all equal calls rejected.
+        blamed = last.request if is_member_silent else _ALL_REQUESTS
+        return self._attempt_or_give_up(suspected, now, count=last.count, failures=failures, blamed=blamed)
 
-    def _try_again(
-        self, suspected: Suspect, now: float, count: int, failures: int, blamed: bytes = _ALL_REQUESTS
+    def _attempt_for_all_requests(self, suspected: Suspect, last: Attempt, now: float) -> Decision:
+        """Give a request its own attempt, although a leader went silent during another request's equal call.
+
+        That leader may have crashed by coincidence, so the failures of the attempt ``last`` are not carried
+        over. A second such crash is unlikely, so the new attempt counts against all requests with an equal
+        call.
+        """
+        for_all_requests = replace(suspected, request=_ALL_REQUESTS)
+        failures = suspected.unlogged_failures
+        return self._attempt_or_give_up(for_all_requests, now, count=last.count, failures=failures)
+
+    def _attempt_or_give_up(
+        self, suspected: Suspect, now: float, *, count: int, failures: int, blamed: bytes = _ALL_REQUESTS
     ) -> Decision:
         """Write the next attempt of a suspect, unless it has had too many or must wait for its turn.
 
         Args:
-            count, failures: The attempts so far, as in ``Attempt``.
+            count: The number of attempts that the log has recorded so far.
+            failures: The number of attempts that have stopped a member so far.
             blamed: The request that is rejected if the suspect is given up.
         """
         if failures >= FAILURES_MAX or count >= ATTEMPTS_MAX:
-            # The row of a suspect that is given up names no member. It makes retries get the same rejection.
-            self._store(suspected, Attempt(count, failures, _NO_MEMBER, now, suspected.is_upgrade, blamed))
+            # Store the rejection, so that retries get it too. Such a row names no member.
+            rejection = Attempt(
+                count, failures, member=_NO_MEMBER, time=now, is_upgrade=suspected.is_upgrade, request=blamed
+            )
+            self._store(suspected, rejection)
             return Decision.GIVE_UP
         if self.replicating:
-            # Only one attempt is replicated at a time; see the module's docstring.
+            # With several attempts in the log, one crash would be blamed on all of them.
             return Decision.AWAIT_TURN
+
         attempt = Attempt(count + 1, failures, self._member, now, suspected.is_upgrade, suspected.request)
         self._store(suspected, attempt)
         self._own.add((suspected.group, suspected.key))
+        self._has_written = True
         # The suspect must not run before this attempt is in the log, or a crash in it would go uncounted.
         self.replicating = self.token(suspected)
-        self._has_written = True
         return Decision.AWAIT_ENTRY
 
     def take_written(self) -> bool:
@@ -215,7 +255,7 @@ class Attempts:
     def forget(self, suspected: Suspect) -> None:
         """Delete the row of a suspect, in the entry that has its outcome."""
         self._own.discard((suspected.group, suspected.key))
-        self._rows.write(suspected.group, suspected.key, None)
+        self._rows.write(suspected.group, suspected.key, value=None)
 
     def _load(self, suspected: Suspect, now: float) -> Attempt | None:
         """Return the last attempt of a suspect; None if it has none, or if its rejection has expired."""

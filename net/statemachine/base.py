@@ -29,6 +29,8 @@ __all__ = ["StateMachine"]
 P = ParamSpec("P")
 E = TypeVar("E")
 
+#: Marks a field without an initial value, here and in ``tercet.field``.
+_NO_DEFAULT = ...
 #: Creates the initial value of a container that has no default. None stands for an empty ``Table``.
 _EMPTY: dict[str, Callable[[], Any]] = {"dict": dict, "list": list, "set": set, "Table": lambda: None}
 # These match ``str(annotation)``, because an annotation may be a string that cannot be evaluated yet.
@@ -96,7 +98,7 @@ class StateMachine(metaclass=_MachineClass):
     __decimal_context__: ClassVar[Context]  # every call gets a copy
 
     def __new__(cls) -> Self:
-        """Create a standalone instance, for tests."""
+        """Create an instance for a unit test. A member creates its instances without this method."""
         definition_of(cls)  # raises TypeError if the class is invalid
         machine = super().__new__(cls)
         machine._transaction = None
@@ -116,12 +118,15 @@ class StateMachine(metaclass=_MachineClass):
             raise ValueError(f"{cls.machine_name!r} is not a valid state machine name: use a-z, 0-9, - and _")
         if not 1 <= version <= VERSION_MAX:
             raise ValueError(f"{cls.__name__}: version must be a positive integer, got {version!r}")
+
         # A client that is given ``Counter.add`` must know which state machine to call.
         for value in vars(cls).values():
             if isinstance(value, Method):
                 value.machine = cls.machine_name
         _declare_fields(cls)
-        # A type that follows the class in its module cannot be checked yet. The first use checks it.
+
+        # Building the definition raises ``TypeError`` for a mistake in the class. If an annotation names a
+        # type that is defined later in the module, that check is left to the first use of the class.
         with suppress(UnresolvedType):
             Definition(cls)
 
@@ -221,34 +226,51 @@ def _snake_case(class_name: str) -> str:
 
 
 def _declare_fields(cls: type) -> None:
-    """Make a ``Field`` of each annotation of the class and of its plain base classes, such as mixins."""
+    """Replace each annotated class attribute by a ``Field``, the descriptor that loads its replicated value.
+
+    This includes the annotations of base classes that are not state machines, such as mixins.
+    """
     annotations: dict[str, Any] = {}
     for base in reversed(cls.__mro__):
         if base is not StateMachine:
             annotations |= _annotations(base)
     members = members_of(cls)
-    for field, kind in annotations.items():
-        # Skip a ``ClassVar``, and a field that a base class has already declared.
-        if _CLASS_VARIABLE.match(str(kind)) or isinstance(members.get(field), Field):
-            continue
-        if field in vars(StateMachine) or field in _annotations(StateMachine):
-            raise TypeError(
-                f"{cls.__name__}.{field} would hide an attribute of StateMachine: rename the field"
-            )
-        # The class attribute is the initial value or the result of ``tercet.field``. ``...`` stands for none.
-        declared = members.get(field, ...)
-        options = declared if isinstance(declared, FieldOptions) else FieldOptions("", default=declared)
-        default = options.default
-        if default is ...:
-            default = _empty_container(cls, field, kind)
-        # A mixin may annotate a property or a method that another class provides. That is not a field.
-        is_descriptor = hasattr(type(default), "__get__")
-        if field in _annotations(cls) or not is_descriptor:
-            setattr(cls, field, Field(field, default, options.formerly))
+    for name, annotation in annotations.items():
+        is_class_variable = _CLASS_VARIABLE.match(str(annotation))
+        is_inherited_field = isinstance(members.get(name), Field)
+        if not is_class_variable and not is_inherited_field:
+            _declare_field(cls, name, annotation, assigned=members.get(name, _NO_DEFAULT))
+
+
+def _declare_field(cls: type, name: str, annotation: Any, assigned: Any) -> None:
+    """Install the ``Field`` for ``name: annotation = assigned`` in a class. Raises ``TypeError``.
+
+    Args:
+        assigned: The initial value, the result of ``tercet.field``, or ``_NO_DEFAULT``.
+    """
+    if name in vars(StateMachine) or name in _annotations(StateMachine):
+        raise TypeError(f"{cls.__name__}.{name} would hide an attribute of StateMachine: rename the field")
+    if isinstance(assigned, FieldOptions):
+        options = assigned
+    else:
+        options = FieldOptions(formerly="", default=assigned)
+    default = options.default
+    if default is _NO_DEFAULT:
+        default = _empty_container(cls, name, annotation)
+
+    # A mixin may annotate a property or a method that another class provides. That is not a field.
+    is_annotated_by_mixin = name not in _annotations(cls)
+    is_property_or_method = hasattr(type(default), "__get__")
+    if is_annotated_by_mixin and is_property_or_method:
+        return
+    setattr(cls, name, Field(name, default, options.formerly))
 
 
 def _empty_container(cls: type, field: str, kind: Any) -> Any:
-    """Return the initial value of a field without a default. Raises ``TypeError`` for a non-container."""
+    """Return the initial value of a field without a default, whose annotation is ``kind``.
+
+    Only a dict, list, set or ``Table`` can do without a default. Any other type raises ``TypeError``.
+    """
     match = _CONTAINER.match(str(kind))
     if match is None:
         raise TypeError(f"{cls.__name__}.{field} needs an initial value: {field}: {kind} = ...")

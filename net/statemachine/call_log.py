@@ -47,11 +47,15 @@ class CallLog:
             self._failures.append({"machine": machine, "method": method, "error": error})
 
     def failure_in(self, call: Transaction, outcome: Outcome | Interrupted) -> Failure | None:
-        """Return the failure of a call, and record it if it is unexpected; None if the call has succeeded."""
+        """Return the failure of a call; None if it has succeeded.
+
+        An interruption or a bug in the method is also recorded for the log, but a deliberate rejection is
+        not.
+        """
         if isinstance(outcome, Interrupted):
             self.log(call.name, f"{outcome.reason}\n{outcome.stack}".rstrip())
             return unexpected(f"{call.name} {outcome.reason}")
-        if outcome.trace:
+        if outcome.trace:  # only a bug has a traceback
             self.log(call.name, outcome.trace)
         return outcome.failure
 

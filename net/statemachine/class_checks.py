@@ -51,24 +51,35 @@ def members_of(machine: type) -> dict[str, Any]:
 def check_class(machine: type) -> None:
     """Raise ``TypeError`` if the class or a base class has state that would not be replicated."""
     members = members_of(machine)
-    # ``base`` imports this module, so ``StateMachine`` is recognized by its slot for the transaction.
+    # ``StateMachine`` itself is exempt. Importing it here would be circular, so it is recognized as the first
+    # base class that has the slot ``_transaction``.
     state_machine_class = next(base for base in reversed(machine.__mro__) if "_transaction" in vars(base))
     for base in machine.__mro__:
         if base in (state_machine_class, object):
             continue
         _check_construction(base)
         for name, value in vars(base).items():
-            where = f"{base.__name__}.{name}"
-            for function in _functions_of(value):
-                _check_function(function, where)
-                # Only an instance method has a ``self`` whose attributes it could assign.
-                if not isinstance(value, staticmethod | classmethod):
-                    _check_body(function, where, members)
-            # Python keeps its own data in special attributes. A name that ends up as a field is replicated,
-            # even if a base class has a plain value for it.
-            is_special = name == _ABC_CACHES or (name.startswith("__") and name.endswith("__"))
-            if not is_special and not isinstance(members[name], Field):
-                _check_attribute(value, where)
+            _check_member(base, name, value, members)
+
+
+def _check_member(base: type, name: str, value: Any, members: Mapping[str, Any]) -> None:
+    """Raise ``TypeError`` if the attribute ``name`` of a class keeps state that would not be replicated.
+
+    Args:
+        base: The state machine class, or the base class of it, that defines the attribute as ``value``.
+        members: All attributes of the state machine class, including the inherited ones.
+    """
+    where = f"{base.__name__}.{name}"
+    for function in _functions_of(value):
+        _check_function(function, where)
+        has_self = not isinstance(value, staticmethod | classmethod)
+        if has_self:
+            _check_body(function, where, members)
+
+    is_used_by_python = name == _ABC_CACHES or (name.startswith("__") and name.endswith("__"))
+    # A name that ends up as a field is replicated, even if a base class has a plain value for it.
+    if not is_used_by_python and not isinstance(members[name], Field):
+        _check_attribute(value, where)
 
 
 def _check_construction(base: type) -> None:
@@ -116,6 +127,7 @@ def _is_constant(value: Any) -> bool:
         return all(map(_is_constant, value.values()))
     if not _is_frozen(type(value)):
         return False
+    # A frozen record, such as a dataclass, may still hold a mutable value.
     names = field_names(value) or ()
     return all(_is_constant(getattr(value, name)) for name in names)
 
@@ -131,15 +143,16 @@ def _is_frozen(kind: Any) -> bool:
 
 
 def _functions_of(value: Any) -> Iterator[Any]:
-    """Yield the functions behind an attribute of a class."""
+    """Yield the functions behind a class attribute: one for a method, and up to two for a property."""
     if isinstance(value, Method):
         yield value.function
     elif isinstance(value, property):
         yield from filter(None, (value.fget, value.fset))
     elif isinstance(value, staticmethod | classmethod):
-        # A static method cannot read the state, so it may have a cache.
+        # Such a method cannot read the state, so it may have a cache. ``unwrap`` hides that from the checks.
         yield unwrap(value.__func__)
     elif isinstance(value, FunctionType) or hasattr(type(value), "cache_info"):
+        # This is a plain method, or one that ``functools.cache`` has wrapped.
         yield value
 
 
@@ -149,8 +162,10 @@ def _has_cache(function: Any) -> bool:
 
 def _check_function(function: Any, where: str) -> None:
     """Raise ``TypeError`` if a function keeps state between calls, in a cache or in a mutable default."""
-    # The cache may be beneath other decorators.
-    if _has_cache(unwrap(function, stop=_has_cache)):
+    # The cache may be beneath other decorators, so remove those until one with a cache appears, or none is
+    # left.
+    cached_or_innermost = unwrap(function, stop=_has_cache)
+    if _has_cache(cached_or_innermost):
         raise TypeError(
             f"{where} has a cache, which would not be replicated and would outlive changes of the state: "
             "remove it, or cache a function outside the class that does not take self"
@@ -167,7 +182,7 @@ def _check_function(function: Any, where: str) -> None:
 
 
 def _uses_of_self(function: Any) -> Iterator[Sequence[dis.Instruction]]:
-    """Yield the next 2 or more instructions after each one that loads the first argument of a function."""
+    """Yield the bytecode instructions that follow each use of ``self`` in a method; see ``_uses_of``."""
     function = unwrap(function)
     if isinstance(function, FunctionType) and function.__code__.co_argcount:
         self_name = function.__code__.co_varnames[0]
@@ -175,18 +190,24 @@ def _uses_of_self(function: Any) -> Iterator[Sequence[dis.Instruction]]:
 
 
 def _uses_of(variable: str, code: CodeType) -> Iterator[Sequence[dis.Instruction]]:
-    """Yield the next 2 or more instructions after each one that loads ``variable``, also in nested code."""
+    """For each place where ``code`` loads ``variable``, yield the instructions that follow.
+
+    They show what the code does with the variable, such as assigning an attribute of it. Each result has from
+    2 to ``_INSTRUCTIONS_MAX`` instructions.
+    """
     # Drop the bookkeeping instructions that may stand between a variable and its use.
     instructions = [
         instruction
         for instruction in dis.get_instructions(code)
         if instruction.opname not in ("EXTENDED_ARG", "PUSH_NULL")
     ]
-    for index, instruction in enumerate(instructions[:-2]):
+    for index, instruction in enumerate(instructions[:-2]):  # the last two have too few successors
         if _loaded_variable(instruction) == variable:
             start = index + 1
             yield instructions[start : start + _INSTRUCTIONS_MAX]
-    # A comprehension has its own code only in Python 3.11, and all versions must derive the same schema.
+    # Also search nested functions that capture the variable. These include comprehensions in Python 3.11,
+    # which later versions inline. All versions must find the same uses, because the events in a schema depend
+    # on them.
     for nested in code.co_consts:
         if isinstance(nested, CodeType) and variable in nested.co_freevars:
             yield from _uses_of(variable, nested)
@@ -202,19 +223,30 @@ def _loaded_variable(instruction: dis.Instruction) -> object:
 
 
 def _check_body(function: Any, where: str, members: Mapping[str, Any]) -> None:
-    """Check each ``self.name = ...`` in the bytecode. An assignment that this misses fails its command."""
+    """Raise ``TypeError`` if a method's bytecode assigns an attribute of ``self`` that cannot be a field.
+
+    This only reports mistakes early. An assignment that it misses, such as by ``setattr``, fails its command.
+    """
     for first, second, *_ in _uses_of_self(function):
-        if first.opname == "STORE_ATTR":
+        if first.opname == "STORE_ATTR":  # as in self.name = 1
             _check_assignment(first.argval, where, members)
         elif (first.opname, second.opname) == ("COPY", "LOAD_ATTR"):  # as in self.name += 1
             _check_assignment(second.argval, where, members)
 
 
 def _check_assignment(name: str, where: str, members: Mapping[str, Any]) -> None:
-    """Raise ``TypeError`` if a method assigns a private attribute or a class variable of ``self``."""
-    is_descriptor = hasattr(type(members.get(name)), "__get__")  # such as a field or a property
-    # An unknown public name is allowed here, because a subclass may declare it as a field.
-    if not is_descriptor and (name.startswith("_") or name in members):
+    """Raise ``TypeError`` if ``self.name = ...``, in the method ``where``, would set unreplicated state.
+
+    Args:
+        members: All attributes of the state machine class.
+    """
+    is_field_or_property = hasattr(type(members.get(name)), "__get__")
+    if is_field_or_property:
+        return
+    is_private = name.startswith("_")
+    is_class_variable = name in members
+    # An unknown public name is allowed, because a subclass may declare it as a field.
+    if is_private or is_class_variable:
         raise TypeError(
             f"{where} assigns self.{name}, which is not a field and would not be replicated: declare it in "
             f"the class, {name}: ... = ..., or use a local variable"
@@ -233,7 +265,8 @@ def event_classes(machine: type) -> dict[str, type]:
     """
     members = members_of(machine)
     declared = members.get("events")
-    if declared is None or hasattr(type(declared), "__get__"):  # a field or a method may have this name
+    is_field_or_method = hasattr(type(declared), "__get__")  # that just happens to be called "events"
+    if declared is None or is_field_or_method:
         declared = tuple(_emitted_classes(members))
     if not isinstance(declared, tuple) or not all(map(is_record_class, declared)):
         raise TypeError(
@@ -242,12 +275,13 @@ def event_classes(machine: type) -> dict[str, type]:
         )
     classes: dict[str, type] = {}
     for kind in declared:
-        other = classes.setdefault(kind.__name__, kind)
+        other = classes.get(kind.__name__, kind)
         if other is not kind:
             raise TypeError(
                 f"{machine.__name__} has two events with the name {kind.__name__}, from the modules "
                 f"{other.__module__} and {kind.__module__}: events are stored by name, so rename one of them"
             )
+        classes[kind.__name__] = kind
         # Creating a decoder checks that the class has only supported types.
         try:
             reader(msgspec.json.Decoder, kind)
@@ -265,16 +299,20 @@ def _emitted_classes(members: Mapping[str, Any]) -> Iterator[type]:
         for function in _functions_of(value):
             # In the bytecode, ``self`` is followed by the access to ``emit``, and then by the instructions
             # that compute its argument. Those start by loading the class.
-            for attribute, *argument in _uses_of_self(function):
-                if attribute.argval != "emit":
+            for attribute_access, *argument_instructions in _uses_of_self(function):
+                if attribute_access.argval != "emit":
                     continue
-                kind = _loaded_value(unwrap(function), argument)
+                kind = _loaded_value(unwrap(function), argument_instructions)
                 if is_record_class(kind):
                     yield kind
 
 
 def _loaded_value(function: FunctionType, instructions: Sequence[dis.Instruction]) -> Any:
-    """Return the value of the name, or of ``module.name``, that the instructions start with; else None."""
+    """Return the object that some instructions of ``function`` start by loading, without running them.
+
+    This understands a name such as ``Paid`` or ``events.Paid`` that is not a local variable. For anything
+    else, it returns None.
+    """
     first, *following = instructions
     value = None
     # The name is either a global, or a variable of an enclosing function, which is held in a closure cell.

@@ -22,12 +22,20 @@ _SLEW_RATE: Final = 0.99
 
 
 def agreed_offset(own: float, offsets: Collection[float], quorum: int) -> float:
-    """Return the latest clock that ``quorum`` voters have reached, or the leader's own if that is close.
+    """Choose the wall clock that the leader follows, so that one wrong clock cannot move the time.
 
-    Each clock is given as an offset: a wall clock minus the monotonic clock of the leader.
+    The result is the latest clock that a majority has reached, or the leader's own if that is close to it.
+    Each clock is given as an offset: the wall clock minus the monotonic clock of the leader.
+
+    Args:
+        own: The leader's clock.
+        offsets: The clocks of at least ``quorum`` voters.
+        quorum: The size of a majority.
     """
-    reached = sorted(offsets)[-quorum]
-    return own if abs(own - reached) <= TOLERANCE_SECONDS else reached
+    reached_by_majority = sorted(offsets)[-quorum]
+    if abs(own - reached_by_majority) <= TOLERANCE_SECONDS:
+        return own
+    return reached_by_majority
 
 
 class LeaderClock:
@@ -47,16 +55,22 @@ class LeaderClock:
         self._floor = max(self._floor, elapsed - _SLEW_RATE * monotonic)
 
     def after(self, last: Time, monotonic: float) -> Time:
-        """Return the time of an entry that follows one with the time ``last``.
+        """Return the replicated time for the next entry.
 
-        The result is the latest of three times, so it never decreases, and it advances even while the wall
-        clocks are behind it.
+        It normally follows the agreed wall clock. If that is behind or unknown, it continues on this member's
+        monotonic clock, slightly slowed down. It is never before the time of the previous entry.
+
+        Args:
+            last: The time of the previous entry.
+            monotonic: The current value of this member's monotonic clock.
         """
         by_monotonic_clock = self._floor + _SLEW_RATE * monotonic
         if self.offset is None:
             by_wall_clock = -inf
         else:
+            unix_time = self.offset + monotonic
             # ``Time.elapsed`` is ahead of Unix time by ``shift``, the seconds by which operators have set the
             # time back.
-            by_wall_clock = self.offset + monotonic + last.shift
-        return Time(max(last.elapsed, by_wall_clock, by_monotonic_clock), last.shift)
+            by_wall_clock = unix_time + last.shift
+        elapsed = max(last.elapsed, by_wall_clock, by_monotonic_clock)
+        return Time(elapsed, last.shift)

@@ -11,7 +11,6 @@ The *parts* of a value are the elements of a collection or the field values of a
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from functools import cached_property, lru_cache
 from typing import Any, Final, NamedTuple, get_origin
@@ -50,7 +49,7 @@ class StoredModels(msgspec.Struct):
     """
 
     reads: list[tuple[Callable[[Any], Any], bytes | str]] = []  # decoders with their data, not yet indexed
-    index: set[Hashable] | None = None  # the ``_content`` of each model; None: no lookup has needed it
+    index: set[Hashable] | None = None  # the ``_equality_key`` of each model; None: no lookup has needed it
 
     def add(self, decode: Callable[[Any], Any], data: bytes | str) -> None:
         """Record that the call has read the value ``decode(data)``."""
@@ -61,31 +60,35 @@ class StoredModels(msgspec.Struct):
 
     def __contains__(self, model: object) -> bool:
         """Return whether a stored value that the call has read contains a model equal to ``model``."""
+        # First index the models in the values that were read since the last lookup.
         if self.index is None:
             self.index = set()
         while self.reads:
             decode, data = self.reads.pop()
-            _content(decode(data), models=self.index)  # adds the models in this value to the index
-        return _content(model, models=set()) in self.index
+            _equality_key(decode(data), model_keys=self.index)
+        # The keys of the models nested in ``model`` are not needed, so they go into a throwaway set.
+        return _equality_key(model, model_keys=set()) in self.index
 
 
-def _content(value: Any, models: set[Hashable]) -> Hashable:
-    """Return a key that equal values of equal types share, and add the key of each model to ``models``."""
+def _equality_key(value: Any, model_keys: set[Hashable]) -> Hashable:
+    """Return a hashable key that two values share if they are equal and have the same types at every level.
+
+    Args:
+        model_keys: Receives the key of each Pydantic model that occurs in ``value``.
+    """
     parts = _parts(value)
     if parts is None:
-        # Unlike the values themselves, the ``repr`` of 1, 1.0 and True differ.
-        return repr(value)
-    keys = [_content(part, models) for part in parts]
+        return repr(value)  # unlike the values themselves, the ``repr`` of 1, 1.0 and True differ
+    part_keys = [_equality_key(part, model_keys) for part in parts]
     kind: Any = type(value)
-    content: Hashable
-    # Equal sets may iterate in different orders, so their key must not depend on the order.
+    key: Hashable
     if isinstance(value, set | frozenset):
-        content = (kind, frozenset(keys))
+        key = (kind, frozenset(part_keys))  # equal sets may iterate in different orders
     else:
-        content = (kind, tuple(keys))
+        key = (kind, tuple(part_keys))
     if is_model(kind):
-        models.add(content)
-    return content
+        model_keys.add(key)
+    return key
 
 
 class Codec:
@@ -111,27 +114,32 @@ class Codec:
         self.plain = kind if kind in (int, str, bytes, bool, float) else None
 
     def encode(self, value: Any, previous: bytes | None = None) -> bytes:
-        """Encode a value without ``check``. Raises ``TypeError`` if it has no encoding.
+        """Encode a value. Raises ``TypeError`` if it has no encoding.
+
+        This does not verify that the value would be read back equal. Callers use the slower ``check`` for
+        that, but only if the encoding differs from the stored one.
 
         Args:
-            previous: The stored value that it replaces, for ``conversion.StampedCodec``.
+            previous: The stored value that it replaces. Only ``conversion.StampedCodec`` uses this.
         """
         try:
             data = encode(value)
-            # An attribute that is not a field leaves the encoding unchanged, so no caller would check it.
-            needs_check = self._has_open_records and _has_other_attributes(value)
+            has_unencoded_attributes = self._has_open_records and _has_non_field_attributes(value)
         except _ERRORS as problem:
             raise TypeError(f"{self.name} cannot be stored: {problem}") from None
-        if needs_check:
-            # This raises if such an attribute would be missing or different after decoding.
+        if has_unencoded_attributes:
+            # Assigning an attribute that is not a field leaves the encoding unchanged, so the caller would
+            # skip ``check``. Raise here if such an attribute would be lost.
             self._check_round_trip(value, data)
         return data
 
     def check(self, value: Any, data: bytes, stored: StoredModels | None = None) -> bytes:
-        """Return ``data``, the encoding of ``value``. Raises ``TypeError`` unless it decodes to it.
+        """Return ``data``, the encoding of ``value``. Raises ``TypeError`` unless it decodes to ``value``.
+
+        The validators of the Pydantic models in the value must also accept it.
 
         Args:
-            stored: The models that are not validated; None: all are.
+            stored: The models that the call has read from the state, which are exempt from validation.
         """
         self._check_round_trip(value, data)
         if self._validate is not None:
@@ -153,7 +161,7 @@ def _is_open_record(info: types.Type) -> bool:
     if not isinstance(info, types.DataclassType | types.StructType):
         return False
     cls = get_origin(info.cls) or info.cls  # ``Box`` for ``Box[int]``
-    return bool(cls.__dictoffset__)
+    return bool(cls.__dictoffset__)  # CPython sets this to 0 if instances have no ``__dict__``
 
 
 def check_models(
@@ -163,18 +171,15 @@ def check_models(
 
     Args:
         data: The encoding of ``value``.
-        validate: A ``reader`` that validates.
-        stored: The models that are not validated; None: all are.
+        validate: Decodes ``data`` and runs the validators, except on the models in its second argument.
         what: Names the value in messages.
+        stored: The models that the call has read from the state. They are exempt, because their validators
+            may have become stricter since they were stored.
     """
-    if stored:
-        # Try without exemptions first, because a lookup in ``stored`` decodes all stored values again.
-        with suppress(Exception):  # a validator may raise anything for a value of an earlier release
-            if _difference(value, validate(data), convert=False, levels=NESTING_MAX) is None:
-                return
-    # Validate again, this time to report the problem. Models that the call has merely read from the state are
-    # exempt, because their validators may have become stricter since they were stored.
     exempt = stored if stored else None
+    # Looking up an exemption decodes all stored values again, so first try whether none is needed.
+    if exempt is not None and _is_valid_without_exemptions(value, data, validate):
+        return
     try:
         validated = validate(data, exempt)
     except msgspec.ValidationError as problem:
@@ -189,12 +194,20 @@ def check_models(
         )
 
 
+def _is_valid_without_exemptions(value: Any, data: bytes | str, validate: Callable[..., Any]) -> bool:
+    """Return whether all validators accept ``value``, whose encoding is ``data``, and leave it unchanged."""
+    try:
+        return _difference(value, validate(data), convert=False, levels=NESTING_MAX) is None
+    except Exception:  # a validator may raise anything for a value of an earlier release
+        return False
+
+
 def check_round_trip(value: Any, decoded: Any, what: str, *, convert: bool = False) -> None:
     """Raise ``TypeError`` unless ``decoded`` equals ``value`` and has the same types at every level.
 
     Args:
         what: Names the value in the message.
-        convert: Allow a value of a built-in type to become another type, which must then be a declared one.
+        convert: Allow a built-in value to be decoded as another type, such as a tuple as a ``list[int]``.
     """
     try:
         difference = _difference(value, decoded, convert, NESTING_MAX)
@@ -231,10 +244,12 @@ class _Difference(NamedTuple):
 
 
 def _difference(value: Any, decoded: Any, convert: bool, levels: int) -> _Difference | None:
-    """Return the first pair of corresponding parts that differ in type or value; None if there is none.
+    """Compare a value with its decoded copy at every level, and return the first pair of parts that differ.
+
+    Return None if they have equal values and equal types throughout.
 
     Args:
-        convert: See ``check_round_trip``.
+        convert: Allow a built-in value to be decoded as another type, such as a tuple as a list.
         levels: How deep the value may be nested. A deeper one raises ``RecursionError``.
     """
     kind = type(value)
@@ -243,35 +258,26 @@ def _difference(value: Any, decoded: Any, convert: bool, levels: int) -> _Differ
         is_widened = kind is int and type(decoded) is float and value == decoded
         is_converted = convert and kind in _CONVERTIBLE
         return None if is_widened or is_converted else _Difference(value, decoded)
-    if kind in EXACT_IN_JSON:
+    if kind in EXACT_IN_JSON:  # a shortcut for None, bool, int and str
         return None if value == decoded else _Difference(value, decoded)
-
     parts = _parts(value)
-    decoded_parts = _parts(decoded)
-    if parts is None or decoded_parts is None:  # a single value, such as a float or a datetime
-        if hasattr(value, "utcoffset") and value.utcoffset() != decoded.utcoffset():
-            return _Difference(value, decoded)  # the same instant in another time zone
-        if value == decoded:
-            return None
-        # NaN is the only value that differs from itself.
-        are_both_nan = value != value and decoded != decoded
-        return None if are_both_nan else _Difference(value, decoded)
+    if parts is None:
+        return None if _is_same_single_value(value, decoded) else _Difference(value, decoded)
 
-    # The value is a collection or a record: compare it part by part.
+    # The value is a collection or a record.
     if levels == 0:
         raise RecursionError
-    if len(parts) != len(decoded_parts):
+    decoded_parts = _parts(decoded)
+    if decoded_parts is None or len(parts) != len(decoded_parts):
         return _Difference(value, decoded)
-    # The built-in collections have no attributes to lose.
-    if kind not in _CONVERTIBLE and _lost_attribute(value, decoded):
+    is_builtin_collection = kind in _CONVERTIBLE
+    if not is_builtin_collection and _lost_attribute(value, decoded):
         return _Difference(value, decoded)
     if isinstance(value, set | frozenset):
-        # Two equal sets may iterate in different orders, so look up the counterpart of each element.
-        counterparts = dict(zip(decoded_parts, decoded_parts, strict=True))
-        if not counterparts.keys() >= value:
+        decoded_parts = _in_same_order(parts, decoded_parts)
+        if decoded_parts is None:
             # Some element has no equal counterpart. That is expected if elements may change their type.
             return None if convert else _Difference(value, decoded)
-        decoded_parts = [counterparts[element] for element in parts]
     for part, decoded_part in zip(parts, decoded_parts, strict=True):
         difference = _difference(part, decoded_part, convert, levels - 1)
         if difference is not None:
@@ -279,7 +285,28 @@ def _difference(value: Any, decoded: Any, convert: bool, levels: int) -> _Differ
     return None
 
 
-def _other_attributes(value: Any) -> list[str]:
+def _is_same_single_value(value: Any, decoded: Any) -> bool:
+    """Compare two values of one type without parts, such as floats or datetimes. NaN equals NaN here."""
+    if hasattr(value, "utcoffset") and value.utcoffset() != decoded.utcoffset():
+        return False  # ``==`` would accept the same instant in another time zone
+    if value == decoded:
+        return True
+    are_both_nan = value != value and decoded != decoded  # only NaN differs from itself
+    return bool(are_both_nan)
+
+
+def _in_same_order(elements: Sequence[Any], decoded_elements: Sequence[Any]) -> list[Any] | None:
+    """Return the decoded element of a set that equals each original one; None if one has no equal.
+
+    Two equal sets may iterate in different orders, so their elements cannot be compared by position.
+    """
+    counterparts = {element: element for element in decoded_elements}
+    if not all(element in counterparts for element in elements):
+        return None
+    return [counterparts[element] for element in elements]
+
+
+def _non_field_attributes(value: Any) -> list[str]:
     """Return the attributes of a record that are neither fields nor values of a ``cached_property``."""
     attributes = getattr(value, "__dict__", None)
     if not attributes:
@@ -298,12 +325,12 @@ def _other_attributes(value: Any) -> list[str]:
     return others
 
 
-def _has_other_attributes(value: Any) -> bool:
-    """Return whether ``value`` or any record in it has ``_other_attributes``."""
-    if _other_attributes(value):
+def _has_non_field_attributes(value: Any) -> bool:
+    """Return whether ``value`` or any record in it has ``_non_field_attributes``."""
+    if _non_field_attributes(value):
         return True
     parts = _parts(value) or ()
-    return any(_has_other_attributes(part) for part in parts if type(part) not in EXACT_IN_JSON)
+    return any(_has_non_field_attributes(part) for part in parts if type(part) not in EXACT_IN_JSON)
 
 
 def _lost_attribute(value: Any, decoded: Any) -> str:
@@ -311,12 +338,13 @@ def _lost_attribute(value: Any, decoded: Any) -> str:
 
     Only fields are encoded. Any other attribute is lost unless ``__post_init__`` derives it again.
     """
-    for name in _other_attributes(value):
+    for name in _non_field_attributes(value):
         if name not in vars(decoded):
             return name
         original = vars(value)[name]
         derived = vars(decoded)[name]
-        # An instance of a class without ``__eq__``, such as a lock, equals only itself.
+        # An instance of a class without ``__eq__``, such as a lock, equals only itself. Comparing it with the
+        # one that was derived again would always report a loss.
         is_comparable = any("__eq__" in vars(base) for base in type(original).__mro__ if base is not object)
         if is_comparable and original != derived:
             return name
@@ -371,23 +399,23 @@ def _declared_names(kind: Any) -> tuple[str, ...] | None:
 
 
 def fill_defaults(value: Any) -> None:
-    """Set each attribute of the dataclasses in ``value`` that only their class has.
+    """Copy the defaults of the dataclasses in ``value`` from their classes into the instances.
 
-    msgspec leaves a plain default out of a decoded instance, and then out of its encoding. An item that was
-    stored before the attribute was added would otherwise lack it in a result.
+    If stored data lacks an attribute that has a plain default, msgspec does not set it in the instance, which
+    then inherits it from the class. But msgspec encodes only what an instance has itself. An item that was
+    stored before the attribute was added would therefore lack it in a result.
     """
-    parts = _parts(value)
+    parts = _parts(value)  # for a dataclass, the values of all fields, including the inherited defaults
     if not parts:
         return
     if is_dataclass(value):
-        attributes = getattr(value, "__dict__", None)  # None for a class with slots, which lacks nothing
-        if attributes is not None and len(attributes) < len(parts):
-            # The instance has fewer attributes than fields. ``_parts`` has found the others in the class.
+        own_attributes = getattr(value, "__dict__", None)  # None for a class with slots, which lacks nothing
+        if own_attributes is not None and len(own_attributes) < len(parts):
             names = field_names(value) or ()
-            for name, part in zip(names, parts, strict=True):
-                object.__setattr__(value, name, part)  # also works on a frozen class
+            for name, field_value in zip(names, parts, strict=True):
+                object.__setattr__(value, name, field_value)  # also works on a frozen class
     for part in parts:
-        if type(part) not in EXACT_IN_JSON:
+        if type(part) not in EXACT_IN_JSON:  # None, bool, int and str contain no dataclass
             fill_defaults(part)
 
 

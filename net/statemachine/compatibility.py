@@ -58,20 +58,23 @@ def why_unreadable(candidate: Candidate, machine: str, active: Schema, contents:
     The text names fields, events, commands and types. It never quotes a stored value.
 
     Args:
+        candidate: The class.
         machine: The name of the state machine.
         active: The schema under which the state is stored.
+        contents: The summary of the state, from ``contents_of``.
     """
     schema = candidate.schema
     if schema == active:
-        # Equality compares only what the classes declare, so this class has the same types as the active one.
-        return ""
-    reason = _check_version(schema, active)
-    if not reason:
-        reason = _check_declarations(schema, active)
-    if not reason:
-        reason = _check_fields(candidate, active, contents)
-    if not reason:
-        reason = _check_events_and_timers(schema, active, contents)
+        return ""  # the class declares the same version and types as the active one
+    # Each check returns its reason, or "" if it passes. The first reason is reported.
+    reason = (
+        _check_version(schema, active)
+        or _check_needed_conversions(schema, active)
+        or _check_added_conversions(schema, active)
+        or _check_renames(schema, active)
+        or _check_fields(candidate, active, contents)
+        or _check_events_and_timers(schema, active, contents)
+    )
     if not reason:
         return ""
     return (
@@ -111,7 +114,8 @@ def _bytes_as_dict(table: Group) -> int:
     dict_bytes = 0
     for key, value in islice(table.items(), _SAMPLED_ITEMS):
         row_bytes += len(key) + len(value)
-        # A row may start with a stamp, which tells which conversions it has had. A dict has none per item.
+        # A row may start with a stamp, which tells which conversions it has had. The items of a dict have no
+        # stamps, and their keys are msgpack instead of the sortable encoding of rows.
         _stamp, data = split_stamp(value)
         dict_bytes += len(encode(decode_key(key))) + len(data)
     # Scale the size of all rows by the ratio in the sample. ``max`` avoids a division by 0 for an empty
@@ -132,45 +136,64 @@ def _check_version(schema: Schema, active: Schema) -> str:
     )
 
 
-def _check_declarations(schema: Schema, active: Schema) -> str:
-    """Describe a missing conversion, or a conversion or ``formerly`` that would be ignored; else ""."""
-    # A class must keep each conversion until the leader has rewritten all the values that need it.
-    declared = set(schema.conversions)
+def _check_needed_conversions(schema: Schema, active: Schema) -> str:
+    """Return the reason to reject a class that lacks a conversion which stored values still need; else "".
+
+    A class must keep each conversion until the leader has rewritten all older values in the background.
+    """
     for name, stored in active.stored.items():
-        missing = _needed_conversions(stored) - declared
+        missing = _needed_conversions(stored) - set(schema.conversions)
         if missing:
             version, function = min(missing)
+            values = name.lstrip("/")  # the name is that of a field, "/events" or "/timers"
             return (
-                f"stored values of {name.lstrip('/')} still need the conversion {function} to version "
+                f"stored values of {values} still need the conversion {function} to version "
                 f"{version}. Keep it until 'tercetctl machine show' lists no rewrite"
             )
+    return ""
 
-    # A conversion applies only to the values of earlier versions, so a new one needs a new version.
-    added = declared - {*active.conversions, *active.past_conversions}
+
+def _check_added_conversions(schema: Schema, active: Schema) -> str:
+    """Return the reason to reject a class with a new conversion that would never run; else "".
+
+    A conversion applies only to the values of earlier versions, so a new one needs a new version.
+    """
+    deployed_before = {*active.conversions, *active.past_conversions}
+    added = set(schema.conversions) - deployed_before
     for version, function in sorted(added):
         if version <= active.version:
             return (
                 f"the conversion {function} would never run, because version {version} became active "
                 f"without it. Remove it, or declare it and the class with version {active.version + 1}"
             )
+    return ""
 
-    # ``formerly`` maps the new name of each renamed field to its old one. It is ignored if a field with the
-    # new name is already stored.
-    for name, former in schema.formerly.items():
-        if name == former or active.formerly.get(name) == former:
-            continue  # the class asks for no new rename
-        # ``row`` is the name under which a field's values are stored. A rename does not change it.
-        is_name_taken = name in active.stored and active.stored[name].row == name
-        if is_name_taken and former in active.stored:
+
+def _check_renames(schema: Schema, active: Schema) -> str:
+    """Return the reason to reject a class whose ``tercet.field(formerly=...)`` would be ignored; else "".
+
+    A rename is ignored if a field with the new name is already stored.
+    """
+    for new_name, former_name in schema.formerly.items():
+        is_already_renamed = active.formerly.get(new_name) == former_name
+        if new_name == former_name or is_already_renamed:
+            continue
+        # ``row`` is the name under which a field was first stored. If that differs, the stored field is
+        # itself the result of an earlier rename.
+        is_name_taken = new_name in active.stored and active.stored[new_name].row == new_name
+        if is_name_taken and former_name in active.stored:
             return (
-                f"the fields {name} and {former} are both stored, so formerly={former!r} would have no "
-                f"effect. First deploy a class that renames or removes {name}"
+                f"the fields {new_name} and {former_name} are both stored, so formerly={former_name!r} would "
+                f"have no effect. First deploy a class that renames or removes {new_name}"
             )
     return ""
 
 
 def _needed_conversions(stored: Stored) -> set[tuple[int, str]]:
-    """Return the version and the name of each conversion that some stored values may still need."""
+    """Return the version and the name of each conversion that some stored values of a field may still need.
+
+    ``stored.steps`` has one element for each deployment whose older values are not all rewritten yet.
+    """
     needed: set[tuple[int, str]] = set()
     for step in stored.steps:
         for part in step.shape.nested():
@@ -181,18 +204,13 @@ def _needed_conversions(stored: Stored) -> set[tuple[int, str]]:
 def _check_fields(candidate: Candidate, active: Schema, contents: Contents) -> str:
     """Return why a class can neither read nor convert the stored fields; "" if it can."""
     schema = candidate.schema
-    # The plan tells what becomes of each stored field. ``moved`` has the dicts that become tables and the
-    # reverse, and ``unreadable`` the fields whose stored values do not fit their new types.
-    plan = Plan(schema, active)
-    for name in plan.moved:
-        # A rollback to a dict after its table has grown: no activation could write that dict.
-        if contents.table_bytes.get(plan.before[name].row, 0) > candidate.writes_max:
-            return (
-                f"the field {name} is a dict, but its stored items have more than "
-                f"{candidate.writes_max:,} bytes (--max-request-bytes): keep it a tercet.Table"
-            )
-    if candidate.has_upgrade and schema.version > active.version:
-        return ""  # ``upgrade`` can convert anything
+    plan = Plan(schema, active)  # tells what becomes of each stored field
+    reason = _check_tables_fit_in_dicts(plan, contents, candidate.writes_max)
+    if reason:
+        return reason
+    will_run_upgrade = candidate.has_upgrade and schema.version > active.version
+    if will_run_upgrade:
+        return ""  # the user's ``upgrade`` can convert anything
     if plan.unreadable:
         reasons = "; ".join(f"the field {reason}" for reason in plan.unreadable.values())
         return (
@@ -200,8 +218,31 @@ def _check_fields(candidate: Candidate, active: Schema, contents: Contents) -> s
             "and convert them: with @tercet.convert for the values of a class, with "
             "tercet.field(formerly=...) for a renamed field, or else in upgrade"
         )
-    # A deployment may skip versions only if the class has a conversion for each of them. Otherwise it might
-    # omit a migration that the ``upgrade`` of a skipped version would have done.
+    return _check_skipped_versions(schema, active)
+
+
+def _check_tables_fit_in_dicts(plan: Plan, contents: Contents, writes_max: int) -> str:
+    """Return the reason to reject a class that turns a table into a dict above ``writes_max`` bytes; or "".
+
+    This happens in a rollback after the table has grown. A dict is written whole, so no call could write it.
+    """
+    for name in plan.moved:  # the tables that become dicts, and the dicts that become tables
+        row = plan.before[name].row
+        size_as_dict = contents.table_bytes.get(row, 0)  # only tables are listed
+        if size_as_dict > writes_max:
+            return (
+                f"the field {name} is a dict, but its stored items have more than "
+                f"{writes_max:,} bytes (--max-request-bytes): keep it a tercet.Table"
+            )
+    return ""
+
+
+def _check_skipped_versions(schema: Schema, active: Schema) -> str:
+    """Return the reason to reject a class without ``upgrade`` that skips a version; else "".
+
+    It may skip the versions to which it has a conversion. For any other, it might omit a migration that the
+    ``upgrade`` of that version would have done.
+    """
     versions_with_conversions = {version for version, _ in schema.conversions}
     for skipped in range(active.version + 1, schema.version):
         if skipped not in versions_with_conversions:
@@ -240,9 +281,10 @@ def merged_events(schema: Schema, active: Schema, contents: Contents) -> dict[st
             # The events stay, so keep their shape for the check of a later class that has them again.
             shapes[name] = stored
             continue
-        # ``after`` omits the conversions up to the active version, which cannot excuse a new difference.
+        # Only a conversion that is new in this deployment can excuse a difference from the stored events.
+        declared = schema.events[name].with_conversions_after(active.version)
         try:
-            shapes[name] = merger.merge(name, stored, schema.events[name].after(active.version))
+            shapes[name] = merger.merge(name, stored, declared)
         except Mismatch as reason:
             raise Mismatch(
                 f"the event {reason}. Deploy a class that has the stored types, or declare "
@@ -252,22 +294,31 @@ def merged_events(schema: Schema, active: Schema, contents: Contents) -> dict[st
 
 
 def _check_omitted_event(name: str, schema: Schema, active: Schema) -> None:
-    """Allow a class to lack retained events, as after a rollback, unless subscribers would be misled."""
+    """Raise ``Mismatch`` unless a class may lack the class of event ``name``, of which some are retained.
+
+    That is normally allowed, so that a release can be rolled back. It is not if the event seems to have been
+    renamed, or if the retained events might need a conversion.
+    """
     remedy = f"List {name} in the attribute events of the class while they are retained"
     added = [other for other in schema.events if other not in active.stored_events]
-    # Dropping one class of event while adding another looks like a rename.
-    if added and name in active.events:
+    is_removed_by_this_deployment = name in active.events
+    if is_removed_by_this_deployment and added:  # this looks like a rename
         raise Mismatch(
             f"events of the class {name} are retained, but the class has the new event {added[0]} instead. "
             f"{remedy}, and subscribe to both. A subscriber of only {added[0]} would skip them"
         )
-    # The steps are the conversions of earlier deployments that stored events may still need.
-    steps = active.stored[EVENTS].steps if EVENTS in active.stored else ()
-    is_being_converted = any(name in step.shape.parts for step in steps)
-    if is_being_converted or _has_new_conversion(schema, active):
+    if _is_event_being_converted(name, active) or _has_new_conversion(schema, active):
         raise Mismatch(
             f"events of the class {name} are retained, and cannot be converted without that class. {remedy}"
         )
+
+
+def _is_event_being_converted(name: str, active: Schema) -> bool:
+    """Return whether stored events of the class ``name`` may still need an earlier release's conversion."""
+    if EVENTS not in active.stored:
+        return False
+    # Each unfinished step lists the classes of event that it converts as the parts of its shape.
+    return any(name in step.shape.parts for step in active.stored[EVENTS].steps)
 
 
 def merged_commands(schema: Schema, active: Schema, contents: Contents) -> dict[str, Shape]:
@@ -287,15 +338,15 @@ def merged_commands(schema: Schema, active: Schema, contents: Contents) -> dict[
     # A command without timers simply gets the parameters that the new class declares.
     shapes = dict(schema.commands)
     for command, stored in active.stored_commands.items():
-        if command not in contents.timers_by_position and command not in contents.timers_by_name:
+        is_used_by_timers = command in contents.timers_by_position or command in contents.timers_by_name
+        if not is_used_by_timers:
             continue
         if command not in schema.commands:
             _check_omitted_command(command, schema, active)
             shapes[command] = stored  # its timers are suspended, and a later class may have it again
             continue
-        # A conversion excuses a difference from the stored arguments only if it is new. So ``after`` keeps
-        # just the conversions to versions above the active one.
-        declared = schema.commands[command].after(active.version)
+        # Only a conversion that is new in this deployment can excuse a difference from the stored arguments.
+        declared = schema.commands[command].with_conversions_after(active.version)
         try:
             shapes[command] = _merge_parameters(merger, command, stored, declared, contents)
         except Mismatch as reason:
@@ -308,7 +359,12 @@ def merged_commands(schema: Schema, active: Schema, contents: Contents) -> dict[
 
 
 def _check_omitted_command(command: str, schema: Schema, active: Schema) -> None:
-    """Allow a class to lack the command of a timer, unless its arguments could miss a conversion."""
+    """Raise ``Mismatch`` unless a class may lack a command that has pending timers.
+
+    That is allowed unless the class brings a new conversion that might apply to the arguments of those
+    timers. Without the command, the types of its parameters are unknown, so the arguments could not be
+    converted.
+    """
     if not _has_new_conversion(schema, active):
         return
     parameters = active.stored_commands[command].parts.values()
@@ -329,63 +385,75 @@ def _has_new_conversion(schema: Schema, active: Schema) -> bool:
 
 
 def _merge_parameters(merger: Merger, command: str, old: Shape, new: Shape, contents: Contents) -> Shape:
-    """Return ``new``, followed by the optional parameters that only ``old`` has.
+    """Check that the new parameters of a command can receive the arguments that its pending timers hold.
+
+    Return the shape of what timers may hold from now on: ``new``, and then the optional parameters that
+    only ``old`` has. Those are marked as hidden.
 
     Args:
         old: The parameters for which pending timers may hold arguments.
         new: The parameters that the new class declares.
 
     Raises:
-        Mismatch: The new parameters cannot receive the arguments of the pending timers of ``command``.
+        Mismatch: A timer could not call the command.
     """
-    parameters = _by_name(new)
-    new_names = list(parameters)
+    is_called_by_position = command in contents.timers_by_position
+    is_called_by_name = command in contents.timers_by_name
+    merged = _by_name(new)
+    new_names = list(merged)
     always_given = set()  # the new parameters for which every timer has an argument
-    for position, (name, stored) in enumerate(_by_name(old).items()):
-        new_name = name
-        # A parameter may get another name if all timers pass it by position. That does not apply to one that
-        # an earlier class has removed (``is_hidden``), whose position a new parameter must not take.
-        if command in contents.timers_by_position:
-            can_rename = command not in contents.timers_by_name and not stored.is_hidden
-            new_name = _name_at_position(new_names, name, position, can_rename)
+    for position, (old_name, stored) in enumerate(_by_name(old).items()):
+        new_name = old_name
+        if is_called_by_position:
+            # A parameter may be renamed if no timer passes it by name. But a new parameter must not take the
+            # position of a hidden one, which an earlier class has removed.
+            can_rename = not is_called_by_name and not stored.is_hidden
+            new_name = _name_at_position(new_names, old_name, position, can_rename)
+
         if new_name in new_names:
-            parameters[new_name] = merger.merge(new_name, stored, parameters[new_name])
+            merged[new_name] = merger.merge(new_name, stored, merged[new_name])
         elif stored.is_optional:
-            parameters[name] = replace(stored, is_hidden=True)  # only the timers that pass it will fail
+            merged[old_name] = replace(stored, is_hidden=True)  # only the timers that pass it will fail
         else:
-            raise Mismatch(f"{name} is stored, but the class does not have it")
+            raise Mismatch(f"{old_name} is stored, but the class does not have it")
         if not stored.is_optional:
             always_given.add(new_name)
 
-    # Check that the timers supply each required parameter, and restore the keys "0:first", "1:second".
-    parts = {}
-    for position, (name, parameter) in enumerate(parameters.items()):
+    for name, parameter in merged.items():
         if not parameter.is_optional and name not in always_given:
             raise Mismatch(f"{name} is required, but stored values may lack it")
-        parts[f"{position}:{name}"] = parameter
-    return replace(new, parts=parts)
+    return replace(new, parts=_by_position_and_name(merged))
 
 
-def _name_at_position(new_names: list[str], name: str, position: int, can_rename: bool) -> str:
-    """Return the new name of the parameter ``name``, whose argument timers pass at ``position``.
+def _name_at_position(new_names: list[str], old_name: str, position: int, can_rename: bool) -> str:
+    """Return the name of the new parameter that receives the argument which timers pass at ``position``.
 
-    A parameter that was removed from the end keeps its name.
+    If the new class has no parameter there, return ``old_name``, the former name of that parameter.
+
+    Args:
+        new_names: The parameters that the new class declares, in order.
 
     Raises:
         Mismatch: The parameter has moved, or has another name although ``can_rename`` is false.
     """
-    if name in new_names:
-        new_position = new_names.index(name)
+    if old_name in new_names:
+        new_position = new_names.index(old_name)
         if new_position != position:
-            raise Mismatch(f"{name} has moved from position {position + 1} to {new_position + 1}")
-        return name
-    if position >= len(new_names):
-        return name
+            raise Mismatch(f"{old_name} has moved from position {position + 1} to {new_position + 1}")
+        return old_name
+    was_removed_from_end = position >= len(new_names)
+    if was_removed_from_end:
+        return old_name
     if not can_rename:
-        raise Mismatch(f"{name} is stored, but the class has {new_names[position]} in its place")
+        raise Mismatch(f"{old_name} is stored, but the class has {new_names[position]} in its place")
     return new_names[position]
 
 
 def _by_name(arguments: Shape) -> dict[str, Shape]:
     """Return the shape of each parameter of a command by its name, in order."""
     return {arguments.part_name(key): part for key, part in arguments.parts.items()}
+
+
+def _by_position_and_name(parameters: dict[str, Shape]) -> dict[str, Shape]:
+    """Return the parameters of a command with keys such as "0:first", as ``Shape.parts`` has them."""
+    return {f"{position}:{name}": shape for position, (name, shape) in enumerate(parameters.items())}

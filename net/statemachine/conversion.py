@@ -82,20 +82,23 @@ class Converter:
         self._is_json = is_json
 
     def apply(self, stamp: int, data: Any) -> Any:
-        """Return the current form of a value with this stamp. Raises ``TypeError`` if a conversion fails."""
+        """Apply the steps that a value with this stamp has not had yet, and return its current form.
+
+        ``data`` may be changed in place. Raises ``TypeError`` if a conversion fails.
+        """
         for step, versions in self._steps:
-            if stamp < step.stamp:
-                for version in versions:
-                    data = self._convert(step.shape, data, version, _TOP_LEVEL)
-                # A stored field also gets the defaults of that deployment, so that a later change of a
-                # default does not change it. The shapes of events and timers, which are JSON, have no
-                # defaults.
-                if not self._is_json:
-                    _complete(step.shape, data, _TOP_LEVEL)
+            if stamp >= step.stamp:
+                continue
+            for version in versions:
+                data = self._convert(step.shape, data, version, outer=_TOP_LEVEL)
+            # The value of a field also gets the defaults of that deployment, so that a later change of a
+            # default does not affect it. No defaults are stored for events and timers, which are JSON.
+            if not self._is_json:
+                _normalize_records(step.shape, data, outer=_TOP_LEVEL)
         return data
 
     def _convert(self, shape: Shape, data: Any, version: int, outer: Outer) -> Any:
-        """Convert a value to ``version``, and then the values in it."""
+        """Run the conversions to ``version``, first on a value and then on those in it. Return the result."""
         shape, outer = resolve(shape, data, outer)
         function_name = shape.conversions.get(version)
         if function_name:
@@ -107,22 +110,23 @@ class Converter:
         return data
 
     def _run_conversion(self, function_name: str, shape: Shape, data: Any, version: int) -> Any:
-        """Call a user's conversion on one value. Raises ``TypeError`` if it fails or would lose data."""
+        """Call a user's conversion on one value, and return the new value as plain data.
+
+        Raises ``TypeError`` if the conversion fails or would lose data.
+        """
         what = f"the conversion {function_name} to version {version}"
-        before = data.copy() if isinstance(data, dict) else {}  # the function may change its argument
+        # The function may change its argument, so copy the attributes for the comparison below.
+        old_attributes = data.copy() if isinstance(data, dict) else {}
         try:
             result = self._functions[function_name](data)
-            # The next conversion must receive the same, whether or not the result was stored in between.
+            # Encode and decode the result, as storing it would. The next conversion then receives the same
+            # plain data, whether or not the value was stored in between.
             converted = self._decode(self._encode(result))
         except Exception as problem:
-            text = f"{what} raised {type(problem).__name__}: {problem}"
-            # Events and timers are not given the defaults of attributes that were added later.
-            if self._is_json and isinstance(problem, KeyError):
-                text += f". If it was added after this was written, use old.get({problem}, DEFAULT)"
-            raise TypeError(text) from problem
+            raise TypeError(f"{what} {self._describe_exception(problem)}") from problem
         if converted is None:
             raise TypeError(f"{what} returned None")
-        loss = _lost_data(shape, before, converted, version)
+        loss = _lost_data(shape, old_attributes, converted, version)
         if loss:
             raise TypeError(f"{what} {loss}")
         # The user's function need not return the tag, but decoding the union requires it.
@@ -131,25 +135,42 @@ class Converter:
             converted.setdefault(tag_attribute, tag_value)
         return converted
 
+    def _describe_exception(self, problem: Exception) -> str:
+        """Return the end of the message for an exception of a conversion, with a hint if one applies."""
+        text = f"raised {type(problem).__name__}: {problem}"
+        # Unlike fields, old events and timers are not given the defaults of attributes that were added later.
+        if self._is_json and isinstance(problem, KeyError):
+            text += f". If it was added after this was written, use old.get({problem}, DEFAULT)"
+        return text
+
 
 def _lost_data(shape: Shape, old: dict[str, Any], new: Any, version: int) -> str:
     """Describe how the conversion of a record from ``old`` to ``new`` loses data; "" if it does not.
 
-    An attribute that ``new`` lacks would silently get its default. That is a loss if ``old`` had another
-    value for it, or if the conversion seems to have misspelled its name.
+    An attribute that the conversion omits would silently get its default. That is a loss if ``old`` had
+    another value for it, or if the conversion seems to have misspelled its name.
+
+    Args:
+        shape: The record as the class declares it now.
+        version: The version to which the conversion converts.
     """
     # Only a record that is stored as a dict has names by which a loss can be detected.
     if not shape.is_record or shape.is_array or not isinstance(new, dict):
         return ""
-    missing = [name for name in shape.parts if name not in new]
-    for name in missing:
-        if name in old and encode(old[name]) != shape.parts[name].default:
+    omitted = [name for name in shape.parts if name not in new]
+    if not omitted:
+        return ""
+    for name in omitted:
+        encoded_default = shape.parts[name].default
+        if name in old and encode(old[name]) != encoded_default:
             return f"does not return the attribute {name}, whose value would be lost"
-    if missing and version == max(shape.conversions):  # an earlier version may have had other attributes
-        # The conversion has invented a name that the class lacks, and omitted one that it has.
+
+    # Only the last conversion must return today's names. An earlier version may have had other attributes.
+    is_last_conversion = version == max(shape.conversions)
+    if is_last_conversion:
         for name in _unknown_attributes(shape, new):
-            if name not in old:
-                return f"returns the unknown attribute {name}, but not {missing[0]}"
+            if name not in old:  # the conversion has introduced this name, probably as a misspelling
+                return f"returns the unknown attribute {name}, but not {omitted[0]}"
     return ""
 
 
@@ -162,27 +183,32 @@ def _unknown_attributes(shape: Shape, record: dict[str, Any]) -> list[str]:
     return [name for name in record if name not in expected]
 
 
-def _complete(shape: Shape, data: Any, outer: Outer) -> None:
-    """Give each record exactly the attributes of its shape, as if it had been decoded and stored again."""
+def _normalize_records(shape: Shape, data: Any, outer: Outer) -> None:
+    """Give each record in plain ``data`` exactly the attributes of its shape, in place.
+
+    The effect is as if the class of that shape had decoded the value and stored it again.
+    """
     shape, outer = resolve(shape, data, outer)
     if shape.is_record:
         outer = (*outer, shape)
         if isinstance(data, dict) and not shape.is_array:
-            _complete_dict_record(shape, data)
+            _normalize_dict_record(shape, data)
         elif isinstance(data, list) and shape.is_array:
-            _complete_array_record(shape, data)
+            _normalize_array_record(shape, data)
     for key, part in children(shape, data):
-        _complete(part, data[key], outer)
+        _normalize_records(part, data[key], outer)
 
 
-def _complete_dict_record(shape: Shape, record: dict[str, Any]) -> None:
+def _normalize_dict_record(shape: Shape, record: dict[str, Any]) -> None:
     """Delete the unknown attributes of a record, and add the defaults of those that it lacks."""
     if record.keys() == shape.parts.keys():
         return
     missing = shape.parts.keys() - record.keys()
     for name in _unknown_attributes(shape, record):
         if missing and not shape.conversions:
-            # This looks like a rename. A deployment cannot detect it inside a record that has a conversion.
+            # An unknown and a missing attribute look like a rename, and no conversion of this record has
+            # handled it. The deployment has not rejected it, because the conversion of an enclosing record
+            # excuses all differences inside that record.
             raise TypeError(
                 f"a nested record has the attribute {name}, but not {min(missing)}: rename or remove "
                 "it in the conversion of the enclosing class"
@@ -194,7 +220,7 @@ def _complete_dict_record(shape: Shape, record: dict[str, Any]) -> None:
             record[name] = as_plain(part.default)
 
 
-def _complete_array_record(shape: Shape, record: list[Any]) -> None:
+def _normalize_array_record(shape: Shape, record: list[Any]) -> None:
     """Append the defaults of the trailing attributes that a record, stored as an array, lacks."""
     present = len(record)
     if shape.tag:
@@ -208,21 +234,31 @@ def _complete_array_record(shape: Shape, record: list[Any]) -> None:
 
 
 def needs_conversion(steps: Sequence[Step], part: str, version: int) -> bool:
-    """Return whether an event or a timer that ``version`` wrote needs a step. See ``convert_json``."""
+    """Return whether a stored event or timer still needs one of ``steps``.
+
+    Args:
+        part: The name of the event's class, or of the timer's command.
+        version: The version of the class that wrote the event or the timer. It serves as the stamp.
+    """
     return any(version < step.stamp and part in step.shape.parts for step in steps)
 
 
 def convert_json(steps: Sequence[Step], functions: Functions, part: str, version: int, text: str) -> str:
-    """Return the current form of an event or of the arguments of a timer. Raises like ``Converter.apply``.
+    """Return the JSON of an event, or of the arguments of a timer, in the form of the active class.
 
     Args:
+        steps: The steps of all events or of all timers. The shape of each has one part for every class of
+            event, or every command, that it converts.
         part: The name of the event's class, or of the timer's command.
-        version: The version of the class that wrote ``text``.
+        version: The version of the class that wrote ``text``. It serves as the stamp.
+
+    Raises:
+        TypeError: A conversion has failed.
     """
     steps_of_part = [Step(step.stamp, step.shape.parts[part]) for step in steps if part in step.shape.parts]
     converter = Converter(steps_of_part, functions, is_json=True)
-    old = msgspec.json.decode(text or "[]")
-    new = converter.apply(version, old)
+    old = msgspec.json.decode(text or "[]")  # an empty text means that there are no arguments
+    new = converter.apply(stamp=version, data=old)
     return to_json(new).decode()
 
 
@@ -244,11 +280,12 @@ class StampedCodec(Codec):
             functions: The user's conversions, by name.
             origins: Where to remember the stored form of each record that the running call reads.
         """
+        # ``Codec.__init__`` is not called, because ``base`` does the work. Set only its public attributes.
         self.name = base.name
-        # ``Codec.__init__`` is not called, because ``base`` does the encoding and the checks.
-        self.plain = None
+        self.plain = None  # not even a primitive value is stored as plain msgpack
         self.decode = self._decode
         self.has_models = base.has_models
+
         self._base = base  # the codec of the declared type
         #: The shape of one row: the value of an item, or a whole ordinary field.
         self._shape = stored.shape.parts["value"] if stored.shape.kind == TABLE else stored.shape
@@ -279,10 +316,10 @@ class StampedCodec(Codec):
         with_hidden = self._decode_and_convert(data)
         # The class may forbid unknown attributes, so it gets a copy without the hidden ones.
         without_hidden = _copy_plain_data(with_hidden)
-        _remove_hidden_attributes(self._shape, without_hidden, _TOP_LEVEL)
+        _remove_hidden_attributes(self._shape, without_hidden, outer=_TOP_LEVEL)
         value = self._to_declared_type(without_hidden)
         # If the call writes the value back, ``encode`` takes the hidden attributes from ``with_hidden``.
-        self._remember(self._shape, with_hidden, value, _TOP_LEVEL)
+        self._remember_origins(self._shape, with_hidden, value, outer=_TOP_LEVEL)
         return value
 
     def _to_declared_type(self, plain: Any) -> Any:
@@ -290,7 +327,11 @@ class StampedCodec(Codec):
         return self._base.decode(encode(plain))
 
     def encode(self, value: Any, previous: bytes | None = None) -> bytes:
-        """Encode a value with its hidden attributes. ``previous`` is the stored value that it replaces."""
+        """Encode a value with the current stamp, and with the hidden attributes that its records had.
+
+        Args:
+            previous: The stored row that the value replaces; None if there is none.
+        """
         data = self._base.encode(value)
         if not self._has_hidden:
             return self._prefix + data
@@ -298,28 +339,37 @@ class StampedCodec(Codec):
         plain = as_plain(data)
         replaced = None
         if previous is not None:
-            with suppress(TypeError):  # overwriting is the way to repair a value that cannot be converted
+            # A stored value that cannot be converted passes nothing on, so that overwriting it repairs the
+            # row.
+            with suppress(TypeError):
                 replaced = self._decode_and_convert(previous)
-        self._restore(self._shape, plain, value, replaced, _TOP_LEVEL)
+        self._restore_hidden(self._shape, plain, value, replaced, outer=_TOP_LEVEL)
         return self._prefix + encode(plain)
 
     def check(self, value: Any, data: bytes, stored: StoredModels | None = None) -> bytes:
-        """See ``Codec.check``."""
+        """Return ``data``, the encoding of ``value``. Raises ``TypeError`` unless it decodes to ``value``."""
+        # The base codec does the check. It understands neither the stamp nor the hidden attributes in
+        # ``data``.
         if self._has_hidden:
-            visible = self._base.encode(value)
+            base_encoding = self._base.encode(value)
         else:
-            visible = data[len(self._prefix) :]
-        self._base.check(value, visible, stored)
+            base_encoding = data[len(self._prefix) :]
+        self._base.check(value, base_encoding, stored)
         return data
 
-    def _remember(self, shape: Shape, data: Any, value: Any, outer: Outer) -> None:
-        """Note for each record in the decoded ``value`` from which part of the plain ``data`` it came."""
+    def _remember_origins(self, shape: Shape, data: Any, value: Any, outer: Outer) -> None:
+        """Record in ``_origins`` the plain data from which each record in ``value`` was decoded.
+
+        Args:
+            data, value: The same stored value twice: as plain data with its hidden attributes, and as its
+                type.
+        """
         shape, outer = resolve(shape, data, outer)
         if shape.is_record:
             outer = (*outer, shape)
             self._origins[id(value)] = value, data  # the reference keeps the ``id`` from being reused
         for child in _typed_children(shape, data, value):
-            self._remember(child.shape, data[child.key], child.value, outer)
+            self._remember_origins(child.shape, data[child.key], child.value, outer)
 
     def _origin_of(self, value: Any, default: Any) -> Any:
         """Return the plain data that a record was decoded from; ``default`` if the call has created it."""
@@ -328,35 +378,46 @@ class StampedCodec(Codec):
         _, data = self._origins[id(value)]
         return data
 
-    def _restore(self, shape: Shape, data: Any, value: Any, replaced: Any, outer: Outer) -> None:
-        """Add the hidden attributes to each record in ``data``.
+    def _restore_hidden(self, shape: Shape, data: Any, value: Any, replaced: Any, outer: Outer) -> None:
+        """Add the hidden attributes to each record in a value that is about to be stored.
 
         A record that the call has read gets its own back. A new record inherits those of the stored record
-        in the same position.
+        that it replaces.
 
         Args:
-            data: The plain form of ``value``, which is changed in place.
-            replaced: The plain data that is stored in this position; None if there is none.
+            data: The value as plain data, which is changed in place.
+            value: The same value as its declared type. Its objects tell which records the call has read.
+            replaced: The plain data that is stored in the same position; None if there is none.
         """
         shape, outer = resolve(shape, data, outer)
-        # A stored value of another kind, such as None in place of a record, has nothing to pass on.
-        if type(replaced) is not type(data):
-            replaced = None
+        # The hidden attributes come from ``source``. A stored value of another type has nothing to pass on.
+        source = replaced if type(replaced) is type(data) else None
         if shape.is_record:
             outer = (*outer, shape)
-            replaced = self._origin_of(value, default=replaced)
+            source = self._origin_of(value, default=source)
             if isinstance(data, dict):
-                _copy_hidden_attributes(shape, source=replaced, target=data)
+                _copy_hidden_attributes(shape, source=source, target=data)
 
         typed_children = _typed_children(shape, data, value)
-        if isinstance(replaced, list):
-            # An index identifies an element only if none was added, removed or moved.
-            is_aligned = len(replaced) == len(data) and not self._has_moved(typed_children, replaced)
-            # A dict by index lets the loop below treat lists and dicts alike.
-            replaced = dict(enumerate(replaced)) if is_aligned else None
+        replaced_children = self._replaced_children(source, data, typed_children)
         for child in typed_children:
-            replaced_child = replaced.get(child.key) if replaced else None
-            self._restore(child.shape, data[child.key], child.value, replaced_child, outer)
+            replaced_child = replaced_children.get(child.key)
+            self._restore_hidden(child.shape, data[child.key], child.value, replaced_child, outer)
+
+    def _replaced_children(self, old: Any, new: Any, new_children: list[_Child]) -> dict[Any, Any]:
+        """Return the parts of the stored plain data ``old``, by the key or index of their replacements.
+
+        Args:
+            new, new_children: The plain data that replaces ``old``, and its parts.
+        """
+        if isinstance(old, dict):
+            return old
+        if not isinstance(old, list):
+            return {}
+        # In a list, an index identifies an element only if none was added, removed or moved.
+        if len(old) != len(new) or self._has_moved(new_children, old):
+            return {}
+        return dict(enumerate(old))
 
     def _has_moved(self, elements: list[_Child], stored_list: list[Any]) -> bool:
         """Return whether a record that the call has read is now at another index than in ``stored_list``."""
@@ -375,7 +436,7 @@ def _copy_hidden_attributes(shape: Shape, source: dict[str, Any] | None, target:
             continue
         if source and name in source:
             target[name] = source[name]
-        elif part.default is not None:
+        elif part.default is not None:  # the default is stored as msgpack
             target[name] = as_plain(part.default)
 
 
@@ -388,34 +449,41 @@ class _Child(NamedTuple):
 
 
 def _typed_children(shape: Shape, data: Any, value: Any) -> list[_Child]:
-    """Return the visible ``children`` of plain ``data``, each with its counterpart in ``value``.
+    """Pair each element or attribute of plain ``data`` with the same one in ``value``. Omit hidden ones.
 
     Args:
         data, value: The same value twice: as plain data, and decoded as its declared type.
     """
     visible = [(key, part) for key, part in children(shape, data) if not part.is_hidden]
-    # The elements of a set have no position by which the two forms could be matched.
-    if not visible or isinstance(value, set | frozenset):
+    if not visible:
         return []
-
+    if isinstance(value, set | frozenset):
+        return []  # the elements of a set have no position by which the two forms could be paired
     if shape.is_record and isinstance(value, dict):  # a TypedDict
         return [_Child(key, part, value.get(key)) for key, part in visible]
-
-    if shape.is_record and not isinstance(value, list | tuple):  # an object with attributes
-        # The key is an index if the record is stored as an array, so find the name through the shape.
-        stored_names = {id(part): shape.part_name(name) for name, part in shape.parts.items()}
-        typed_children = []
-        for key, part in visible:
-            attribute = part.attribute or stored_names[id(part)]
-            typed_children.append(_Child(key, part, getattr(value, attribute, None)))
-        return typed_children
-
-    # What remains is a list, a tuple or a dict.
-    elements = value
+    if shape.is_record and not isinstance(value, list | tuple):  # an object, such as a dataclass
+        return _attributes_of_object(shape, visible, value)
     if isinstance(value, dict):
         # Keys such as dates differ between the two forms of a dict, but their order does not.
-        elements = dict(zip(data, value.values(), strict=False))
-    return [_Child(key, part, elements[key]) for key, part in visible]
+        value_by_plain_key = dict(zip(data, value.values(), strict=False))
+        return [_Child(key, part, value_by_plain_key[key]) for key, part in visible]
+    return [_Child(index, part, value[index]) for index, part in visible]  # a list or a tuple
+
+
+def _attributes_of_object(shape: Shape, parts: list[tuple[Any, Shape]], record: Any) -> list[_Child]:
+    """Look up attributes in a decoded record, such as a dataclass.
+
+    Args:
+        parts: For each attribute, its key or index in the plain form of the record, and its shape.
+    """
+    # An index does not tell the name of an attribute, so find that through the identity of its shape.
+    stored_names = {id(part): shape.part_name(name) for name, part in shape.parts.items()}
+    attributes = []
+    for key, part in parts:
+        # ``attribute`` is set only if the name in Python differs from the stored one.
+        python_name = part.attribute or stored_names[id(part)]
+        attributes.append(_Child(key, part, getattr(record, python_name, None)))
+    return attributes
 
 
 def _copy_plain_data(data: Any) -> Any:

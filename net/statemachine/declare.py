@@ -154,7 +154,8 @@ class query(Method[P, R]):
 def is_in_call() -> bool:
     """Return whether a command, a query or ``upgrade`` is running in this thread.
 
-    This searches the stack, so that an ordinary call does not pay for setting a flag.
+    All of those run beneath a function of the module ``transaction``, so this searches the stack for one. A
+    flag would be simpler, but every call would pay for setting it.
     """
     transaction_module = f"{__package__}.transaction"
     frame: FrameType | None = sys._getframe()
@@ -244,7 +245,7 @@ class Field:
     def __get__(self, machine: Any, owner: type) -> Any:
         """Decode the value on first access and cache it in the instance."""
         if machine is None:
-            # The field is accessed on the class, as in ``Counter.value``.
+            # The field is accessed on the class, as in ``Counter.value``. Inside a call, that is a mistake.
             if is_in_call():
                 raise TypeError(
                     f"{owner.__name__}.{self.name} is only the initial value: use self.{self.name}"
@@ -253,10 +254,11 @@ class Field:
         transaction = machine._transaction
         if transaction is not None:
             value = transaction.load(self.name)
-        elif self.default is None:  # also a ``Table``
-            # The instance is outside a cluster, in a unit test.
+        elif self.default is None:
+            # The instance is in a unit test. The field may be a ``Table``, which must be opened on rows.
             value = machine._standalone().load(self.name)
         else:
+            # The instance is in a unit test, and no call has set the field yet.
             value = deepcopy(self.default)
         # This descriptor has no ``__set__``, so later accesses find the entry first. The fields in
         # ``__dict__`` are also the ones that are stored when the call ends.

@@ -40,7 +40,7 @@ from .conversion import Origins, StampedCodec
 from .declare import CONVERTS, Field, Method
 from .errors import InvalidCall
 from .models import has_models, reader, type_info
-from .schema import Schema
+from .schema import Schema, Stored
 from .shape import Shape, arguments_shape, shape_of, table_shape
 from .table import ItemCodec, Table
 
@@ -86,38 +86,44 @@ class Function:
         self.signature = _format_signature(parameters, hints)
 
     def _create_argument_readers(self, parameters: list[Parameter]) -> None:
-        """Create the decoders for the JSON arguments of callers and of timers."""
-        in_order = _arguments_struct(parameters, self.parameter_types, is_array=True)
-        by_name = _arguments_struct(parameters, self.parameter_types, is_array=False)
-        # These decode and validate the arguments of a caller, from a JSON array and from a JSON object.
-        self._in_order = _reader(self.function, "arguments", in_order, validate=True)
-        self._by_name = _reader(self.function, "arguments", by_name, validate=True)
+        """Create the four decoders for arguments: from a JSON array or object, of a caller or of a timer."""
+        array_type = _arguments_struct(parameters, self.parameter_types, is_array=True)
+        object_type = _arguments_struct(parameters, self.parameter_types, is_array=False)
+        # The arguments of a caller must pass the validators of their models.
+        self._read_array = _reader(self.function, "arguments", array_type, validate=True)
+        self._read_object = _reader(self.function, "arguments", object_type, validate=True)
         #: Whether a parameter has a Pydantic model.
-        self.has_models = has_models(by_name)
-        # These decode the stored arguments of a timer, without running the validators of models.
+        self.has_models = has_models(object_type)
+        # The stored arguments of a timer were validated when it was set, and are not validated again.
         if self.has_models:
-            self._stored_in_order = _reader(self.function, "arguments", in_order)
-            self._stored_by_name = _reader(self.function, "arguments", by_name)
+            self._read_stored_array = _reader(self.function, "arguments", array_type, validate=False)
+            self._read_stored_object = _reader(self.function, "arguments", object_type, validate=False)
         else:
-            self._stored_in_order = self._in_order
-            self._stored_by_name = self._by_name
+            self._read_stored_array = self._read_array
+            self._read_stored_object = self._read_object
 
     def _create_result_readers(self, result_type: Any) -> None:
-        """Create the decoders that check whether a caller would receive a result unchanged."""
+        """Prepare the check that the JSON of a result decodes to the value that the method returned."""
+        #: Decodes a result as the caller will.
         self._read_result = _reader(self.function, "result", result_type)
         #: Like ``_read_result``, but runs validators; None if the result has no Pydantic model.
         self._validate_result: Callable[..., Any] | None = None
         if has_models(result_type):
             self._validate_result = _reader(self.function, "result", result_type, validate=True)
-        #: The types of results that need no round-trip check.
-        self._exact = EXACT_IN_JSON if result_type is Any else EXACT_IN_JSON & {result_type}
-        #: Whether a result needs ``fill_defaults``.
+        #: A result of one of these types needs no check: JSON preserves it, and the annotation allows it.
+        self._unchecked_result_types = EXACT_IN_JSON  # None, bool, int and str
+        if result_type is not Any:
+            self._unchecked_result_types = EXACT_IN_JSON & {result_type}
+        #: Whether a result may contain a dataclass with defaults, which must be filled in before it is
+        #: encoded.
         self._has_defaults = any(_is_dataclass_with_default(part) for part in type_parts(result_type))
 
     def call(self, machine: Any, arguments: msgspec.Struct, stored_models: StoredModels) -> bytes:
         """Call the method with decoded arguments, and return its result as JSON. It may raise anything.
 
         Args:
+            machine: The instance of the user's class.
+            arguments: The result of ``read`` or ``read_stored``, which has a field for each parameter.
             stored_models: The models that the call has read from the state. They are not validated again
                 in the result.
         """
@@ -127,7 +133,7 @@ class Function:
         else:
             result = function(machine, **asdict(arguments))
         # A None, bool, int or str of the declared type survives JSON unchanged, so it needs no check.
-        if type(result) in self._exact:
+        if type(result) in self._unchecked_result_types:
             data = to_json(result)
         else:
             data = self._encode_result(result, stored_models)
@@ -151,21 +157,24 @@ class Function:
         except msgspec.ValidationError as problem:
             raise TypeError(f"{what} does not have its declared type as JSON: {problem}") from None
         if not data.isascii():
-            data.decode()  # a ``msgspec.Raw`` can hold any bytes, but a response needs UTF-8
-        # Unequal values are not always an error, as with NaN. The slower comparison decides, and explains.
+            # This raises unless the JSON is valid UTF-8. A ``msgspec.Raw`` in the result can hold any bytes.
+            data.decode()
+        # Unequal values are not always an error, as with NaN. ``check_round_trip`` compares them part by
+        # part, and raises an error that names the difference.
         if decoded != result:
             check_round_trip(result, decoded, what)
         if self._validate_result is not None:
+            # The validators of the Pydantic models in the result must accept it, and leave it unchanged.
             check_models(decoded, data, self._validate_result, what, stored_models)
         return data
 
     def read(self, arguments: str) -> msgspec.Struct:
         """Decode and validate the arguments of a caller. May raise ``InvalidCall``."""
-        return self._read(arguments, self._in_order, self._by_name)
+        return self._read(arguments, self._read_array, self._read_object)
 
     def read_stored(self, arguments: str) -> msgspec.Struct:
         """Decode the arguments of a timer. No validator runs, only ``__post_init__``. Raises as ``read``."""
-        return self._read(arguments, self._stored_in_order, self._stored_by_name)
+        return self._read(arguments, self._read_stored_array, self._read_stored_object)
 
     def check_timer(self, name: str, arguments: str, stored_models: StoredModels) -> None:
         """Validate the arguments of a timer that is being set, because nothing does when it fires.
@@ -181,12 +190,12 @@ class Function:
             TypeError: A validator rejects or changes them.
         """
         # First check the types: decode the JSON as the timer will when it fires, which runs no validator.
-        unvalidated = self._read(arguments, self._stored_in_order, self._stored_by_name)
+        unvalidated = self._read(arguments, self._read_stored_array, self._read_stored_object)
         if not self.has_models:
             return
         # Then decode the same JSON with validators, and compare the two results. If a validator changes a
         # value, the timer would pass the method something that no ordinary caller could.
-        read_with_validators = self._by_name if _is_object(arguments) else self._in_order
+        read_with_validators = self._read_object if _is_object(arguments) else self._read_array
         check_models(
             value=unvalidated,
             data=arguments,
@@ -196,11 +205,11 @@ class Function:
         )
 
     def _read(
-        self, arguments: str, read_list: Callable[[str], Any], read_object: Callable[[str], Any]
+        self, arguments: str, read_array: Callable[[str], Any], read_object: Callable[[str], Any]
     ) -> msgspec.Struct:
         """Decode a JSON array or object with the matching reader. Raises ``InvalidCall``."""
         is_by_name = _is_object(arguments)
-        read = read_object if is_by_name else read_list
+        read = read_object if is_by_name else read_array
         # An empty text means that there are no arguments.
         arguments = arguments or "[]"
         try:
@@ -215,9 +224,10 @@ class Function:
         return decoded
 
     def _describe_error(self, arguments: str, read_object: Callable[[Any], Any]) -> str:
-        """Describe the error in a list of arguments with the name of the parameter; "" if it is not JSON.
+        """Return a message that names the invalid parameter in a JSON array; "" if it cannot tell.
 
-        msgspec would name only an index, so this decodes the same values again as an object.
+        msgspec would name only an index. So this pairs the values with the names of the parameters, and lets
+        ``read_object`` fail on the resulting JSON object.
         """
         try:
             values = msgspec.json.decode(arguments, type=list[msgspec.Raw])
@@ -245,7 +255,12 @@ def _parameters_of(function: Callable[..., Any]) -> list[Parameter]:
 
 
 def _arguments_struct(parameters: list[Parameter], kinds: dict[str, Any], *, is_array: bool) -> Any:
-    """Define a Struct with a field for each parameter, which is decoded from a JSON array or object."""
+    """Define a ``msgspec.Struct`` with a field for each parameter, so that msgspec checks the arguments.
+
+    Args:
+        kinds: The type of each parameter, by name.
+        is_array: The Struct is decoded from a JSON array, and not from an object.
+    """
     fields: list[Any] = []
     for parameter in parameters:
         if parameter.default is Parameter.empty:
@@ -290,8 +305,8 @@ class Definition:
 
     # Without slots, Python reads the attributes of a copy from ``bind`` more slowly.
     __slots__ = (
-        "_conversions_by_class", "_fields", "_hints", "active", "conversions", "description", "events",
-        "has_upgrade", "machine", "methods", "name", "origins", "scalars", "schema", "tables",
+        "_conversions_by_class", "_fields", "_former_names", "_hints", "active", "conversions", "description",
+        "events", "has_upgrade", "machine", "methods", "name", "origins", "scalars", "schema", "tables",
     )  # fmt: skip
 
     def __init__(self, machine: type[Any]) -> None:
@@ -314,46 +329,51 @@ class Definition:
         self.methods: dict[str, Function] = {}
         #: The functions with ``@tercet.convert``, by name.
         self.conversions: dict[str, Callable[[Any], Any]] = {}
-        self._conversions_by_class: dict[Any, dict[int, str]] = {}  # see ``shape.ConversionsByClass``
-        #: The records with hidden attributes that the running call has read.
+        #: The names of those functions, by the class that they convert and then by version.
+        self._conversions_by_class: dict[Any, dict[int, str]] = {}
+        #: The stored form of the records that the running call has read, if this class lacks some of their
+        #: attributes. Those attributes are kept when a record is written back.
         self.origins: Origins = {}
         self._hints = get_type_hints(machine, include_extras=True)  # the type of each field
         self._fields: list[str] = []  # the names of all fields, in the order of declaration
+        self._former_names: dict[str, str] = {}  # the old name of each renamed field, by its new name
 
-        former_names: dict[str, str] = {}
         for name, value in members_of(machine).items():
-            if isinstance(value, Method):
-                self.methods[name] = Function(value)
-            elif isinstance(value, Field):
-                self._add_field(name, self._hints[name], value.default)
-                if value.formerly in former_names.values():
-                    raise TypeError(f"{machine.__name__}: two fields have formerly={value.formerly!r}")
-                if value.formerly:
-                    former_names[name] = value.formerly
-            elif isinstance(value, staticmethod | classmethod | FunctionType):
-                # ``@tercet.convert`` records each class and version in an attribute of the underlying
-                # function.
-                function = getattr(value, "__func__", value)
-                for kind, version in getattr(function, CONVERTS, ()):
-                    self._add_conversion(name, value, kind, version)
+            self._add_member(name, value)
 
         #: The classes that a command may emit, by name.
         self.events: dict[str, Any] = event_classes(machine)
         #: The version and the types that the class declares.
-        self.schema = self._declared_schema(former_names)
-        #: The active schema, with its stored fields.
+        self.schema = self._declared_schema()
+        #: The schema in the cluster, which also tells how each field is stored. ``bind`` replaces it.
         self.active = self.schema
 
-    def _declared_schema(self, former_names: dict[str, str]) -> Schema:
-        """Return the schema of the class. ``former_names`` has the old name of each renamed field."""
-        conversions: set[tuple[int, str]] = set()
+    def _add_member(self, name: str, value: Any) -> None:
+        """Register a class attribute if it is a command, a query, a field or a conversion."""
+        if isinstance(value, Method):
+            self.methods[name] = Function(value)
+        elif isinstance(value, Field):
+            self._add_field(name, self._hints[name], value.default)
+            if value.formerly in self._former_names.values():
+                raise TypeError(f"{self.machine.__name__}: two fields have formerly={value.formerly!r}")
+            if value.formerly:
+                self._former_names[name] = value.formerly
+        elif isinstance(value, staticmethod | classmethod | FunctionType):
+            # ``@tercet.convert`` lists its arguments in an attribute of the underlying function.
+            function = getattr(value, "__func__", value)
+            for converted_class, version in getattr(function, CONVERTS, ()):
+                self._add_conversion(name, value, converted_class, version)
+
+    def _declared_schema(self) -> Schema:
+        """Return the version and the types of the class, in the form in which members compare them."""
+        conversions: set[tuple[int, str]] = set()  # the version and the name of each
         for names_by_version in self._conversions_by_class.values():
             conversions.update(names_by_version.items())
         return Schema(
             version=self.machine.machine_version,
             fields=self.shapes(),
             conversions=tuple(sorted(conversions)),
-            formerly=former_names,
+            formerly=self._former_names,
             events={name: shape_of(kind, self._conversions_by_class) for name, kind in self.events.items()},
             commands=self._argument_shapes(),
         )
@@ -375,17 +395,16 @@ class Definition:
                 f"{where} has to_version={version!r}, but the class has version {latest}: a conversion needs "
                 f"a new version, as in class {self.machine.__name__}(tercet.StateMachine, version=2)"
             )
-        # Only a record, whose description has ``fields``, or an enum can have a conversion.
-        info: Any = type_info(kind) if isinstance(kind, type) else None
-        if not (hasattr(info, "fields") or isinstance(info, types.EnumType)):
+        if not _is_record_or_enum(kind):
             raise TypeError(
                 f"{where} cannot convert {kind!r}: name a dataclass, a Struct, a Pydantic model or an enum, "
                 "or change the field in upgrade"
             )
         names_by_version = self._conversions_by_class.setdefault(kind, {})
-        other = names_by_version.setdefault(version, name)
-        if other != name:
+        if version in names_by_version and names_by_version[version] != name:
+            other = names_by_version[version]
             raise TypeError(f"{where} and {other} both convert {kind.__name__} to version {version}")
+        names_by_version[version] = name
         self.conversions[name] = method.__func__
 
     def shapes(self, *, defaults: bool = False) -> dict[str, Shape]:
@@ -422,37 +441,41 @@ class Definition:
     def bind(self, active: Schema) -> Definition:
         """Return a copy of this definition that reads and writes the rows of a cluster.
 
-        Only one call at a time may use the copy.
+        The class alone does not tell how its fields are stored there: a renamed field keeps the rows of its
+        old name, and values of earlier classes may need conversions. Only one call at a time may use the
+        copy.
 
         Args:
-            active: The active schema, which must equal ``schema``. It tells how each field is stored.
+            active: The cluster's schema, which must equal ``schema``. Its ``stored`` has that information.
         """
         bound = copy(self)
         bound.active = active
         bound.origins = {}
 
-        def stamped(name: str, codec: Codec) -> Codec:
-            """Wrap the codec of a field if its type has ever changed."""
-            stored = active.stored[name]
-            # A stamp above 0 means that older values may need conversions or new defaults. A hidden attribute
-            # is stored, but this class lacks it, and it must survive when a value is written.
-            if stored.stamp or any(part.is_hidden for part in stored.shape.nested()):
-                return StampedCodec(codec, stored, self.conversions, bound.origins)
-            return codec
-
-        # A renamed field keeps its rows, so the name in the rows may differ from the name in the class.
         bound.scalars = {}
         for name, field in self.scalars.items():
-            row = active.stored[name].row.encode()
-            bound.scalars[name] = Scalar(row, stamped(name, field.codec), field.default)
+            stored = active.stored[name]
+            codec = bound._codec_for_stored_values(field.codec, stored)
+            bound.scalars[name] = Scalar(stored.row.encode(), codec, field.default)
 
         bound.tables = {}
         for name, unbound_table in self.tables.items():
+            stored = active.stored[name]
             table = copy(unbound_table)
-            table.group = f"{self.name}.{active.stored[name].row}"
-            table.value = stamped(name, unbound_table.value)
+            table.group = f"{self.name}.{stored.row}"
+            table.value = bound._codec_for_stored_values(unbound_table.value, stored)
             bound.tables[name] = table
         return bound
+
+    def _codec_for_stored_values(self, codec: Codec, stored: Stored) -> Codec:
+        """Return the codec of a field, wrapped if other classes have stored the field with another type."""
+        # The stamp counts the deployments that have required a conversion or a new default for older values.
+        may_have_old_values = stored.stamp > 0
+        # A hidden attribute is stored, but this class lacks it. It must survive when a value is written.
+        has_hidden_attributes = any(part.is_hidden for part in stored.shape.nested())
+        if may_have_old_values or has_hidden_attributes:
+            return StampedCodec(codec, stored, self.conversions, self.origins)
+        return codec
 
     def _add_field(self, name: str, kind: Any, default: Any) -> None:
         """Register a field. Raises ``TypeError`` if its name, type or initial value cannot be stored."""
@@ -461,23 +484,30 @@ class Definition:
             if len(name.encode()) > _FIELD_NAME_BYTES_MAX:
                 raise TypeError(f"its name has more than {_FIELD_NAME_BYTES_MAX} bytes")
             if kind is Table or get_origin(kind) is Table:
-                if default is not None:
-                    raise TypeError("a Table has no initial value; fill it in a command")
-                if not get_args(kind):
-                    raise TypeError("declare its key and value, as in tercet.Table[str, int]")
-                key_type, value_type = get_args(kind)
-                row_group = f"{self.name}.{name}"
-                self.tables[name] = ItemCodec(key_type, value_type, where, row_group)
-                _reject_omitted_defaults(value_type)
+                self._add_table(name, kind, default, where)
             else:
-                codec = Codec(kind, where)
-                encoded_default = codec.encode(default)
-                codec.decode(encoded_default)  # raises if the initial value has another type
-                self.scalars[name] = Scalar(name.encode(), codec, encoded_default)
-                _reject_omitted_defaults(kind)
+                self._add_scalar(name, kind, default, where)
         except (TypeError, ValueError) as problem:
             raise TypeError(f"{where} cannot be replicated: {problem}") from None
         self._fields.append(name)
+
+    def _add_table(self, name: str, kind: Any, default: Any, where: str) -> None:
+        """Register a field of the type ``Table[key, value]``. ``where`` names it in error messages."""
+        if default is not None:
+            raise TypeError("a Table has no initial value; fill it in a command")
+        if not get_args(kind):
+            raise TypeError("declare its key and value, as in tercet.Table[str, int]")
+        key_type, value_type = get_args(kind)
+        self.tables[name] = ItemCodec(key_type, value_type, name=where, group=f"{self.name}.{name}")
+        _reject_omitted_defaults(value_type)
+
+    def _add_scalar(self, name: str, kind: Any, default: Any, where: str) -> None:
+        """Register a field that is stored whole in one row. ``where`` names it in error messages."""
+        codec = Codec(kind, name=where)
+        encoded_default = codec.encode(default)
+        codec.decode(encoded_default)  # raises if the initial value has another type
+        self.scalars[name] = Scalar(row=name.encode(), codec=codec, default=encoded_default)
+        _reject_omitted_defaults(kind)
 
     def candidate(self, writes_max: int) -> Candidate:
         """Describe this class on a member where one call may write ``writes_max`` bytes."""
@@ -503,6 +533,14 @@ def _overrides_upgrade(machine: type) -> bool:
     return len(defining_classes) > 1
 
 
+def _is_record_or_enum(kind: Any) -> bool:
+    """Return whether ``kind`` is an enum or a class with named attributes, such as a dataclass."""
+    if not isinstance(kind, type):
+        return False
+    description = type_info(kind)
+    return hasattr(description, "fields") or isinstance(description, types.EnumType)
+
+
 def _reject_omitted_defaults(kind: Any) -> None:
     """Raise ``TypeError`` if a type contains a Struct with ``omit_defaults=True``."""
     for part in type_parts(kind):
@@ -525,7 +563,9 @@ def _reader(
     """Return a JSON decoder for ``kind``, or raise a ``TypeError`` that names the method.
 
     Args:
+        function: The method whose arguments or result have the type ``kind``.
         what: "arguments" or "result", for the message.
+        validate: The decoder runs the validators of Pydantic models.
     """
     try:
         for part in type_parts(kind):

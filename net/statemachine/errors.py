@@ -134,33 +134,43 @@ def is_declared(problem: BaseException) -> TypeGuard[Rejected]:
 
 
 def describe(problem: BaseException, function: Callable[..., Any]) -> tuple[Failure, str]:
-    """Return the failure for an exception of ``function``, and its traceback if it is unexpected, else "".
+    """Return the failure that a caller receives for an exception of ``function``, and a text for the log.
 
-    This runs user code, such as ``__str__``, and may raise anything. The result holds only built-in values.
+    The text is the traceback if the exception is a bug in the method, and otherwise "". This runs user code,
+    such as ``__str__``, and may raise anything. The result holds only built-in values.
     """
+    no_traceback = ""
     if type(problem) is InvalidCall and not _has_passed_user_code(problem):
-        # Tercet itself has rejected the call, for example for its arguments. That is not a bug to log.
-        return Failure(int(problem.code), _sanitized(problem.message)), ""
-    kind = type(problem).__name__
-    try:
-        text = _sanitized(str(problem)) or kind
-    except Exception as reason:
-        text = f"(its text cannot be formatted: {type(reason).__name__})"
-    if is_declared(problem):
-        try:
-            return Failure(
-                Status.FAILED_PRECONDITION, _sanitized(text), exception=_encode_declared(problem)
-            ), ""
-        except (TypeError, ValueError, RecursionError) as reason:
-            # A deliberate rejection that cannot be sent to the caller is reported below as a bug.
-            text += f" (its arguments and attributes must be JSON values: {reason})"
+        # Tercet itself has rejected the call, for example for its arguments.
+        return Failure(int(problem.code), _sanitized(problem.message)), no_traceback
 
-    # The exception is a bug in the method.
+    text = _text_of(problem)
+    if is_declared(problem):  # the method has raised ``Rejected`` on purpose
+        try:
+            exception = _encode_declared(problem)
+        except (TypeError, ValueError, RecursionError) as reason:
+            text += f" (its arguments and attributes must be JSON values: {reason})"
+            return _describe_bug(problem, function, text)
+        return Failure(Status.FAILED_PRECONDITION, _sanitized(text), exception=exception), no_traceback
+    return _describe_bug(problem, function, text)
+
+
+def _text_of(problem: BaseException) -> str:
+    """Return the message of an exception, or the name of its class if that is empty."""
+    try:
+        return _sanitized(str(problem)) or type(problem).__name__
+    except Exception as reason:  # the user's ``__str__`` has raised
+        return f"(its text cannot be formatted: {type(reason).__name__})"
+
+
+def _describe_bug(problem: BaseException, function: Callable[..., Any], text: str) -> tuple[Failure, str]:
+    """Return the failure and the traceback for an unexpected exception, whose message is ``text``."""
+    class_name = type(problem).__name__
     location = _location_in_file_of(function, problem)
-    cause = f"{function.__qualname__}: {kind}"
+    cause = f"{function.__qualname__}: {class_name}"
     # The summary omits the text, which may quote stored values that the caller must not read.
     failure = unexpected(f"{cause}: {text}{location}", summary=cause + location)
-    return failure, _format_traceback(problem, last_line=f"{kind}: {text}")
+    return failure, _format_traceback(problem, last_line=f"{class_name}: {text}")
 
 
 def _location_in_file_of(function: Callable[..., Any], problem: BaseException) -> str:
@@ -168,9 +178,9 @@ def _location_in_file_of(function: Callable[..., Any], problem: BaseException) -
 
     That frame is the user's own line, even if the exception was raised deeper, inside a library.
     """
-    # A callable that is not a plain function has no code object. This module's file then stands in for its
-    # own, and normally matches no frame.
-    code = getattr(function, "__code__", describe.__code__)
+    code = getattr(function, "__code__", None)
+    if code is None:
+        return ""  # a callable object does not tell in which file it is defined
     path = code.co_filename
     _, _, file_name = path.rpartition("/")
     # A traceback runs from the outermost frame to the innermost, so the last match wins.
@@ -217,7 +227,7 @@ def _encode_declared(problem: Rejected) -> str:
     data = to_json(_Exception(names, list(problem.args), vars(problem)))
     if len(data) > EXCEPTION_BYTES_MAX:
         raise ValueError(f"they have {len(data):,} bytes, more than {EXCEPTION_BYTES_MAX:,}")
-    msgspec.json.decode(data, type=_Exception)  # as the caller will
+    msgspec.json.decode(data, type=_Exception)  # raises now if the caller would fail to decode it
     return data.decode()
 
 
@@ -245,12 +255,14 @@ def _find_error_class(name: str, modules: tuple[str, ...]) -> type[Rejected] | N
     """Return the imported subclass of ``Rejected`` with a qualified name; None if there is no clear match.
 
     Args:
-        modules: Where to look first. A class in another module matches if no other user class has the name.
+        modules: The names of the modules in which the class is expected, the most likely one first.
     """
     by_module = {kind.__module__: kind for kind in _subclasses(Rejected) if kind.__qualname__ == name}
     for module in modules:
         if module in by_module:
             return by_module[module]
+    # The client may have the class in another module. Accept that if it is the user's only class of this
+    # name.
     user_classes = [kind for module, kind in by_module.items() if not module.startswith("tercet.")]
     return user_classes[0] if len(user_classes) == 1 else None
 
@@ -272,7 +284,8 @@ def _rebuilt(kind: type[Rejected], sent: _Exception) -> Rejected:
     with suppress(NameError):
         hints = get_type_hints(kind.__init__) | get_type_hints(kind)
     for name, value in sent.attributes.items():
-        # A parameter may have another type than its attribute, even one that has no JSON form.
+        # The annotation may not fit, because a parameter can have another type than the attribute of the same
+        # name. The attribute then stays a plain JSON value.
         with suppress(msgspec.ValidationError, TypeError):
             decode = _json_reader(hints.get(name, Any))
             value = decode(to_json(value))

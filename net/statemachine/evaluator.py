@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Generator, Mapping, Sequence
 from math import inf
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
@@ -40,8 +40,8 @@ from .idempotency import IdempotencyKeys, KeyedCall
 from .layout import ATTEMPTS, EVENTS, NEWEST_EVENTS, TIME, PendingRows, Time, Timer, Write, stored_time
 from .lifecycle import Lifecycle
 from .requests import Action, Calls, Options, Request
-from .rewrite import Rewriter, TimerCall
-from .schema import stored_schemas
+from .rewrite import Rewrite, Rewriter, TimerCall
+from .schema import Schema, stored_schemas
 from .sessions import Sessions
 from .subscriptions import change_subscription
 from .timers import TimerQueue
@@ -62,6 +62,8 @@ _BLOCKED_SECONDS: Final = 1.0
 _ANSWER_POLL_SECONDS: Final = 0.05  # while a timer waits for the member that made its last attempt
 _KEY_EXPIRY_INTERVAL_SECONDS: Final = 1
 _TIMER_ACTIONS: Final = (Action.RETRY_TIMERS, Action.CANCEL_TIMERS)
+#: The outcome of an action that has succeeded. Such an outcome is JSON, and this is ``None``.
+_NO_RESULT: Final = b"null"
 _NO_SPACE: Final = Failure(NO_SPACE.code, NO_SPACE.message)
 _RESPONSE_FULL: Final = Failure(Status.RESOURCE_EXHAUSTED, RESPONSE_FULL)
 
@@ -108,7 +110,7 @@ class Batch(msgspec.Struct):
             self.is_closed = True
 
 
-class _OverdueTimers(NamedTuple):
+class _OverdueTimers(msgspec.Struct):
     """Bounds the timers of a state machine that an earlier leader may have run in entries that were lost."""
 
     latest_due: float  # a value of ``Time.elapsed``
@@ -178,10 +180,15 @@ class Evaluator:
         return machine in self._served
 
     def evaluate(self, batch: Batch) -> Job:
-        """Evaluate the activations, the due timers and the requests, until the entry is full or closed."""
+        """Do the work for one entry: activations, due timers and rewrites, and then the requests.
+
+        This stops early when the batch is closed. ``take_entry`` returns the writes afterward.
+        """
         self.time = batch.time
         now = batch.time.elapsed
         if self._sessions is None:
+            # This reads all sessions, so it happens here and not in ``__init__``, which runs on the event
+            # loop.
             self._sessions = Sessions(self._rows)
         sessions = self._sessions
         sessions.expire(now)
@@ -190,21 +197,14 @@ class Evaluator:
 
         for definition in batch.activations:
             yield from self._activate(batch, definition)
-
         is_timer_due = self.next_timer is not None and self.next_timer <= now
-        # ``waiting_timers`` has the state machines whose timer or rewrite had to wait for an attempt to be
-        # replicated. Try them again; one that must still wait adds itself back.
         if is_timer_due or self.waiting_timers:
-            self.waiting_timers = set()
-            self._have_timers_changed = True
-            for name in sorted(self._served):
-                yield from self._fire_timers(batch, name)
-                yield from self._rewrite(batch, name)
+            yield from self._run_timers_and_rewrites(batch)
         if self.lifecycle.has_work:
-            # An unfinished deletion, import or renaming may have rows to delete or move.
+            # Delete or move some rows for an unfinished deletion, import or renaming.
             self.lifecycle.advance()
 
-        # The first request is served even if the timers have filled the entry, so they cannot starve it.
+        # The first request is served even if the timers have closed the batch, so they cannot starve it.
         for progress in batch.requests:
             batch.started += 1
             yield from self._serve(batch, progress, sessions)
@@ -213,6 +213,15 @@ class Evaluator:
         if self._have_timers_changed:
             self._find_next_timer()
 
+    def _run_timers_and_rewrites(self, batch: Batch) -> Job:
+        """For each state machine, fire the timers that are due, and then continue its rewrite."""
+        # All state machines are tried again. One that must still wait for an attempt adds itself back.
+        self.waiting_timers = set()
+        self._have_timers_changed = True
+        for machine in sorted(self._served):
+            yield from self._fire_timers(batch, machine)
+            yield from self._rewrite(batch, machine)
+
     def _find_next_timer(self) -> None:
         """Set ``next_timer`` to when the earliest timer or batch of a rewrite can run."""
         due_times = []
@@ -220,7 +229,7 @@ class Evaluator:
             timer_due = TimerQueue(self._rows, name).next_due()
             rewrite_due = self._rewriters[name].next_due()
             if name in self.waiting_timers:
-                continue  # it waits for an entry, not for a time
+                continue  # it continues as soon as an attempt has been replicated, not at a certain time
             if timer_due is not None:
                 # A due timer may be blocked for a while, for example because the database is full.
                 due_times.append(max(timer_due, self._blocked_until.get(name, 0.0)))
@@ -230,7 +239,13 @@ class Evaluator:
         self._have_timers_changed = False
 
     def take_entry(self, term: int, number: int, auth_revision: int) -> Writes:
-        """Return the writes since the last entry. ``number`` must exceed all that this term has used."""
+        """Return the payload of the next log entry, which has all writes since the previous one.
+
+        Args:
+            term, number: These identify the entry. ``number`` must exceed all that this term has used.
+            auth_revision: The revision of the permissions under which the calls were authorized.
+        """
+        # Every entry stores its time, in a group whose only row has an empty key.
         self._rows.write(TIME, b"", encode(self.time))
         previous = self.last
         self.last = (term, number)
@@ -258,10 +273,10 @@ class Evaluator:
     def _attempt(
         self, call: Transaction, suspected: Suspect | None
     ) -> Generator[Transaction, Outcome | Interrupted, Outcome | Interrupted | Decision]:
-        """Run a call under the protocol of ``attempts``. Return its outcome, or why it has not run.
+        """Run a call and return its outcome. If it is a suspect that may not run now, return the reason.
 
         Args:
-            suspected: None if the call cannot have stopped an earlier leader, so that it runs uncounted.
+            suspected: Identifies the call as a suspect. With None, the call simply runs.
         """
         if suspected is None:
             return (yield call)
@@ -276,44 +291,53 @@ class Evaluator:
         return outcome
 
     def _activate(self, batch: Batch, definition: Definition) -> Job:
-        """Make a class the active one, or note in ``batch`` why that has failed or must wait."""
+        """Make a class the active one, which runs its ``upgrade``.
+
+        If that fails or must wait, the state machine is listed in ``batch.problems`` or ``batch.postponed``.
+        """
         name = definition.name
-        stored_schema = self.schemas.get(name)
+        previous_schema = self.schemas.get(name)  # None: the state machine is new
         suspected = None
-        # ``stored_schema`` is None for a new state machine, which has no state to check or to upgrade.
-        if stored_schema is not None:
-            # The vote was on the applied rows. A command may have set a timer or emitted an event since.
-            contents = contents_of(self._rows, name, stored_schema)
-            candidate = definition.candidate(self._writes_max)
-            reason = why_unreadable(candidate, name, stored_schema, contents)
+        if previous_schema is not None:
+            reason = self._why_unreadable(definition, previous_schema)
             if reason:
                 batch.problems[name] = reason
                 return
             if definition.has_upgrade:
                 suspected = _upgrade_suspect(definition)
 
-        call = Activation(Scope(definition, self._rows, self.time, self._writes_max), stored=stored_schema)
-        outcome = yield from self._attempt(call, suspected)
+        scope = Scope(definition, self._rows, self.time, self._writes_max)
+        activation = Activation(scope, previous_schema=previous_schema)
+        outcome = yield from self._attempt(activation, suspected)
         if outcome is Decision.GIVE_UP:
-            batch.problems[name] = f"{call.name} {GIVEN_UP}: change it, or raise the version"
+            batch.problems[name] = f"{activation.name} {GIVEN_UP}: change it, or raise the version"
             return
-        if isinstance(outcome, Decision):
-            # The upgrade must wait, for an attempt to be replicated or for a member's report on the last one.
+        if isinstance(outcome, Decision):  # the upgrade has not run yet
             batch.postponed.append(name)
             return
 
-        # Exempt from the quota: in a full database, only the new class can run the commands that free space.
-        failure = self._commit(batch, call, outcome, freed=inf)  # as if it had freed unlimited space
+        # An activation is exempt from the quota, as if it had freed unlimited space. In a full database, only
+        # the new class can run the commands that free some.
+        failure = self._commit(batch, activation, outcome, freed_bytes=inf)
         if failure is not None:
             batch.problems[name] = failure.message
             return
-        # The activation has computed the new active schema, which also tells how each field is stored.
-        self.schemas[name] = call.scope.definition.active
+        self.schemas[name] = activation.new_schema
         self._start_serving(definition)
-        # An import or a renaming may overwrite a state machine that still has only its initial rows.
-        if stored_schema is None:
+        if previous_schema is None:
+            # An import or a renaming may overwrite a state machine that still has only these initial rows.
             self.lifecycle.record_initial_state(name)
-        self.next_timer = 0.0  # the new class may have timers or values to rewrite
+        self.next_timer = 0.0  # look immediately, because the new class may have timers or values to rewrite
+
+    def _why_unreadable(self, definition: Definition, active_schema: Schema) -> str:
+        """Return why a new class cannot read the leader's rows; "" if it can.
+
+        The members have agreed on the class by looking at the applied rows. It is checked again because a
+        command may have set a timer or emitted an event since.
+        """
+        contents = contents_of(self._rows, definition.name, active_schema)
+        candidate = definition.candidate(self._writes_max)
+        return why_unreadable(candidate, definition.name, active_schema, contents)
 
     def _rewrite(self, batch: Batch, machine: str) -> Job:
         """Convert the next old values of a state machine, if its rewrite is due."""
@@ -329,27 +353,35 @@ class Evaluator:
         if outcome is Decision.GIVE_UP:
             error = rewriter.give_up(call)
             batch.log.log(call.name, error)
-            return
-        if outcome is Decision.AWAIT_MEMBER:
-            # A member must first report on its earlier attempt of this batch, so look again shortly.
+        elif outcome is Decision.AWAIT_MEMBER:
+            # A member must first report on its earlier attempt to convert these values, so look again
+            # shortly.
             rewriter.paused_until = now + _ANSWER_POLL_SECONDS
-            return
-        if isinstance(outcome, Decision):
-            # An attempt is being replicated. A later evaluation tries again.
+        elif isinstance(outcome, Decision):
+            # An attempt is being replicated. The evaluation after that tries again.
             self.waiting_timers.add(machine)
-            return
+        else:
+            self._commit_rewrite(batch, rewriter, call, outcome, began)
 
-        is_single_value = call.values == 1  # ``values`` is the most that the batch may convert
-        if is_single_value and _has_run_and_failed(outcome):
-            # This very value makes its conversion fail or hang. Record that, and move past it.
+    def _commit_rewrite(
+        self, batch: Batch, rewriter: Rewriter, call: Rewrite, outcome: Outcome | Interrupted, began: float
+    ) -> None:
+        """Add the values that ``call`` has converted to the entry, and schedule the rest of the rewrite.
+
+        If the call fails as a whole, for example by a timeout, the rewrite continues with one value per call.
+        That isolates a value whose conversion hangs, which is then skipped.
+
+        Args:
+            began: The value of ``_clock`` before the call.
+        """
+        if call.values_max == 1 and _has_run_and_failed(outcome):
             failure = batch.log.failure_in(call, outcome)
             assert failure is not None
-            outcome = call.skip(failure.message)
+            outcome = call.skip(failure.message)  # a successful outcome, which records the value as failed
+
         failure = self._commit(batch, call, outcome)
         if failure is not None:
-            # The batch as a whole has failed. Continue later with single values, which isolates a harmful
-            # one.
-            rewriter.slow_down(now + _BLOCKED_SECONDS)
+            rewriter.slow_down(until=self.time.elapsed + _BLOCKED_SECONDS)
             return
         assert isinstance(outcome, Outcome)
         error = rewriter.record(call, outcome, seconds=self._clock() - began)
@@ -357,10 +389,10 @@ class Evaluator:
             batch.log.log(call.name, error)
 
     def _fire_timers(self, batch: Batch, machine: str) -> Job:
-        """Run each due timer as a command. The same entry removes the timer, so it fires exactly once."""
+        """Run the due timers of a state machine in order, until one must wait or the entry is full."""
         now = self.time.elapsed
         if machine not in self._overdue:
-            # This is the first time that this evaluator fires timers of this state machine.
+            # These are the first timers under this leader. The previous one may have stopped in one of them.
             self._suspect_timers(machine)
         if self._blocked_until.get(machine, 0.0) > now:
             return
@@ -375,21 +407,23 @@ class Evaluator:
             if not is_handled:
                 return
             if suspected is not None:
-                # An earlier leader can have run only a bounded number of timers in lost entries, so count
-                # this one off. Once none remain, timers run without the cost of recording their attempts.
-                overdue = self._overdue[machine]
-                self._overdue[machine] = _OverdueTimers(overdue.latest_due, overdue.remaining - 1)
+                # The previous leader can have run only a bounded number of timers. After that many, timers
+                # run without the cost of recording their attempts.
+                self._overdue[machine].remaining -= 1
             if batch.is_closed:
                 return
 
     def _fire_timer(
         self, batch: Batch, scope: Scope, timer: Timer, suspected: Suspect | None
     ) -> Generator[Transaction, Outcome | Interrupted, bool]:
-        """Run a due timer, or record its failure. Return False if it must wait, and the later ones too."""
+        """Run the command of a due timer, or record why it has failed.
+
+        Return whether the timer was handled. If not, it is still due, and the later timers must wait too.
+        """
         machine = scope.definition.name
         function = scope.definition.methods.get(timer.method)
         if function is None or function.is_query:
-            # During a deployment, a leader with newer code may have set it.
+            # During a deployment, a leader with newer code may have set the timer.
             missing = unexpected(f"the leader's class has no command {timer.method}")
             self._handle_failed_timer(batch, machine, timer, missing)
             return True
@@ -399,7 +433,7 @@ class Evaluator:
         outcome = yield from self._attempt(call, suspected)
         if outcome is Decision.GIVE_UP:
             assert suspected is not None
-            self.attempts.forget(suspected)  # after an operator's retry, the timer gets new attempts
+            self.attempts.forget(suspected)  # so that the timer gets new attempts if an operator retries it
             given_up = unexpected(f"{call.name} {GIVEN_UP}")
             self._handle_failed_timer(batch, machine, timer, given_up, is_given_up=True)
             return True
@@ -408,44 +442,64 @@ class Evaluator:
             self._blocked_until[machine] = self.time.elapsed + _ANSWER_POLL_SECONDS
             return False
         if isinstance(outcome, Decision):
-            # An attempt is being replicated. A later evaluation tries again.
+            # An attempt is being replicated. The evaluation after that tries again.
             self.waiting_timers.add(machine)
             return False
+        return self._commit_timer(batch, call, outcome, began)
 
-        # Remove the timer before the command's writes are added, because the command may set a new timer with
-        # the same name. After a failure, the code below puts it back if it is to be retried.
+    def _commit_timer(
+        self, batch: Batch, call: TimerCall, outcome: Outcome | Interrupted, began: float
+    ) -> bool:
+        """Remove a timer in the same entry as the writes of its command, so that it fires exactly once.
+
+        Return False if the timer is still due, because the database is full or no thread could run the
+        command.
+
+        Args:
+            began: The value of ``_clock`` before the call, for the metrics.
+        """
+        timer = call.timer
+        assert timer is not None and call.function is not None
+        machine = call.scope.definition.name
         timers = TimerQueue(self._rows, machine)
+        # The removal comes first, because the command may have set a new timer with the same name.
         freed_bytes = timers.remove(timer)
         failure = self._commit(batch, call, outcome, freed_bytes)
         errors = 0 if failure is None else 1
-        batch.log.count(machine, function.name, calls=1, errors=errors, seconds=self._clock() - began)
+        batch.log.count(machine, call.function.name, calls=1, errors=errors, seconds=self._clock() - began)
+        if failure is None:
+            return True
+
         had_no_thread = isinstance(outcome, Interrupted) and not outcome.has_run
         if failure is _NO_SPACE or had_no_thread:
             # The command is not at fault, so the timer is put back without counting a failure.
             timers.put(timer)
             self._blocked_until[machine] = self.time.elapsed + _BLOCKED_SECONDS
             return False
-        if failure is not None:
-            self._handle_failed_timer(batch, machine, timer, failure)
+        self._handle_failed_timer(batch, machine, timer, failure)
         return True
 
     def _suspect_timers(self, machine: str) -> None:
         """Treat the timers that are due about now as suspects: an earlier leader may have stopped in one."""
+        # The clock of that leader may have been ahead, and all its entries in flight may have been full of
+        # timers.
         self._overdue[machine] = _OverdueTimers(
             latest_due=self.time.elapsed + TOLERANCE_SECONDS,
             remaining=ENTRIES_IN_FLIGHT * TIMERS_PER_ENTRY,
         )
 
     def _as_suspect(self, machine: str, timer: Timer) -> Suspect | None:
-        """Return the suspect for a due timer; None if no earlier leader can have run it."""
-        # A timer is a suspect if it was due when an earlier leader may have run it (``_suspect_timers``), or
-        # if the log has an attempt of it without an outcome.
+        """Return the ``Suspect`` that identifies a due timer; None if no earlier leader can have run it.
+
+        One may have run it if it was due at the change of leader, or if the log has an unfinished attempt of
+        it.
+        """
         overdue = self._overdue[machine]
-        is_overdue = overdue.remaining > 0 and timer.due <= overdue.latest_due
-        if not is_overdue and not self._rows[machine + ATTEMPTS]:
-            return None  # the usual case needs no hash
+        was_due_for_earlier_leader = overdue.remaining > 0 and timer.due <= overdue.latest_due
+        if not was_due_for_earlier_leader and not self._rows[machine + ATTEMPTS]:
+            return None  # the usual case, which is spared the hashing below
         suspected = suspect(machine, "timer", timer.name, timer.method, timer.arguments)
-        if is_overdue or self.attempts.has(suspected):
+        if was_due_for_earlier_leader or self.attempts.has(suspected):
             return suspected
         return None
 
@@ -457,7 +511,7 @@ class Evaluator:
         Args:
             is_given_up: The timer may have stopped members, so it is suspended without further retries.
         """
-        if failure.is_declared:
+        if failure.is_declared:  # the command has raised ``Rejected``
             consequence = "has ended"
         else:
             now = self.time.elapsed
@@ -495,53 +549,66 @@ class Evaluator:
             return Failure(Status.NOT_FOUND, f"{machine} has no timer {name[:100]!r}")
         if action == Action.CANCEL_TIMERS:
             timers.remove(timer)
-        elif timer.failures:
+        elif timer.failures > 0:  # the action is RETRY_TIMERS
             timers.retry(timer, self.time.elapsed)
             # The timer's row is written again, which takes space in the entry.
             batch.size += len(timer.name) + len(timer.arguments)
         else:
             text = f"the timer {name[:100]!r} has not failed, and must not fire early"
             return Failure(Status.FAILED_PRECONDITION, text)
-        # A successful outcome is a result in JSON, and this action has none.
-        return b"null"
+        return _NO_RESULT
 
     def _serve(self, batch: Batch, progress: Progress, sessions: Sessions) -> Job:
         """Start or continue a request. It stays incomplete if the entry fills up or a call must wait."""
         request = progress.request
-        outcomes = progress.outcomes
+        is_subscription_change = request.options is not None and request.options.subscription is not None
+        if request.action != Action.CALL or is_subscription_change:
+            self._serve_without_user_code(batch, progress, sessions)
+            return
+
+        outcomes = progress.outcomes  # has a list for each group of calls that has been started
+        # An earlier entry may have ended inside the last of those groups, so resume there.
+        first_group = max(0, len(outcomes) - 1)
+        for index in range(first_group, len(request.groups)):
+            calls = request.groups[index]
+            if index == len(outcomes):
+                outcomes.append([])
+            if len(outcomes[index]) == len(calls.arguments):
+                continue  # every call of this group has an outcome
+            yield from self._run_calls(batch, progress, calls, sessions)
+            if progress.waits:  # the call is a suspect that may not run yet
+                return
+            if batch.is_closed:
+                has_more_calls = len(outcomes[index]) < len(calls.arguments)
+                has_more_groups = index + 1 < len(request.groups)
+                if has_more_calls or has_more_groups:
+                    return
+        progress.is_complete = True
+
+    def _serve_without_user_code(self, batch: Batch, progress: Progress, sessions: Sessions) -> None:
+        """Serve a request that calls no method of a state machine, and record its outcome in ``progress``."""
+        request = progress.request
         if request.action == Action.OPEN_SESSION:
-            sessions.open(request.user.name, request.groups[0].session, self.time.elapsed)
+            session_id = request.groups[0].session
+            sessions.open(request.user.name, session_id, self.time.elapsed)
         elif request.action == Action.MANAGE:
-            outcomes.append([self._manage(batch, request)])
+            progress.outcomes.append([self._manage(batch, request)])
         elif request.options is not None and request.options.subscription is not None:
-            outcomes.append([self._change_subscription(batch, progress, request.options)])
+            progress.outcomes.append([self._change_subscription(batch, progress, request.options)])
         elif request.action == Action.RESET_TIME:
-            # ``elapsed`` must never decrease, because timers depend on it. Commands see ``elapsed - shift``,
-            # so this shift sets their time back to the wall clock.
-            ahead_of_wall_clock = max(0.0, self.time.elapsed - batch.wall)
-            self.time = Time(self.time.elapsed, shift=ahead_of_wall_clock)
-        elif request.action in _TIMER_ACTIONS:
+            self._reset_time(batch.wall)
+        else:
+            assert request.action in _TIMER_ACTIONS
             # This may take several entries, so it sets ``is_complete`` itself.
             self._change_timers(batch, progress)
             return
-        else:
-            # An earlier entry may have ended inside the last group that has outcomes, so resume there.
-            first_group = max(0, len(outcomes) - 1)
-            for index in range(first_group, len(request.groups)):
-                calls = request.groups[index]
-                if index == len(outcomes):
-                    outcomes.append([])
-                if len(outcomes[index]) == len(calls.arguments):
-                    continue
-                yield from self._run_calls(batch, progress, calls, sessions)
-                if progress.waits:
-                    return
-                if batch.is_closed:
-                    has_more_calls = len(outcomes[index]) < len(calls.arguments)
-                    has_more_groups = index + 1 < len(request.groups)
-                    if has_more_calls or has_more_groups:
-                        return
         progress.is_complete = True
+
+    def _reset_time(self, wall_clock: float) -> None:
+        """Set the time that commands see back to ``wall_clock``, in Unix seconds, if it is ahead of that."""
+        # ``elapsed`` must never decrease, because timers depend on it. Commands see ``elapsed - shift``.
+        ahead_of_wall_clock = max(0.0, self.time.elapsed - wall_clock)
+        self.time = Time(self.time.elapsed, shift=ahead_of_wall_clock)
 
     def _manage(self, batch: Batch, request: Request) -> bytes | Failure:
         """Start or continue an import, a renaming or a deletion. Return the encoded ``ManageResponse``."""
@@ -549,7 +616,9 @@ class Evaluator:
         batch.close()
         message = ManageRequest.FromString(request.message)
         try:
-            response = self.lifecycle.serve(message, request.user.name, batch.room, self.time.shift)
+            response = self.lifecycle.serve(
+                message, request.user.name, free_bytes=batch.room, time_shift=self.time.shift
+            )
         except RpcRejected as error:
             if error is NO_SPACE:
                 # This makes the leader raise the NOSPACE alarm.
@@ -558,12 +627,12 @@ class Evaluator:
         return response.SerializeToString()
 
     def _run_calls(self, batch: Batch, progress: Progress, calls: Calls, sessions: Sessions) -> Job:
-        """Run the remaining calls of one group until the entry is full, and store their outcomes."""
+        """Run the remaining calls of one group until the entry is full. ``progress`` gets the outcomes."""
         request = progress.request
         outcomes = progress.outcomes[-1]
         scope = self._scope(calls.machine)
         function = scope.definition.methods.get(calls.method)
-        # The calls that are not run, by position: a failure, or the key of the row with the stored outcome.
+        # The positions of the calls that must not run, such as retries whose outcome the session has stored.
         skipped = sessions.known(request.user.name, calls) if calls.session else {}
         progress.waits = None
         first_position = len(outcomes)  # an earlier entry may have run the calls before it
@@ -571,79 +640,68 @@ class Evaluator:
         began = self._clock()
 
         for position in range(first_position, len(calls.arguments)):
-            result: bytes | Failure
+            result: bytes | Failure | None
             if progress.is_full or progress.result_bytes > RESULT_BYTES_MAX:
-                # The response cannot hold more results, so the remaining calls fail without running.
-                # The session does not store this failure, so the call can be sent again unchanged.
+                # The response has no room. As a skipped call, this one is not stored, so it can be sent
+                # again.
                 result = _RESPONSE_FULL
                 skipped[position] = result
             elif position in skipped:
                 result = _stored_outcome(batch, sessions, calls, position, skipped[position])
             elif request.options is not None or request.is_retry:  # such a request has only one call
-                single_result = yield from self._run_single(batch, progress, scope, function)
-                if single_result is None:
-                    # The call is a suspect that must wait, and ``progress.waits`` tells why.
-                    return
-                result = single_result
-                if type(result) is Failure:
-                    error_count += 1
+                result = yield from self._run_single(batch, progress, scope, function)
+                if result is None:
+                    return  # the call must wait, and ``progress.waits`` tells why
             elif function is None:
                 result = unknown_method(scope.definition, calls.method)
             else:
                 call = Transaction(scope, function, calls.arguments[position])
                 outcome = yield call
                 failure = self._commit(batch, call, outcome)
-                if failure is None:
-                    result = outcome.result  # type: ignore[union-attr]
-                else:
-                    result = failure
-                    error_count += 1
+                result = outcome.result if failure is None else failure  # type: ignore[union-attr]
+
             outcomes.append(result)
             progress.result_bytes += len(result) if type(result) is bytes else size_of(result)
+            if type(result) is Failure and position not in skipped:
+                error_count += 1
             if batch.is_closed:
                 break
 
-        # The session and the metrics record only the calls that have run.
-        if skipped:
-            sequences, new_outcomes = _without_skipped(calls, outcomes, first_position, skipped)
-        else:
-            sequences = calls.sequences[first_position : len(outcomes)]
-            new_outcomes = outcomes[first_position:]
+        # The session and the metrics record only the calls that were not skipped.
+        sequences, new_outcomes = _without_skipped(calls, outcomes, first_position, skipped)
         if new_outcomes and calls.session:
             sessions.record(request.user.name, calls, sequences, new_outcomes, self.time.elapsed)
         if new_outcomes and function is not None:
-            batch.log.count(
-                calls.machine, function.name, len(new_outcomes), error_count, self._clock() - began
-            )
+            seconds = self._clock() - began
+            batch.log.count(calls.machine, function.name, len(new_outcomes), error_count, seconds)
 
     def _run_single(
         self, batch: Batch, progress: Progress, scope: Scope, function: Function | None
     ) -> Generator[Transaction, Outcome | Interrupted, bytes | Failure | None]:
-        """Run a call that has options or is a retry, and return its outcome; None if it must wait."""
+        """Run the only call of a request that is a retry, or has options such as an idempotency key.
+
+        Return its JSON result or its failure. Return None, and set ``progress.waits``, if it may not run yet.
+        ``function`` is None if the class lacks the method.
+        """
         request = progress.request
         calls = request.groups[0]
         options = request.options or Options()
         keys = IdempotencyKeys(self._rows, calls.machine)
         keyed_call = None
         if options.idempotency_key:
-            keyed_call = KeyedCall(request.user.name, options.idempotency_key, calls)
             # Look up the key before any check. A repetition must get the earlier outcome even if the class
             # has lost the command since, or the caller has lost its lock.
+            keyed_call = KeyedCall(request.user.name, options.idempotency_key, calls)
             earlier_outcome = keys.find(keyed_call)
             if earlier_outcome is not None:
                 batch.add_bytes(size_of(earlier_outcome))
                 return earlier_outcome
 
-        if function is None:
-            return unknown_method(scope.definition, calls.method)
-        if options.serializable and not function.is_query:
-            text = f"{calls.method} is a command: only a query can be serializable"
-            return Failure(Status.INVALID_ARGUMENT, text)
-        if function.is_query and (options.held or options.idempotency_key):
-            text = f"{calls.method} is a query: only a command takes a lock or an idempotency key"
-            return Failure(Status.INVALID_ARGUMENT, text)
-        if not self._require_lock(batch, progress, options):
-            return NOT_HELD
+        rejection = _why_rejected(progress, options, scope.definition, function)
+        if rejection is not None:
+            return rejection
+        if options.held is not None:
+            self._add_fence(batch, options.held)
 
         call = Transaction(scope, function, calls.arguments[0])
         # A client retries when it got no response, which may be because this call stopped the leader.
@@ -653,16 +711,16 @@ class Evaluator:
             batch.log.log(call.name, GIVEN_UP)
             return unexpected(f"{call.name} {GIVEN_UP}")
         if isinstance(outcome, Decision):
-            # The call has not run. It waits for its attempt to be replicated, or for a member's report.
             progress.waits = outcome
             return None
         if request.is_retry and isinstance(outcome, Outcome) and outcome.timers:
-            # The earlier leader may have stopped in a timer that this call set, and lost both entries.
+            # The earlier leader may have stopped in a timer that this call set, before it replicated either.
             self._suspect_timers(calls.machine)
+
         failure = self._commit(batch, call, outcome)
         result = outcome.result if failure is None else failure  # type: ignore[union-attr]
-        # Store the outcome in the same entry as the writes, so that a repetition of the key gets it.
         if keyed_call is not None:
+            # Store the outcome in the same entry as the writes, so that a repetition of the key gets it.
             written_bytes = keys.record(keyed_call, result, self.time.elapsed)
             batch.add_bytes(written_bytes)
         return result
@@ -670,78 +728,76 @@ class Evaluator:
     def _change_subscription(self, batch: Batch, progress: Progress, options: Options) -> bytes | Failure:
         """Open, acknowledge or remove a named subscription, and return its position as JSON."""
         assert options.subscription is not None
-        if not self._require_lock(batch, progress, options):
+        if progress.has_lost_lock:
             return NOT_HELD
+        if options.held is not None:
+            self._add_fence(batch, options.held)
         machine = progress.request.groups[0].machine
         result = change_subscription(self._rows, machine, options.subscription, options.held)
         if isinstance(result, Failure):
             return result
         return b"%d" % result
 
-    def _require_lock(self, batch: Batch, progress: Progress, options: Options) -> bool:
-        """Make the entry depend on the lock of a request, if it has one. Return False if that was lost."""
-        if progress.has_lost_lock:
-            return False
-        # Each member checks the entry's fences when it applies it. If a lock was lost by then, the entry has
-        # no effect.
-        if options.held is not None:
-            self._fences.append(options.held)
-            batch.add_bytes(len(options.held.key))
-        return True
+    def _add_fence(self, batch: Batch, lock: Fence) -> None:
+        """Make the next entry have no effect if a caller's lock is lost before the entry is applied."""
+        self._fences.append(lock)
+        batch.add_bytes(len(lock.key))
 
     def _commit(
-        self, batch: Batch, call: Transaction, outcome: Outcome | Interrupted, freed: float = 0
+        self, batch: Batch, call: Transaction, outcome: Outcome | Interrupted, freed_bytes: float = 0
     ) -> Failure | None:
-        """Add the writes of a successful call to the next entry and return None, or return its failure.
+        """Add the writes of a call to the next entry, and return None.
+
+        If the call has failed, or the database has no space for its writes, write nothing and return the
+        failure.
 
         Args:
-            freed: Bytes that were deleted for this call besides its writes, such as the row of its timer.
+            freed_bytes: What was deleted for this call besides its writes, such as the row of its timer.
         """
-        # There are three cases: the call was interrupted or has raised an exception, its writes do not fit
-        # into the quota, or it has succeeded.
-        if type(outcome) is not Outcome or outcome.failure is not None:
+        if type(outcome) is not Outcome or outcome.failure is not None:  # it was interrupted, or has raised
             failure = batch.log.failure_in(call, outcome)
             assert failure is not None
-            batch.size += len(failure.message) + len(failure.exception)
-        elif outcome.size > batch.room and self._needs_space(outcome.writes, batch.room, freed):
-            # ``batch.room`` is the free quota. Computing the net growth is slower, so only do it for writes
-            # whose full size does not fit.
+            batch.add_bytes(len(failure.message) + len(failure.exception))
+            return failure
+        # ``batch.room`` is the free quota. The net growth is slower to compute, so first compare the full
+        # size.
+        if outcome.size > batch.room and self._needs_space(outcome.writes, batch.room, freed_bytes):
             batch.exceeds_quota = True
-            failure = _NO_SPACE
-        else:
-            # Update the index of due times first, while the rows still have the timers that are replaced.
-            if outcome.timers:
-                TimerQueue(self._rows, call.scope.definition.name).reorder(outcome.timers)
-                self._have_timers_changed = True
-            for group, key, value in outcome.writes:
-                self._rows.write(group, key, value)
-            if outcome.size > LARGE_FIELD_BYTES:
-                self._warn_of_large_fields(batch, call.scope.definition, outcome.writes)
-            batch.room -= outcome.size
-            batch.size += outcome.size + len(outcome.result)
-            failure = None
+            return _NO_SPACE
+
+        if outcome.timers:
+            # This must precede the writes, because it looks up the timers that they replace.
+            TimerQueue(self._rows, call.scope.definition.name).update_indexes(outcome.timers)
+            self._have_timers_changed = True
+        for group, key, value in outcome.writes:
+            self._rows.write(group, key, value)
+        if outcome.size > LARGE_FIELD_BYTES:
+            self._warn_of_large_fields(batch, call.scope.definition, outcome.writes)
+        batch.room -= outcome.size
+        batch.size += outcome.size + len(outcome.result)
         if batch.size >= ENTRY_BYTES:
             batch.is_closed = True
-        return failure
+        return None
 
     def _warn_of_large_fields(self, batch: Batch, definition: Definition, writes: Sequence[Write]) -> None:
-        """Log a warning for each large ordinary field among the writes, once per field."""
+        """Log a warning, once per field, for each large field among the writes that should be a ``Table``."""
         for group, key, value in writes:
+            # The fields that are not tables are the rows of the group with the state machine's name.
             if group != definition.name or not key or value is None:
-                continue  # this does not write an ordinary field
+                continue
             if len(value) > LARGE_FIELD_BYTES and (group, key) not in self._large_fields:
                 self._large_fields.add((group, key))
                 batch.log.large_fields.append((f"{group}.{key.decode()}", len(value)))
 
-    def _needs_space(self, writes: Sequence[Write], room: float, freed: float) -> bool:
+    def _needs_space(self, writes: Sequence[Write], room: float, freed_bytes: float) -> bool:
         """Return whether the writes would grow the database by more than ``room`` bytes.
 
         A call that shrinks the state is always allowed, even if its events take more space than it frees.
 
         Args:
-            freed: Bytes that were deleted for this call besides its writes.
+            freed_bytes: What was deleted for this call besides its writes.
         """
-        state_growth = -freed
+        state_growth = -freed_bytes
         event_growth = 0
         # A write with the key None deletes all rows of its group.
         cleared_groups = {group for group, key, _ in writes if key is None}
@@ -760,7 +816,8 @@ class Evaluator:
 
         if state_growth < 0:
             return False
-        return state_growth + event_growth > max(room, 0)
+        free_bytes = max(room, 0)  # a database over its quota still accepts writes that do not grow it
+        return state_growth + event_growth > free_bytes
 
 
 def _row_bytes(key: bytes, value: bytes | None) -> int:
@@ -781,28 +838,63 @@ def _stored_outcome(
     """Return the outcome of a call that its session does not allow to run, and count its size in ``batch``.
 
     Args:
-        known: From ``Sessions.known``: a failure, or the key of the row that holds the outcome.
+        position: The index of the call in ``calls``.
+        known: What ``Sessions.known`` has returned for the call: either its failure, such as an expired
+            session, or the key of the row that holds the outcome of its first run.
     """
     if isinstance(known, Failure):
         batch.add_bytes(size_of(known))
         return known
-    outcome, decoded_bytes = sessions.outcome(known, calls.sequences[position])
+    outcome, decoded_bytes = sessions.outcome(key=known, sequence=calls.sequences[position])
     # Nothing is written, but counting the decoded bytes bounds the work of one evaluation.
     batch.add_bytes(max(decoded_bytes, size_of(outcome)))
     return outcome
 
 
 def _without_skipped(
-    calls: Calls, outcomes: Outcomes, first: int, skipped: Container[int]
+    calls: Calls, outcomes: Outcomes, first_position: int, skipped: Container[int]
 ) -> tuple[list[int], Outcomes]:
-    """Return the sequence numbers and the outcomes of the calls from position ``first`` on that have run."""
-    positions = [position for position in range(first, len(outcomes)) if position not in skipped]
+    """Return the sequence numbers and the outcomes of the calls of a group that the current entry has run.
+
+    Args:
+        outcomes: The outcomes of ``calls`` so far. Earlier entries have added those before
+            ``first_position``.
+        skipped: The positions of the calls that have an outcome without having run.
+    """
+    if not skipped:
+        return calls.sequences[first_position : len(outcomes)], outcomes[first_position:]
+    positions = [position for position in range(first_position, len(outcomes)) if position not in skipped]
+    # Calls without a session have no sequence numbers.
     sequences = [calls.sequences[position] for position in positions] if calls.session else []
     return sequences, [outcomes[position] for position in positions]
 
 
+def _why_rejected(
+    progress: Progress, options: Options, definition: Definition, function: Function | None
+) -> Failure | None:
+    """Return why the only call of a request may not run with its ``options``; None if it may.
+
+    Args:
+        function: The method that is called; None if the class ``definition`` lacks it.
+    """
+    method = progress.request.groups[0].method
+    if function is None:
+        return unknown_method(definition, method)
+    if options.serializable and not function.is_query:
+        return Failure(Status.INVALID_ARGUMENT, f"{method} is a command: only a query can be serializable")
+    if function.is_query and (options.held or options.idempotency_key):
+        text = f"{method} is a query: only a command takes a lock or an idempotency key"
+        return Failure(Status.INVALID_ARGUMENT, text)
+    if progress.has_lost_lock:
+        return NOT_HELD
+    return None
+
+
 def _call_suspect(request: Request) -> Suspect:
-    """Identify a retried call by its arguments, and note which request has sent them."""
+    """Return the ``Suspect`` for the only call of a retried request.
+
+    Equal calls of one user are the same suspect. The ID of the request tells their requests apart.
+    """
     calls = request.groups[0]
     # All retries of one request share its session and sequence number, or its idempotency key.
     request_id: object = (calls.session, calls.sequences)

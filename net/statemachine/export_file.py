@@ -80,13 +80,16 @@ class _Header(msgspec.Struct):
 
 
 def _value_fields(stored: bytes) -> dict[str, Any]:
-    """Return the fields of the ``_Value`` for a row, with ``raw`` only if JSON cannot reproduce its bytes."""
+    """Return the ``value``, ``stamp`` and ``raw`` that represent the bytes of a row in its line of the file.
+
+    ``raw`` is included only if an import could not reproduce the bytes from ``value``.
+    """
     stamp, data = split_stamp(stored)
-    if stamp_prefix(stamp) + data != stored:  # a row that is not a field's value can start like a stamp
+    if stamp_prefix(stamp) + data != stored:
+        # The row only starts like a stamp, and an import would not restore those bytes. Treat them as data.
         stamp = 0
         data = stored
-    # Try whether the value survives the trip to JSON and back. If it does not, or cannot be encoded at all,
-    # ``value`` is only for human readers, and ``raw`` has the bytes.
+    # Try the trip to JSON and back. If that fails or changes the bytes, ``value`` is only for human readers.
     with suppress(*_UNENCODABLE):
         text = json.encode(msgpack.decode(data))
         is_lossless = msgpack.encode(json.decode(text)) == data
@@ -112,7 +115,10 @@ def _row_line(row: rpc.MachineRow) -> bytes:
 
 
 def _stored_key(group: str, key: Any) -> bytes | None:
-    """Return the key of the row that a line without ``raw_key`` stands for; None if it needs that field."""
+    """Return the bytes under which a row of ``group`` is stored, from the readable ``key`` in its line.
+
+    Return None if ``key`` does not determine them. Such a line needs a ``raw_key``.
+    """
     if group.startswith("."):  # a table
         # Only str and int keys keep their type in JSON.
         codec = _TABLE_KEYS.get(type(key))
@@ -176,7 +182,10 @@ class ExportReader:
         self.checksum = ""
 
     def rows(self) -> Iterator[tuple[str, bytes, bytes]]:
-        """Yield the group, key and value of each row. They are verified only when the iteration ends."""
+        """Yield the group, the key and the value of each row.
+
+        The checksum is in the last line, so the caller can trust the rows only once the iteration has ended.
+        """
         decoder = json.Decoder(_Row)
         count = 0
         while True:
@@ -191,8 +200,10 @@ class ExportReader:
             if key is None:
                 raise DamagedExport(f"the key in line {self._line_number} needs a raw_key")
             yield row.group, key, self._stored(row)
+        self._verify_end(checksum=trailer[1].decode(), count=count)
 
-        checksum = trailer[1].decode()
+    def _verify_end(self, checksum: str, count: int) -> None:
+        """Check the file against the ``checksum`` in its last line, and its ``count`` of rows."""
         if checksum != self._digest.hexdigest():
             raise DamagedExport("its checksum does not match: it was damaged or edited")
         if self._file.read(1):

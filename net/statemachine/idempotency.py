@@ -87,7 +87,10 @@ class IdempotencyKeys:
         self._index = machine + _INDEX
 
     def find(self, call: KeyedCall) -> bytes | Failure | None:
-        """Return the outcome of a call whose key is in use; None if the key is new."""
+        """Return the stored outcome for the idempotency key of a call; None if the key is new.
+
+        The result is a failure if the key was used for another call, or if its outcome is no longer stored.
+        """
         row = self._rows[self._index].get(call.index)
         if row is None:
             return None
@@ -111,44 +114,43 @@ class IdempotencyKeys:
         if outcome_bytes <= ROW_BYTES_MAX:
             record.outcome = outcome
             usage.outcome_bytes += outcome_bytes
-        # ``usage.end`` is the next unused number among this user's keys.
-        row = _row(call.user, usage.end)
+
+        row = _row(call.user, number=usage.end)  # the next unused number among this user's keys
         usage.end += 1
         data = msgspec.msgpack.encode(record)
         self._rows.write(self._records, row, data)
         self._rows.write(self._index, call.index, row)
-        written = len(data)
+        written_bytes = len(data)
 
-        # Enforce the limits of the user.
-        if usage.end - usage.first > KEYS_MAX:
+        key_count = usage.end - usage.first
+        if key_count > KEYS_MAX:
             self._delete_oldest(call.user, usage)
         if usage.outcome_bytes > OUTCOME_BYTES_MAX:
-            written += self._drop_outcomes(call.user, usage)
-        if usage.outcome_bytes > OUTCOME_BYTES_MAX:
-            # One step over many small outcomes has not made room for this large one.
-            written += self._drop_outcome(row, usage)
+            written_bytes += self._make_room_for_outcome(call.user, usage, new_row=row)
         self._store(call.user, usage)
-        return written
+        return written_bytes
 
     def expire(self, now: float) -> bool:
-        """Delete a bounded number of expired keys. Return whether more may have expired."""
+        """Delete the keys that have expired, up to a limit on their number and on the size of their outcomes.
+
+        Return True if the limit was reached, so that the caller should call this again.
+        """
         deleted_keys = 0
         deleted_bytes = 0
+        is_limit_reached = False
         for user in list(self._rows[self._users]):
             usage = self._usage(user)
-            first_before = usage.first
-            # One step, which is one call of this method, deletes a limited number of keys and bytes.
-            is_step_full = False
-            while not is_step_full and self._has_expired_key(user, usage, now):
+            deleted_keys_before = deleted_keys
+            while not is_limit_reached and self._has_expired_key(user, usage, now):
                 deleted_bytes += self._delete_oldest(user, usage)
                 deleted_keys += 1
-                is_step_full = deleted_keys >= _STEP_KEYS or deleted_bytes >= ROW_BYTES_MAX
-            # Write the user's row only if a key was deleted, so that an idle check causes no write.
-            if usage.first != first_before:
+                is_limit_reached = deleted_keys >= _STEP_KEYS or deleted_bytes >= ROW_BYTES_MAX
+            # Write the user's row only if it has changed, so that an idle check causes no write.
+            if deleted_keys > deleted_keys_before:
                 self._store(user, usage)
-            if is_step_full:
-                return True
-        return False
+            if is_limit_reached:
+                break
+        return is_limit_reached
 
     def _has_expired_key(self, user: bytes, usage: _Usage, now: float) -> bool:
         """Return whether the oldest key of a user has expired."""
@@ -178,20 +180,27 @@ class IdempotencyKeys:
         self._rows.write(self._index, record.index, None)
         size = 0 if record.outcome is None else size_of(record.outcome)
         usage.first += 1
-        # ``first_outcome`` is where ``_drop_outcomes`` continues, so it must not name a deleted key.
+        # ``first_outcome`` is the next key to lose its outcome, so it must not be a deleted one.
         usage.first_outcome = max(usage.first_outcome, usage.first)
         usage.outcome_bytes -= size
         return size
 
-    def _drop_outcomes(self, user: bytes, usage: _Usage) -> int:
-        """Drop a bounded number of a user's oldest outcomes to meet the limit. Return the bytes written."""
-        written = 0
+    def _make_room_for_outcome(self, user: bytes, usage: _Usage, new_row: bytes) -> int:
+        """Drop a user's oldest outcomes until the rest fit into the limit. Return the bytes written.
+
+        Only a bounded number are dropped. If those were too small, the new outcome in ``new_row`` is dropped
+        too.
+        """
+        written_bytes = 0
         for _ in range(_STEP_KEYS):
             if usage.outcome_bytes <= OUTCOME_BYTES_MAX:
                 break
-            written += self._drop_outcome(_row(user, usage.first_outcome), usage)
+            oldest_with_outcome = _row(user, usage.first_outcome)
+            written_bytes += self._drop_outcome(oldest_with_outcome, usage)
             usage.first_outcome += 1
-        return written
+        if usage.outcome_bytes > OUTCOME_BYTES_MAX:
+            written_bytes += self._drop_outcome(new_row, usage)
+        return written_bytes
 
     def _drop_outcome(self, row: bytes, usage: _Usage) -> int:
         """Rewrite the record of a key without its outcome. Return the bytes written."""

@@ -88,7 +88,9 @@ def _groups_of(machine: str, schema: Schema) -> list[str]:
 
 
 def inspect(groups: _Groups, request: rpc.InspectRequest) -> Steps[rpc.InspectResponse]:
-    """Return the response to an ``Inspect`` request. ``groups`` must not change between the steps.
+    """Return the response to an ``Inspect`` request: one page of fields, items, timers or events.
+
+    This is a generator that yields to let the event loop run. ``groups`` must not change meanwhile.
 
     Raises:
         RpcRejected: NOT_FOUND for an unknown state machine or field, INVALID_ARGUMENT, or the error of
@@ -103,37 +105,50 @@ def inspect(groups: _Groups, request: rpc.InspectRequest) -> Steps[rpc.InspectRe
     response = rpc.InspectResponse(version=schema.version, timer_count=len(timers), event_count=len(events))
     limit = min(request.limit or LIMIT_DEFAULT, LIMIT_MAX)
 
-    # Choose the elements to list, and the repeated field of the response that receives a page of them.
+    # Choose a generator of the elements after the page token, and the list in the response for them.
     page: Any
     if request.part == request.TIMERS:
         page = response.timers
         # One timer beyond the limit shows that there is a next page.
-        elements = _timers(timers, stored_time(groups).shift, request.after, count=limit + 1)
+        elements = _timers(timers, shift=stored_time(groups).shift, after=request.after, count=limit + 1)
     elif request.part == request.EVENTS:
         page = response.events
         elements = _events(events, request.after)
-    elif not request.field:
-        # No field is named, so list all fields, together with the overview of the state machine.
-        _add_overview(response, groups, machine, schema)
-        page = response.fields
-        elements = _fields(groups, machine, schema, fields, request.after)
-    elif schema.stored[request.field].shape.kind == TABLE:
-        # A table is named, so describe it and list its items.
-        response.fields.append(_field(groups, machine, schema, request.field))
-        table_group, _ = rows_of(machine, schema, request.field)
-        page = response.items
-        elements = _items(groups.get(table_group, _EMPTY), request.after)
     else:
-        page = response.fields
-        elements = _fields(groups, machine, schema, [request.field], request.after)
-    response.next = yield from _fill(page, elements, limit)
+        page, elements = _list_fields(response, groups, schema, fields, request)
+    next_page_token = yield from _fill(page, elements, limit)
+    response.next = next_page_token
     return response
+
+
+def _list_fields(
+    response: rpc.InspectResponse,
+    groups: _Groups,
+    schema: Schema,
+    names: list[str],
+    request: rpc.InspectRequest,
+) -> tuple[Any, _Elements]:
+    """Start the response to a request for all fields, which have the ``names``, or for one of them.
+
+    Return the list in ``response`` that receives the page, and the generator of its elements.
+    """
+    machine = request.machine
+    if not request.field:
+        _add_overview(response, groups, machine, schema)
+        return response.fields, _fields(groups, machine, schema, names, request.after)
+    if schema.stored[request.field].shape.kind != TABLE:
+        return response.fields, _fields(groups, machine, schema, [request.field], request.after)
+    # For a table, the response describes the field, and the page has its items.
+    response.fields.append(_field(groups, machine, schema, request.field))
+    table_group, _ = rows_of(machine, schema, request.field)
+    return response.items, _items(groups.get(table_group, _EMPTY), request.after)
 
 
 def _check_request(request: rpc.InspectRequest, fields: list[str]) -> None:
     """Raise ``RpcRejected`` unless a request names a valid part, and at most one of the stored ``fields``."""
     is_valid_part = request.part in request.Part.values()
-    if not is_valid_part or (request.field and request.part != request.FIELDS):
+    has_conflicting_field = request.field and request.part != request.FIELDS
+    if not is_valid_part or has_conflicting_field:
         raise RpcRejected(Status.INVALID_ARGUMENT, "request either FIELDS, one field, TIMERS or EVENTS")
     if request.field and request.field not in fields:
         available = ", ".join(fields) or "none"
@@ -156,13 +171,17 @@ def _add_overview(response: rpc.InspectResponse, groups: _Groups, machine: str, 
 
 
 def _fill(page: Any, elements: _Elements, limit: int) -> Steps[str]:
-    """Append up to ``limit`` elements to a repeated field. Return the next page's token; "" at the end."""
+    """Append up to ``limit`` elements to ``page``. Return the token of the next page; "" if there is none.
+
+    Args:
+        page: A repeated field of the protobuf response.
+        elements: Yields pairs of a page token and a message. It yields None to let the event loop run.
+    """
     pace = Pace()
     page_bytes = 0
     last_token = ""
     for element in elements:
         if element is None:
-            # The listing has done a step's worth of work, and asks to let the event loop run.
             yield
             continue
         if len(page) == limit or page_bytes > RESPONSE_BYTES:
@@ -171,7 +190,8 @@ def _fill(page: Any, elements: _Elements, limit: int) -> Steps[str]:
         last_token, message = element
         page.append(message)
         page_bytes += message.ByteSize()
-        is_step_over = pace.add(message.ByteSize())  # a byte of a preview costs about as much as a key
+        # ``Pace`` measures work in keys of the store. A byte of a preview costs about as much as a key.
+        is_step_over = pace.add(keys=message.ByteSize())
         if is_step_over:
             yield
     return ""
@@ -222,46 +242,54 @@ def _rewrites(groups: _Groups, machine: str, schema: Schema) -> Iterator[rpc.Ins
 
 
 def _items(rows: Group, after: str) -> _Elements:
-    """Yield the items of a table that follow the page token, which is a row key in hexadecimal digits."""
+    """Yield the items of a table that follow a page token, each with its own token.
+
+    From time to time this yields None instead, which asks the caller to let the event loop run.
+
+    Args:
+        after: The token of the last item of the previous page, which is its row key in hexadecimal digits.
+    """
     try:
         last_key = bytes.fromhex(after)
     except ValueError:
         raise _invalid_token(after) from None
     pace = Pace()
     for row_key, row in rows.scan(last_key + b"\0"):  # the smallest key above ``last_key``
-        # ``preview`` reads msgpack, but row keys have their own encoding.
-        key, is_key_cut = preview(encode(decode_key(row_key)))
+        key_as_msgpack = encode(decode_key(row_key))  # row keys have an encoding that ``preview`` cannot read
+        key, is_key_cut = preview(key_as_msgpack)
         # Skip the prefix that tells which conversions the value has had.
         _stamp, data = split_stamp(row)
         value, is_value_cut = preview(data)
         yield row_key.hex(), rpc.InspectedItem(key=key, value=value, is_cut=is_value_cut or is_key_cut)
         is_step_over = pace.add(size=len(row))
         if is_step_over:
-            # None is no item. It asks the reader to let the event loop run.
             yield None
 
 
 def _timers(rows: Group, shift: float, after: str, count: int) -> _Elements:
-    """Yield the ``count`` earliest timers that follow the page token, which has the form ``DUE/ROW_KEY``.
+    """Yield the ``count`` earliest timers that follow a page token, each with its own token.
 
-    This scans all timers, because the index of due times omits the suspended ones.
+    This scans all timers, because the index of due times omits the suspended ones. During that scan, it
+    yields None from time to time, which asks the caller to let the event loop run.
 
     Args:
         shift: The seconds by which stored due times are ahead of Unix time (``Time.shift``).
+        after: The token of the last timer of the previous page, ``DUE/ROW_KEY``; "" for the first page.
     """
-    previous = _parse_timer_token(after) if after else None
-    earliest: list[tuple[float, bytes]] = []  # due time and row key
+    last_listed = _parse_timer_token(after) if after else None
+    candidates: list[tuple[float, bytes]] = []  # due time and row key
     pace = Pace()
     for row_key, row in rows.items():
         sort_key = (_decode_timer(row).due, row_key)
-        if previous is None or sort_key > previous:
-            earliest.append(sort_key)
+        if last_listed is None or sort_key > last_listed:
+            candidates.append(sort_key)
         is_step_over = pace.add(size=len(row))
         if is_step_over:
-            earliest = sorted(earliest)[:count]  # bounds the work of the final sort
-            # None is no timer. It asks the reader to let the event loop run.
+            # Keep only the earliest after each step, so that no single sort has much to do.
+            candidates = sorted(candidates)[:count]
             yield None
-    for _, row_key in sorted(earliest)[:count]:
+
+    for _, row_key in sorted(candidates)[:count]:
         timer = _decode_timer(rows[row_key])
         token = f"{timer.due!r}/{row_key.hex()}"
         yield token, _describe_timer(timer, shift)

@@ -194,9 +194,9 @@ class PendingRows(dict[str, Group]):
         return self.setdefault(name, Group())
 
     def write(self, name: str, key: bytes | None, value: bytes | None) -> None:
-        """Carry out a ``Write``, and record it for the next entry.
+        """Change a row of the group ``name`` in the leader's rows, and record the change for the next entry.
 
-        The value None deletes the row, and the key None deletes all rows of the group ``name``.
+        The value None deletes the row, and the key None deletes all rows of the group.
         """
         if key is None:
             # Clearing the group makes its earlier writes for this entry irrelevant, so they are replaced.
@@ -207,17 +207,17 @@ class PendingRows(dict[str, Group]):
         if writes is None:
             writes = GroupWrites()
             self._writes[name] = writes
+
+        # Members apply all deletions of an entry before its puts. So a put overrides an earlier deletion of
+        # the same key by itself, but a deletion must remove an earlier put.
         if value is not None:
             self[name].put(key, value)
-            # An earlier deletion of this key may stay recorded, because members apply deletions before puts.
             writes.put[key] = value
             return
         has_existed = self[name].discard(key)
         if has_existed:
-            # An earlier put must go, because members would apply it after the deletion. ``delete`` is a dict
-            # that serves as an ordered set.
             writes.put.pop(key, None)
-            writes.delete[key] = None
+            writes.delete[key] = None  # this dict serves as an ordered set
 
     @property
     def has_writes(self) -> bool:

@@ -103,6 +103,9 @@ class Lifecycle:
     ) -> rpc.ManageResponse:
         """Start or continue an operation, and return its progress.
 
+        The client repeats its request, with the same ID, until the operation is done. The first request
+        starts it. The later ones bring the rows of an import, or only ask for the progress.
+
         Args:
             free_bytes: The bytes by which the database may grow.
             time_shift: The seconds by which operators have set the time of this cluster back
@@ -112,14 +115,13 @@ class Lifecycle:
             RpcRejected: With the reason and the remedy. Nothing was written.
         """
         _validate(request)
-        # The client repeats its request until the operation is done. If there is nothing to start and no rows
-        # to import, the request only asks for the progress.
-        if request.id not in self._completed():
-            operation = self.operations.get(request.machine)
-            if operation is None or operation.id != request.id:
-                self._start(request, user, free_bytes)
-            elif operation.kind == "import" and not operation.is_deleting:
-                self._import(request, operation, free_bytes, time_shift)
+        if request.id in self._completed():
+            return self._progress(request)
+        operation = self.operations.get(request.machine)
+        if operation is None or operation.id != request.id:
+            self._start(request, user, free_bytes)
+        elif operation.kind == "import" and not operation.is_deleting:
+            self._import(request, operation, free_bytes, time_shift)
         return self._progress(request)
 
     def _progress(self, request: rpc.ManageRequest) -> rpc.ManageResponse:
@@ -142,24 +144,26 @@ class Lifecycle:
         return response
 
     def _start(self, request: rpc.ManageRequest, user: str, free_bytes: float) -> None:
-        """Start the operation of a request with a new ID, or let it take over an equal, unfinished one."""
+        """Start the operation of a request whose ID is not the current one of its state machine.
+
+        Raises ``RpcRejected`` if the request is outdated, or if another operation is in its way.
+        """
         if request.has_started:
-            # The client has seen this ID succeed before, but the name no longer has that operation. The error
-            # is a shared instance, so clear the traceback of its last use.
+            # This operation did start earlier, so another one has replaced it since. The error is a shared
+            # instance, so clear the traceback of its last use.
             raise SUPERSEDED.with_traceback(None)
         name = request.machine
-        current = self.operations.get(name)
-        if current is not None:
-            if _is_same_command(current, request):  # the operator has run it again
-                self._store_operation(name, replace(current, id=request.id, user=user))
+        unfinished = self.operations.get(name)
+        if unfinished is not None:
+            if _is_same_command(unfinished, request):
+                # The operator has run the command again, so the new request takes over the progress so far.
+                self._store_operation(name, replace(unfinished, id=request.id, user=user))
                 return
-            self._check_can_end(name, current, request)
+            self._check_can_replace(name, unfinished, request)
 
         if request.kind == request.DELETE:
-            if current is None:
-                # Reject a name that has neither an operation nor a state machine, because there is nothing to
-                # delete.
-                require_stored(self._rows, name)
+            if unfinished is None:
+                require_stored(self._rows, name)  # raises NOT_FOUND if there is nothing to delete
             self._take_name(name, Operation("delete", request.id, user))
         elif request.kind == request.IMPORT:
             self._start_import(request, user, free_bytes)
@@ -168,10 +172,11 @@ class Lifecycle:
 
     def _start_import(self, request: rpc.ManageRequest, user: str, free_bytes: float) -> None:
         """Check the schema and the size of an export, and reserve the name for its rows."""
-        # ``exported`` summarizes the rows in the file, so the classes can be checked before any row has
-        # arrived.
         imported = _decode_schema(request.schema)
-        self._check_target(request, imported, imported.exported or Contents())
+        # The schema in a file comes with a summary of its rows. With that, the deployed classes can be
+        # checked before any row has arrived.
+        summary = imported.exported or Contents()
+        self._check_target(request, imported, summary)
         if _quota_cost(request.machine, request.row_count, request.size) > free_bytes:
             raise RpcRejected(
                 Status.RESOURCE_EXHAUSTED,
@@ -189,36 +194,40 @@ class Lifecycle:
         new_name = request.machine
         if old_name == new_name:
             raise _invalid(f"the new name must differ from {new_name}")
-        schema = require_stored(self._rows, old_name)
-        active = _decode_schema(schema)
-        self._check_target(request, active, contents_of(self._rows, old_name, active))
+        schema_row = require_stored(self._rows, old_name)
+        schema = _decode_schema(schema_row)
+        self._check_target(request, schema, contents_of(self._rows, old_name, schema))
         # The "renamed" operation makes the former name unavailable, and stays to tell callers the new name.
         # The "rename" operation moves the rows, and then makes the schema active under the new name.
         self._take_name(old_name, Operation("renamed", request.id, user, other=new_name))
-        self._take_name(new_name, Operation("rename", request.id, user, other=old_name, schema=schema))
+        self._take_name(new_name, Operation("rename", request.id, user, other=old_name, schema=schema_row))
 
-    def _check_can_end(self, name: str, current: Operation, request: rpc.ManageRequest) -> None:
+    def _check_can_replace(self, name: str, current: Operation, request: rpc.ManageRequest) -> None:
         """Raise ``RpcRejected`` unless ``request`` may replace the ``current`` operation of a name.
 
-        A deletion may abandon an import. Any request may reuse the former name of a finished renaming.
+        That is allowed in two cases. A deletion may abandon an import. And any request may reuse the former
+        name of a renamed state machine, where a "renamed" operation remains, once all rows have moved.
         """
         if current.kind == "import" and request.kind == request.DELETE:
             return
         if current.kind != "renamed":
             raise current.rejection(name)
-        # The state machine was renamed. Its former name is free once the operation under the new name has
-        # ended.
+        # The operation that moves the rows is stored under the new name.
         new_name = current.other
         renaming = self.operations.get(new_name)
-        if renaming is not None and renaming.kind == "rename" and renaming.other == name:
-            raise renaming.rejection(new_name)  # rows are still being moved
+        is_still_moving = renaming is not None and renaming.kind == "rename" and renaming.other == name
+        if is_still_moving:
+            raise self.operations[new_name].rejection(new_name)
 
     def _check_target(self, request: rpc.ManageRequest, stored: Schema, contents: Contents) -> None:
-        """Reject a state that a deployed class cannot read, or that overwrites data without ``replace``.
+        """Raise ``RpcRejected`` unless a state may be imported or renamed to the name ``request.machine``.
+
+        All classes that are deployed for that name must be able to read the state. If the name already has
+        data, the request must have the option ``replace``.
 
         Args:
-            stored: The schema of the state that would be imported or renamed to ``request.machine``.
-            contents: The summary of the rows of that state.
+            stored: The schema of the state.
+            contents: The summary of its rows.
         """
         name = request.machine
         for member, candidate in self.deployed.get(name, {}).items():
@@ -237,21 +246,22 @@ class Lifecycle:
             )
 
     def _has_data(self, name: str) -> bool:
-        """Return whether a state machine is active and has other rows than when it was created."""
-        count = sum(len(self._rows[group]) for group in self._data_groups(name))
-        if name.encode() not in self._rows[SCHEMAS] or count == 0:
+        """Return whether a state machine has changed since its creation, so overwriting it loses data."""
+        row_count = sum(len(self._rows[group]) for group in self._data_groups(name))
+        is_active = name.encode() in self._rows[SCHEMAS]
+        if not is_active or row_count == 0:
             return False
-        # ``record_initial_state`` stores this digest when a class creates the state machine. One that was
-        # imported or renamed has none, so all its rows count as data.
-        initial = self._rows[INITIAL].get(name.encode())
-        if initial is None:
+        initial_digest = self._rows[INITIAL].get(name.encode())
+        if initial_digest is None:
+            return True  # it was imported or renamed, and not created by a class, so all its rows are data
+        # A digest starts with the number of rows. Comparing that first avoids hashing a large state.
+        initial_row_count = int.from_bytes(initial_digest[:_COUNT_BYTES])
+        if row_count != initial_row_count:
             return True
-        # Compare the counts first, so that no more rows are hashed than one activation has written.
-        initial_count = int.from_bytes(initial[:_COUNT_BYTES])
-        return count != initial_count or self._digest(name) != initial
+        return self._digest(name) != initial_digest
 
     def _digest(self, name: str) -> bytes:
-        """Return the number of the rows with data, followed by their hash."""
+        """Return a fingerprint of the user's data in a state machine: the number of rows, and their hash."""
         count = 0
         digest = blake2b(digest_size=16)
         for group in self._data_groups(name):
@@ -273,8 +283,8 @@ class Lifecycle:
 
         Args:
             free_bytes: The bytes by which the database may grow before it exceeds its quota.
-            time_shift: The seconds by which operators have set the time of this cluster back
-                (``Time.shift``).
+            time_shift: The seconds by which operators have set the time of this cluster back. The due times
+                of imported timers are adjusted to it.
         """
         name = request.machine
         # ``offset`` is the number of rows that precede those of this request in the file.
@@ -288,28 +298,32 @@ class Lifecycle:
 
         for group, writes in groups.items():
             for key, value in writes.put.items():
-                # An export omits the indexes of timers and events, so rebuild them. That must precede the
-                # write, because ``reorder`` would take the new row for an older timer that it replaces.
-                if group == name + TIMERS:
-                    timer = msgspec.msgpack.decode(value, type=Timer)
-                    TimerQueue(self._rows, name).reorder({timer.name: timer})
-                elif group == name + EVENTS:
-                    self._index_event(name, msgspec.msgpack.decode(value, type=Event))
-                self._rows.write(group, key, value)
+                self._store_imported_row(name, group, key, value)
 
         has_all_rows = request.offset + len(request.rows) == request.row_count
         if has_all_rows and request.is_last:
             self._finish(name, operation)
 
+    def _store_imported_row(self, name: str, group: str, key: bytes, value: bytes) -> None:
+        """Write a row of the state machine ``name``, and add it to the indexes, which an export omits."""
+        if group == name + TIMERS:
+            timer = msgspec.msgpack.decode(value, type=Timer)
+            # This must precede the write, or it would take the new row for an older timer that is replaced.
+            TimerQueue(self._rows, name).update_indexes({timer.name: timer})
+        elif group == name + EVENTS:
+            self._index_event(name, msgspec.msgpack.decode(value, type=Event))
+        self._rows.write(group, key, value)
+
     def _validated_rows(self, request: rpc.ManageRequest, time_shift: float) -> dict[str, GroupWrites]:
         """Return the rows of an import request by group. Raises ``RpcRejected`` if one is invalid.
 
         Args:
-            time_shift: The seconds by which operators have set the time of this cluster back
-                (``Time.shift``).
+            time_shift: The seconds by which operators have set the time of this cluster back. The request has
+                the same figure for the exporting cluster.
         """
         if len(request.rows) > ROWS_MAX:
             raise _invalid(f"a request can have at most {ROWS_MAX} rows")
+        shift_difference = time_shift - request.time_shift
         groups: dict[str, GroupWrites] = {}
         for row in request.rows:
             # In a request, the name of a group lacks the name of the state machine, as in ".orders".
@@ -318,20 +332,11 @@ class Lifecycle:
             group = request.machine + row.group
             if group not in groups:
                 groups[group] = GroupWrites()
-            puts = groups[group].put
-            if row.key in puts or row.key in self._rows[group]:
+            new_rows = groups[group].put
+            if row.key in new_rows or row.key in self._rows[group]:
                 raise _invalid(f"the key {row.key[:100]!r} occurs twice in the group {row.group[:100]!r}")
-            # ``request.time_shift`` is that of the cluster that has exported the rows.
-            puts[row.key] = _imported_value(row, time_shift - request.time_shift)
-
-        # Decode a trial entry as the members will. An entry that they reject would also fail the calls of
-        # other state machines in it.
-        # Only the groups matter here, so the entry's position, predecessor and auth revision are zeros.
-        trial_entry = Writes((0, 0), (0, 0), 0, groups)
-        try:
-            decode_writes(_encode(trial_entry))
-        except RpcError:
-            raise _invalid("a key or the name of a group is too long") from None
+            new_rows[row.key] = _imported_value(row, shift_difference)
+        _check_members_can_decode(groups)
         return groups
 
     def _index_event(self, name: str, event: Event) -> None:
@@ -344,7 +349,7 @@ class Lifecycle:
     # ---- work that needs no client
 
     def advance(self) -> None:
-        """Delete or move some rows, or end a phase that has none left. Requires ``has_work``.
+        """Do one entry's share of an operation that needs no client. Call this only if ``has_work`` is true.
 
         A phase ends in an entry of its own, so that the log shows each phase.
         """
@@ -352,27 +357,41 @@ class Lifecycle:
         assert name is not None
         operation = self.operations[name]
         if operation.is_deleting:
-            if self._groups(name):
-                self._move_rows(name, target=None)
-            elif operation.kind == "delete":
-                self._finish(name, operation)
-            else:  # the name is now free for the imported or renamed rows
-                self._store_operation(name, replace(operation, is_deleting=False))
-        elif self._groups(operation.other):
-            # Otherwise this is a renaming, and ``other`` is the former name.
-            self._move_rows(operation.other, target=name)
+            self._advance_deletion(name, operation)
         else:
+            self._advance_renaming(name, operation)
+
+    def _advance_deletion(self, name: str, operation: Operation) -> None:
+        """Delete some rows that a name had before ``operation``, or end that phase if none are left."""
+        if self._groups(name):
+            self._move_rows(source=name, target=None)
+        elif operation.kind == "delete":
             self._finish(name, operation)
+        else:
+            # The name is now free for the imported or renamed rows.
+            self._store_operation(name, replace(operation, is_deleting=False))
+
+    def _advance_renaming(self, new_name: str, operation: Operation) -> None:
+        """Move some rows to the new name, or finish the renaming if the former name has none left."""
+        former_name = operation.other
+        if self._groups(former_name):
+            self._move_rows(source=former_name, target=new_name)
+        else:
+            self._finish(new_name, operation)
 
     def _move_rows(self, source: str, target: str | None) -> None:
-        """Move as many rows as one entry allows from one state machine to another; None: delete them."""
+        """Move as many rows as one entry allows from the state machine ``source`` to ``target``.
+
+        If ``target`` is None, the rows are only deleted.
+        """
         count = 0
         moved_bytes = 0
         for group in self._groups(source):
             suffix = group.removeprefix(source)
+            # Copy the rows, because the loop deletes them from the group.
             rows = list(islice(self._rows[group].items(), ROWS_MAX - count))
             for key, value in rows:
-                self._rows.write(group, key, None)
+                self._rows.write(group, key, value=None)
                 if target is not None:
                     self._rows.write(target + suffix, key, value)
                     moved_bytes += len(key) + len(value)
@@ -390,7 +409,7 @@ class Lifecycle:
     # ---- rows
 
     def _take_name(self, name: str, operation: Operation) -> None:
-        """Make a state machine unavailable for the duration of an operation."""
+        """Record ``operation`` for a name, which makes its state machine unavailable until it has ended."""
         if operation.kind == "delete":
             is_deleting = True
         elif operation.kind == "renamed":
@@ -399,8 +418,8 @@ class Lifecycle:
             is_deleting = bool(self._groups(name))  # existing rows must first make way
         # Calls, timers and readers all require the active schema, so deleting it locks them out. The digest
         # of the initial rows is deleted too, because it describes the state that is going away.
-        self._rows.write(SCHEMAS, name.encode(), None)
-        self._rows.write(INITIAL, name.encode(), None)
+        self._rows.write(SCHEMAS, name.encode(), value=None)
+        self._rows.write(INITIAL, name.encode(), value=None)
         self._store_operation(name, replace(operation, is_deleting=is_deleting))
         self.has_changed_schemas = True
 
@@ -410,12 +429,13 @@ class Lifecycle:
         self.has_work = self._next_with_work() is not None
 
     def _finish(self, name: str, operation: Operation) -> None:
-        """Delete an operation, remember its ID for retries, and make its schema active if it has one."""
+        """End an operation. After an import or a renaming, this makes the state machine available."""
         del self.operations[name]
-        self._rows.write(OPERATIONS, name.encode(), None)
+        self._rows.write(OPERATIONS, name.encode(), value=None)
+        # The client repeats its request, which must find the operation done, and not start it again.
         completed = [*self._completed(), operation.id]
         self._rows.write(COMPLETED, b"", _encode(completed[-_COMPLETED_MAX:]))
-        if operation.schema:
+        if operation.schema:  # of an import or a renaming
             self._rows.write(SCHEMAS, name.encode(), operation.schema)
         self.has_work = self._next_with_work() is not None
         self.has_changed_schemas = True
@@ -471,41 +491,74 @@ def _quota_cost(name: str, rows: int, size: int) -> int:
     return size + rows * (len(name) + _ROW_COST)
 
 
-def _imported_value(row: rpc.MachineRow, shift_difference: float) -> bytes:
-    """Return the value to store for an imported row.
+def _check_members_can_decode(groups: dict[str, GroupWrites]) -> None:
+    """Raise ``RpcRejected`` if the members would reject an entry with these writes.
 
-    Raises ``RpcRejected`` if the row is malformed and Tercet itself would decode it, outside any call.
+    Such an entry would also fail the calls of other state machines in it.
+    """
+    # Only the groups matter for this trial, so the other fields are placeholders.
+    trial_entry = Writes(position=(0, 0), previous=(0, 0), auth_revision=0, groups=groups)
+    try:
+        decode_writes(_encode(trial_entry))
+    except RpcError:
+        raise _invalid("a key or the name of a group is too long") from None
+
+
+def _imported_value(row: rpc.MachineRow, shift_difference: float) -> bytes:
+    """Return the value to store for an imported row. Raises ``RpcRejected`` if the row is malformed.
+
+    This checks what Tercet itself decodes outside any call. A malformed value of a field is accepted,
+    because it fails only the calls that read it.
 
     Args:
-        shift_difference: By how many more seconds operators have set the time back in this cluster than in
-            the exporting one (``Time.shift``).
+        shift_difference: The seconds to add to the due time of a timer; see ``_imported_timer``.
     """
     try:
-        if row.group == EVENTS:
-            event = msgspec.msgpack.decode(row.value, type=Event)
-            if event_key(event.number) != row.key:
-                raise ValueError("its key is not its number")
-        elif row.group == SUBSCRIPTIONS:
-            row.key.decode()  # the name must be UTF-8
-            # A consumer that is still running has seen later events, whose numbers will be used again. Its
-            # acknowledgment would skip the new events with those numbers.
-            return without_consumer(row.value)
-        elif row.group.startswith("."):  # a table
-            encode(decode_key(row.key))  # as ``contents_of`` does; it fails for an integer beyond 64 bits
-        elif row.group == REWRITES:
-            # This only checks that the progress of a background conversion can be decoded.
-            msgspec.msgpack.decode(row.value, type=Position)
-        elif row.group == TIMERS:
-            timer = msgspec.msgpack.decode(row.value, type=Timer)
-            if short_key(timer.name.encode()) != row.key:
-                raise ValueError("its key is not its name")
-            # The due time is a value of ``Time.elapsed``. It is moved by the difference of the shifts, so
-            # that the timer fires at the same Unix time as in the exporting cluster.
-            if not isfinite(timer.due + shift_difference):
-                raise ValueError("its due time is not finite")
-            # The index of due times cannot sort negative numbers, or -0.0, so those become 0.0.
-            if shift_difference or timer.due <= 0:
-                return _encode(replace(timer, due=max(0.0, timer.due + shift_difference)))
+        if row.group == TIMERS:
+            return _imported_timer(row, shift_difference)
+        if row.group == SUBSCRIPTIONS:
+            return _imported_subscription(row)
+        _check_unchanged_row(row)
+        return row.value
     except (msgspec.MsgspecError, ValueError, LookupError, OverflowError, RecursionError) as problem:
         raise _invalid(f"the row {row.key[:100]!r} of {row.group} is not valid: {problem}") from None
-    return row.value
+
+
+def _imported_timer(row: rpc.MachineRow, shift_difference: float) -> bytes:
+    """Return the row of a timer that fires at the same Unix time as it would in the exporting cluster.
+
+    Args:
+        shift_difference: Stored due times are ahead of Unix time by the seconds by which operators have set
+            a cluster's time back. This is that figure for this cluster, minus that for the exporting one.
+    """
+    timer = msgspec.msgpack.decode(row.value, type=Timer)
+    if short_key(timer.name.encode()) != row.key:
+        raise ValueError("its key is not its name")
+    due = timer.due + shift_difference
+    if not isfinite(due):
+        raise ValueError("its due time is not finite")
+    if shift_difference == 0 and due > 0:
+        return row.value
+    # The index of due times cannot sort negative numbers, or -0.0, so those become 0.0.
+    return _encode(replace(timer, due=max(0.0, due)))
+
+
+def _imported_subscription(row: rpc.MachineRow) -> bytes:
+    """Return the row of a named subscription, which its consumer must open again before it acknowledges."""
+    row.key.decode()  # raises unless the name is UTF-8
+    # A consumer that is still running has seen later events, whose numbers will be used again. Its
+    # acknowledgment would skip the new events with those numbers.
+    return without_consumer(row.value)
+
+
+def _check_unchanged_row(row: rpc.MachineRow) -> None:
+    """Decode a row that is imported as it is, so that a malformed one raises now, and not later."""
+    if row.group == EVENTS:
+        event = msgspec.msgpack.decode(row.value, type=Event)
+        if event_key(event.number) != row.key:
+            raise ValueError("its key is not its number")
+    elif row.group.startswith("."):  # a table
+        # A deployment encodes keys as msgpack to estimate a table's size. That fails beyond 64-bit integers.
+        encode(decode_key(row.key))
+    elif row.group == REWRITES:  # the progress of a background conversion
+        msgspec.msgpack.decode(row.value, type=Position)

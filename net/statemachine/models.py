@@ -56,17 +56,24 @@ def model_as_dict(value: Any) -> dict[str, Any]:
 
 
 def model_as_given(value: Any) -> dict[str, Any]:
-    """The ``enc_hook`` for arguments. It omits untouched defaults, so that ``exclude_unset`` works."""
+    """Return the fields of a model in an argument, without the defaults that the caller has not touched.
+
+    This is the ``enc_hook`` for arguments. The member's copy of the model then knows which fields were set,
+    so Pydantic's ``exclude_unset`` works there.
+    """
     values = model_as_dict(value)
     for name, field in type(value).__pydantic_fields__.items():
-        if name in value.model_fields_set or _is_single_literal(field.annotation):
-            continue  # the caller has set it, or it may be the discriminator of a union
-        # Another factory, such as ``uuid4``, would give the member another value, so its result is sent.
+        if name in value.model_fields_set:
+            continue
+        if _is_single_literal(field.annotation):
+            continue  # it may be the discriminator of a union, which the member needs for decoding
+        # Only these factories always return the same. For one such as ``uuid4``, ``field.default`` is a
+        # sentinel that equals nothing, so the value is sent.
         if field.default_factory in (list, dict, set):
             default = field.default_factory()
         else:
             default = field.default
-        if values[name] == default:
+        if values[name] == default:  # the caller may have changed a mutable default in place
             del values[name]
     return values
 
@@ -100,7 +107,7 @@ def reader(decoder: Any, kind: Any, *, validate: bool = False) -> Callable[..., 
         return decoder(kind).decode  # type: ignore[no-any-return]
     # msgspec decodes into generated Structs, and ``restore`` replaces those with the user's models.
     wire = _WireTypes(validate)
-    decode_structs = decoder(wire.of(kind)).decode
+    decode_structs = decoder(wire.wire_type(kind)).decode
 
     def decode(data: bytes | str, exempt: Container[Any] | None = None) -> Any:
         return wire.restore(decode_structs(data), exempt)
@@ -124,7 +131,7 @@ def type_info(kind: Any) -> types.Type:
     if "pydantic" not in sys.modules:
         return types.type_info(kind)
     wire = _WireTypes(validate=False)
-    info = types.type_info(wire.of(kind))
+    info = types.type_info(wire.wire_type(kind))
     # The description refers to the generated Structs. Put the user's classes back in their place.
     for part in walk(info):
         if isinstance(part, types.StructType) and part.cls in wire.originals:
@@ -188,10 +195,10 @@ def _annotations_in(kind: Any, seen: dict[int, Any]) -> Iterator[Any]:
     aliased = _aliased(kind)
     if aliased:
         yield from _annotations_in(aliased, seen)
-    if _is_record(kind) and not is_model(kind):
+    if _is_record(kind) and not is_model(kind):  # a dataclass or a Struct, whose fields may hold models
         parts = [attribute.kind for attribute in _attributes(kind)]
     else:
-        parts = list(get_args(kind))
+        parts = list(get_args(kind))  # such as ``int`` in ``list[int]``
     for part in parts:
         yield from _annotations_in(part, seen)
 
@@ -232,25 +239,25 @@ def _attributes(cls: Any) -> list[_Attribute]:
 
 
 def _model_attribute(name: str, field: Any) -> _Attribute:
-    """Translate Pydantic's ``FieldInfo``."""
+    """Return the description of a field of a model, from Pydantic's ``FieldInfo`` for it."""
+    # msgspec cannot call a default factory that needs the other fields, so such a field counts as required.
     if field.is_required() or field.default_factory_takes_validated_data:
-        return _Attribute(name, field.annotation)  # msgspec cannot call a factory that needs other fields
-    if field.default is None or isinstance(field.default, int | float | str | bytes | Enum):
-        return _Attribute(name, field.annotation, field.default)
-    # The default may be mutable, so Pydantic creates or copies it for each instance.
+        return _Attribute(name, field.annotation)
+    is_immutable = field.default is None or isinstance(field.default, int | float | str | bytes | Enum)
+    if is_immutable:
+        return _Attribute(name, field.annotation, default=field.default)
+    # Let Pydantic call the factory, or copy the default, for each instance.
     return _Attribute(name, field.annotation, factory=partial(field.get_default, call_default_factory=True))
 
 
 def _model_fields(cls: Any) -> dict[str, Any]:
-    """Return the ``FieldInfo`` of each field. Raises ``TypeError`` if the model has other state."""
+    """Return Pydantic's ``FieldInfo`` for each field of a model, by name.
+
+    Only fields are stored, so this raises ``TypeError`` if the model can hold any other state.
+    """
     name = cls.__name__
-    if not cls.__pydantic_complete__:  # it refers to a class that follows it
-        # Have Pydantic resolve the reference now. The depth 0 keeps it from looking for names among the local
-        # variables of this function.
-        if is_dataclass(cls):
-            sys.modules["pydantic.dataclasses"].rebuild_dataclass(cls, _parent_namespace_depth=0)
-        else:
-            cls.model_rebuild(_parent_namespace_depth=0)
+    if not cls.__pydantic_complete__:
+        _resolve_forward_references(cls)
     private = getattr(cls, "__private_attributes__", None)
     if private:
         raise TypeError(f"the private attribute {name}.{min(private)} would be lost: make it a field")
@@ -261,6 +268,15 @@ def _model_fields(cls: Any) -> dict[str, Any]:
     if getattr(cls, "__pydantic_root_model__", False):
         raise TypeError(f"{name} is a RootModel: declare the type of its root, or a model with a named field")
     return cls.__pydantic_fields__  # type: ignore[no-any-return]
+
+
+def _resolve_forward_references(model: Any) -> None:
+    """Have Pydantic complete a model that refers to a class which was defined after it."""
+    # The depth 0 keeps Pydantic from looking for names among the local variables of this function.
+    if is_dataclass(model):
+        sys.modules["pydantic.dataclasses"].rebuild_dataclass(model, _parent_namespace_depth=0)
+    else:
+        model.model_rebuild(_parent_namespace_depth=0)
 
 
 def _config(cls: Any) -> dict[str, Any]:
@@ -286,37 +302,45 @@ class _WireTypes:
         self._structs: dict[tuple[Any, str | None], Any] = {}  # by original class and discriminator field
         self.originals: dict[Any, _Original] = {}  # by generated Struct
 
-    def of(self, kind: Any, model: Any = None) -> Any:
-        """Return an annotation in which a Struct replaces each model, and each record that contains one.
+    def wire_type(self, kind: Any, model: Any = None) -> Any:
+        """Return an annotation that msgspec can decode in place of ``kind``.
+
+        In it, a generated Struct replaces each model, and each record that contains one.
 
         Args:
             model: The model that has a field with this annotation; None outside a model.
         """
         origin = get_origin(kind)
         arguments = get_args(kind)
-        # ``JsonValue`` is a recursive alias for any JSON data, which msgspec decodes without a type.
         if kind is sys.modules["pydantic"].JsonValue:
-            return Any
+            return Any  # this is a recursive alias for any JSON data, which msgspec decodes without a type
         if origin is Literal and model is not None and isinstance(arguments[0], Enum):
-            return type(arguments[0])  # msgspec has no such literals; the model checks the value
-        # Look through a ``NewType`` or a ``type`` statement.
-        if origin is None and _aliased(kind):
-            return self.of(_aliased(kind), model)
+            # msgspec does not support ``Literal[Color.RED]``. Decode any ``Color``, and let the model check
+            # it.
+            enum_class = type(arguments[0])
+            return enum_class
+        if origin is None and _aliased(kind):  # a ``NewType`` or a ``type`` statement
+            return self.wire_type(_aliased(kind), model)
         if origin is Annotated:
-            annotated_type, *metadata = arguments
-            # Outside a model, nothing would enforce a constraint that only Pydantic understands.
-            if model is None:
-                _reject_constraints(metadata)
-            return Annotated[(self.of(annotated_type, model), *metadata)]
+            return self._annotated(arguments, model)
         if origin in (Union, UnionType):
             return self._union(arguments, model)
-        if origin in _CONTAINERS and arguments:
-            return origin[tuple(self.of(argument, model) for argument in arguments)]
+        if origin in _CONTAINERS and arguments:  # such as ``list[Order]``
+            wire_arguments = tuple(self.wire_type(argument, model) for argument in arguments)
+            return origin[wire_arguments]
         if _is_record(kind) and has_models(kind):
             return self._struct(kind, tag_field=None)
-        if model is not None and isinstance(kind, type):
+        if model is not None and isinstance(kind, type):  # such as Pydantic's ``EmailStr``
             return _wire_class_in_model(kind, model)
         return kind
+
+    def _annotated(self, arguments: tuple[Any, ...], model: Any) -> Any:
+        """Return the wire type of ``Annotated[*arguments]``, which keeps the metadata."""
+        annotated_type, *metadata = arguments
+        if model is None:
+            # Outside a model, nothing would enforce a constraint that only Pydantic understands.
+            _reject_constraints(metadata)
+        return Annotated[(self.wire_type(annotated_type, model), *metadata)]
 
     def _union(self, alternatives: tuple[Any, ...], model: Any) -> Any:
         """Return the wire type of a union. Its models become Structs, tagged by their discriminator."""
@@ -326,7 +350,7 @@ class _WireTypes:
             if is_model(kind):
                 wire_types.append(self._struct(kind, tag_field))
             else:
-                wire_types.append(self.of(kind, model))
+                wire_types.append(self.wire_type(kind, model))
         return Union[tuple(wire_types)]  # noqa: UP007
 
     def _struct(self, cls: Any, tag_field: str | None) -> Any:
@@ -341,18 +365,21 @@ class _WireTypes:
         attributes = [attribute for attribute in _attributes(cls) if attribute.name != tag_field]
         tag = {} if tag_field is None else {tag_field: _tags(cls)[tag_field]}
         options = _struct_options(cls, tag)
-        # For validation, Pydantic must see which fields were given, and apply its own defaults.
         if self._validate and is_model(cls):
+            # For validation, Pydantic must see which fields were given, and apply its own defaults.
             options["forbid_unknown_fields"] = _forbids_unknown_fields(cls)
             attributes = [_without_default(attribute, cls) for attribute in attributes]
 
+        # A field may refer to this very class. So first create and register the Struct with untyped fields,
+        # and only then derive their types, which may come back here and find it.
         untyped_fields = [(attribute.name, Any, attribute.as_field()) for attribute in attributes]
         struct = msgspec.defstruct(cls.__name__, untyped_fields, kw_only=True, frozen=True, **options)
         self._structs[cls, tag_field] = struct
         self.originals[struct] = _Original(cls, tag)
-        # The types are set last, because a field may refer to this class.
         model = cls if is_model(cls) else None
-        struct.__annotations__ = {attribute.name: self.of(attribute.kind, model) for attribute in attributes}
+        struct.__annotations__ = {
+            attribute.name: self.wire_type(attribute.kind, model) for attribute in attributes
+        }
         return struct
 
     def restore(self, value: Any, exempt: Container[Any] | None) -> Any:
@@ -370,20 +397,13 @@ class _WireTypes:
             return value
 
         cls, tag = self.originals[kind]
-        # The Struct has the discriminator as its tag, but the model needs it as a field. A field that is
-        # ``UNSET`` was not given, so it is left to the model's default.
-        values = dict(tag)
+        values = dict(tag)  # the Struct has the discriminator as its tag, but the model needs it as a field
         for name, field_value in msgspec.structs.asdict(value).items():
-            if field_value is not msgspec.UNSET:
+            if field_value is not msgspec.UNSET:  # a field that was not given is left to the model's default
                 values[name] = self.restore(field_value, exempt)
-        if not self._validate or not is_model(cls):
-            return _constructed(cls, values)
-        # Only a model with all its fields can equal a stored one.
-        if exempt is not None and len(values) == len(cls.__pydantic_fields__):
-            model = _constructed(cls, values)
-            if model in exempt:
-                return model
-        return _validated(cls, values)
+        if self._validate and is_model(cls):
+            return _validated_unless_exempt(cls, values, exempt)
+        return _constructed(cls, values)
 
 
 def _wire_class_in_model(kind: type, model: Any) -> Any:
@@ -402,16 +422,19 @@ def _wire_class_in_model(kind: type, model: Any) -> Any:
 
 
 def _struct_options(cls: Any, tag: dict[str, Any]) -> dict[str, Any]:
-    """Return the options of the Struct that stands for ``cls``. ``tag`` is as in ``_Original``."""
+    """Return the keyword arguments of ``msgspec.defstruct`` for the Struct that stands for ``cls``.
+
+    Args:
+        tag: The name and the value of the model's discriminator as the only item; empty if it needs none.
+    """
     # A user's Struct that contains a model must keep its own encoding.
     if issubclass(cls, msgspec.Struct):
         names = ("tag", "tag_field", "array_like", "forbid_unknown_fields")
         return {name: getattr(cls.__struct_config__, name) for name in names}
     if not tag:
         return {}
-    # ``tag`` has exactly one item. msgspec accepts only a str or an int as its value.
     [(tag_field, tag_value)] = tag.items()
-    if isinstance(tag_value, Enum):
+    if isinstance(tag_value, Enum):  # msgspec accepts only a str or an int as a tag
         tag_value = tag_value.value
     return {"tag_field": tag_field, "tag": tag_value}
 
@@ -434,9 +457,12 @@ def _reject_constraints(metadata: list[Any]) -> None:
     """Raise ``TypeError`` if an ``Annotated`` outside a model has a constraint that only Pydantic checks."""
     for item in metadata:
         package, _, _ = type(item).__module__.partition(".")
-        # A ``Field(...)`` lists its constraints in ``metadata``. One with only a description is harmless.
-        is_constraint = package in ("pydantic", "annotated_types") and getattr(item, "metadata", True)
-        if is_constraint:
+        if package not in ("pydantic", "annotated_types"):
+            continue
+        # A ``Field(...)`` lists its constraints in ``metadata``, and is harmless if it has only a
+        # description. Any other object from these packages, such as ``Gt(0)``, is a constraint itself.
+        is_harmless_field = hasattr(item, "metadata") and not item.metadata
+        if not is_harmless_field:
             raise TypeError(
                 f"Pydantic checks {item!r} only in a model: move it into one, or use msgspec.Meta"
             )
@@ -469,12 +495,23 @@ def _discriminator(models: list[Any]) -> str | None:
     )
 
 
+def _validated_unless_exempt(cls: Any, values: dict[str, Any], exempt: Container[Any] | None) -> Any:
+    """Return a model with these field values. Its validators run unless an equal model is in ``exempt``."""
+    # The exempt models come from the stored state, where they have all their fields.
+    if exempt is not None and len(values) == len(cls.__pydantic_fields__):
+        unvalidated = _constructed(cls, values)
+        if unvalidated in exempt:
+            return unvalidated
+    return _validated(cls, values)
+
+
 def _validated(cls: Any, values: dict[str, Any]) -> Any:
     """Return a validated instance of a model. Raises ``msgspec.ValidationError`` with Pydantic's reasons."""
     validate = cls.__pydantic_validator__.validate_python
     # The values are keyed by the names of the fields, never by their aliases.
     try:
-        if is_dataclass(cls):  # a strict dataclass accepts no dict
+        if is_dataclass(cls):
+            # In strict mode, a Pydantic dataclass would accept only an instance, and not a dict of values.
             return validate(values, strict=False, by_alias=False, by_name=True)
         return validate(values, by_alias=False, by_name=True)
     except sys.modules["pydantic_core"].ValidationError as problem:

@@ -102,7 +102,11 @@ def groups_of(machine: str, names: Iterable[str]) -> list[str]:
 
 
 def logged_changes(payload: bytes) -> Iterator[tuple[str, dict[str, object]]]:
-    """Yield the message and the fields of each log line for an applied ``MACHINE_WRITES`` entry."""
+    """Yield a log line, as a message and its fields, for each operation that an applied entry starts or ends.
+
+    Args:
+        payload: The encoded writes of a ``MACHINE_WRITES`` entry.
+    """
     writes = decode_writes(payload).groups.get(OPERATIONS)
     if writes is None:
         return

@@ -110,7 +110,9 @@ _FORMATS: Final = _formats()
 
 
 def preview(data: bytes | msgspec.Raw, budget: int = PREVIEW_BYTES) -> tuple[str, bool]:
-    """Return valid JSON for any input, and whether a part is omitted. Malformed input is omitted entirely.
+    """Return the start of a msgpack value as valid JSON, and whether anything is omitted.
+
+    Malformed input does not raise, but is omitted entirely.
 
     Args:
         budget: About how many stored bytes to show. ``CUT`` stands for the rest.
@@ -143,6 +145,14 @@ def shorten(text: str) -> str:
     return text if len(text) <= PREVIEW_BYTES else text[:PREVIEW_BYTES] + CUT
 
 
+def _decode_scalar(encoded: memoryview) -> Any:
+    """Decode None, a bool or a number. NaN and the infinities become strings, because JSON lacks them."""
+    value = msgspec.msgpack.decode(encoded)
+    if isinstance(value, float) and not isfinite(value):
+        return json.dumps(value)  # "NaN", "Infinity" or "-Infinity"
+    return value
+
+
 class _Reader:
     """Decodes msgpack into values that JSON can represent, until its budget is spent."""
 
@@ -170,30 +180,42 @@ class _Reader:
         if kind == "map":
             return self._read_map(length, depth - 1)
 
+        # For all other kinds, the length is in bytes.
         self._offset += length
         encoded = self._data[header_start : self._offset]
         if kind == "scalar":
-            value = msgspec.msgpack.decode(encoded)
-            if isinstance(value, float) and not isfinite(value):
-                return json.dumps(value)  # "NaN", "Infinity" or "-Infinity"
-            return value
-
+            return _decode_scalar(encoded)
         body = self._take_bytes(body_start, length)
-        suffix = CUT if self.is_cut else ""
         if kind == "str":
-            # A cut may split the last character.
-            return body.decode(errors="ignore" if self.is_cut else "replace") + suffix
+            return self._show_text(body)
         if kind == "bytes":
-            return b64encode(body).decode() + suffix
-        # What remains is an extension, whose first byte is its type. msgspec can decode a timestamp.
+            return self._show_bytes(body)
+        return self._show_extension(body, encoded)
+
+    def _show_text(self, body: bytes) -> str:
+        if self.is_cut:
+            return body.decode(errors="ignore") + CUT  # the cut may have split the last character
+        return body.decode(errors="replace")
+
+    def _show_bytes(self, body: bytes) -> str:
+        text = b64encode(body).decode()
+        return text + CUT if self.is_cut else text
+
+    def _show_extension(self, body: bytes, encoded: memoryview) -> Any:
+        """Return a timestamp as a datetime, and any other extension as its type and its bytes.
+
+        Args:
+            body: The byte with the type of the extension, and as much of its data as may be shown.
+            encoded: The whole value, with its header.
+        """
         if body[0] == _TIMESTAMP_TYPE and not self.is_cut:
             return msgspec.msgpack.decode(encoded)
         extension_type = int.from_bytes(body[:_EXTENSION_TYPE_BYTES], signed=True)
-        return {"ext": extension_type, "data": b64encode(body[_EXTENSION_TYPE_BYTES:]).decode() + suffix}
+        return {"ext": extension_type, "data": self._show_bytes(body[_EXTENSION_TYPE_BYTES:])}
 
     def _take_bytes(self, start: int, length: int) -> bytes:
         """Return as many of ``length`` bytes as the budget allows, and set ``is_cut`` if some are missing."""
-        allowed = max(self._budget, _ELEMENT_BYTES)
+        allowed = max(self._budget, _ELEMENT_BYTES)  # show at least a few, even if the budget is spent
         body = bytes(self._data[start : start + min(length, allowed)])
         self._budget -= length
         self.is_cut = len(body) < length
@@ -214,6 +236,6 @@ class _Reader:
             pairs.append((key, value))
         if all(type(key) in (str, int) for key, _ in pairs):
             as_object = {str(key): value for key, value in pairs}
-            if len(as_object) == len(pairs):  # not so for the keys 1 and "1"
+            if len(as_object) == len(pairs):  # otherwise keys such as 1 and "1" have collided
                 return as_object
         return pairs

@@ -16,8 +16,8 @@ Terms:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from functools import lru_cache
+from collections.abc import Callable, Iterator, Mapping
+from functools import lru_cache, partial
 from typing import Final, NamedTuple
 
 import msgspec
@@ -47,7 +47,7 @@ from .shape import TABLE
 from .table_keys import decode_key
 from .transaction import Outcome, Scope, Transaction, event_readers
 
-__all__ = ["Position", "Rewriter", "TimerCall", "converted_events", "position_of", "rows_of"]
+__all__ = ["Position", "Rewrite", "Rewriter", "TimerCall", "converted_events", "position_of", "rows_of"]
 
 #: A batch ends after this many values, this many bytes, or about this many seconds.
 VALUES_MAX: Final = 1000
@@ -89,7 +89,7 @@ def rows_of(machine: str, schema: Schema, target: str) -> tuple[str, bytes | Non
     The result is a group and the key of one row in it. The key is None if the target has the whole group.
     """
     stored = schema.stored[target]
-    if not is_field(target):
+    if not is_field(target):  # the target is "/events" or "/timers"
         return machine + target, None
     if stored.shape.kind == TABLE:
         return f"{machine}.{stored.row}", None
@@ -99,26 +99,27 @@ def rows_of(machine: str, schema: Schema, target: str) -> tuple[str, bytes | Non
 def converted_events(
     groups: Mapping[str, Group], machine: str, events: list[Event]
 ) -> list[tuple[Event, str]]:
-    """Return those of ``events`` that can be delivered now, each with an error or "".
+    """Return the first of ``events`` that can be delivered to a subscriber now, each with an error or "".
 
-    The result ends before the first old event that the rewrite has yet to reach. An event that is still old
-    after a complete pass could not be converted, and is returned with an error.
+    A subscriber must receive events in the form of the active class. So the result ends before the first
+    event that the rewrite has yet to convert. But once the rewrite has tried all events, an old one is there
+    to stay, and is returned with an error.
     """
     schemas = groups.get(SCHEMAS) or Group()
     schema_row = schemas.get(machine.encode())
-    # These are the conversions that old events may still need. There are none without an active schema.
-    pending = _EventSteps(0, ()) if schema_row is None else _event_steps(schema_row)
+    unfinished = _EventSteps(version=0, steps=()) if schema_row is None else _event_steps(schema_row)
     position = position_of(groups, machine, EVENTS)
-    has_completed_pass = position.is_retry or position.next_key is None
+    has_tried_all_events = position.is_retry or position.next_key is None
     deliverable = []
     for event in events:
-        error = ""
-        if pending.steps and needs_conversion(pending.steps, event.type, event.version):
-            if not has_completed_pass:
-                break
-            error = f"event {event.number} of {machine} cannot be converted to version {pending.version}"
-            error += f"; the first failure is {position.error}"
-        deliverable.append((event, error))
+        is_old = unfinished.steps and needs_conversion(unfinished.steps, event.type, event.version)
+        if not is_old:
+            deliverable.append((event, ""))
+        elif has_tried_all_events:
+            error = f"event {event.number} of {machine} cannot be converted to version {unfinished.version}"
+            deliverable.append((event, f"{error}; the first failure is {position.error}"))
+        else:
+            break
     return deliverable
 
 
@@ -155,7 +156,7 @@ class Rewriter:
         self._due: dict[str, float] = {}
         # "/events" sorts first, which is right because subscribers wait for the events.
         for target, stored in sorted(definition.active.stored.items()):
-            # A hidden field waits for a class that has it.
+            # A stored field that this class lacks is left for a later class that has it again.
             is_hidden = is_field(target) and target not in definition.schema.fields
             if stored.steps and not is_hidden:
                 self._due[target] = 0.0
@@ -170,28 +171,42 @@ class Rewriter:
     def next_batch(self, scope: Scope, attempts: Attempts) -> tuple[Rewrite, Suspect | None]:
         """Return the batch that is due, and its suspect if it may have stopped an earlier leader."""
         target = min(self._due, key=lambda target: self._due[target])
-        position = position_of(self._rows, self._name, target)
-        if position.next_key is None:
-            # The last pass has ended with failures. The next one starts at the first of them.
-            failed_key, rows_before = position.first_failed
-            position = Position(failed_key, visited=rows_before, error=position.error, is_retry=True)
-
-        # Only a leader's first batches can repeat what an earlier leader has run, and only a user's
-        # conversion can stop a member. The code is part of the identity, so a corrected release gets new
-        # attempts. ``is_upgrade`` makes a rejection last until then.
-        suspected = None
-        if self._suspect_batches_left > 0 and scope.definition.conversions:
-            code = [code_identity(function) for function in scope.definition.conversions.values()]
-            suspected = suspect(self._name, "rewrite", target, position.next_key, code, is_upgrade=True)
-            if suspected != self._last_suspect and attempts.has(suspected):
-                # An earlier leader has attempted this batch. A smaller batch could end before the value that
-                # stops a member, and restart the count.
-                self._batch_values = VALUES_MAX
+        position = self._start_of_next_batch(target)
+        suspected = self._as_suspect(scope.definition, target, position)
+        is_new_to_this_leader = suspected != self._last_suspect
+        if suspected is not None and is_new_to_this_leader and attempts.has(suspected):
+            # An earlier leader has attempted a batch at this position, without an outcome. Use the largest
+            # size, so that this batch includes the harmful value, if there is one. A smaller batch could
+            # succeed before that value, and the count of attempts would start again at the next position.
+            self._batch_values = VALUES_MAX
         self._last_suspect = suspected
-        return Rewrite(scope, target=target, position=position, values=self._batch_values), suspected
+        return Rewrite(scope, target=target, position=position, values_max=self._batch_values), suspected
+
+    def _start_of_next_batch(self, target: str) -> Position:
+        """Return the stored position of a target, or the start of a new pass if the last one has ended."""
+        position = position_of(self._rows, self._name, target)
+        if position.next_key is not None:
+            return position
+        # A finished pass stays stored only if values have failed. The next one starts at the first of those.
+        failed_key, rows_before = position.first_failed
+        return Position(next_key=failed_key, visited=rows_before, error=position.error, is_retry=True)
+
+    def _as_suspect(self, definition: Definition, target: str, position: Position) -> Suspect | None:
+        """Return the ``Suspect`` that identifies a batch; None if it cannot have stopped a leader."""
+        if self._suspect_batches_left <= 0:
+            return None  # only a leader's first batches can repeat what an earlier leader has run
+        if not definition.conversions:
+            return None  # the batch only adds defaults, and runs no conversion of the user
+        # The code of the conversions is part of the identity, so a release that corrects them gets new
+        # attempts. Until then, a rejection must not expire, just as for an upgrade.
+        code = [code_identity(function) for function in definition.conversions.values()]
+        return suspect(self._name, "rewrite", target, position.next_key, code, is_upgrade=True)
 
     def give_up(self, batch: Rewrite) -> str:
-        """Stop rewriting a target until a release changes the conversions. Return the error."""
+        """Stop rewriting the target of a batch that has stopped too many members. Return the error to log.
+
+        The rewrite continues when a release changes the conversions.
+        """
         del self._due[batch.target]
         error = f"the next batch of {batch.target.lstrip('/')} {GIVEN_UP}: correct the conversions"
         # ``is_retry`` tells subscribers not to wait for this rewrite any longer.
@@ -213,14 +228,16 @@ class Rewriter:
         target = batch.target
         self._suspect_batches_left -= 1
         self._adapt_batch_size(seconds)
-        self.paused_until = now + max(2 * seconds, _SECONDS)  # calls get at least half of the time
+        # ``now`` precedes the batch, so this pauses for as long again. Calls get at least half of the time.
+        self.paused_until = now + max(2 * seconds, _SECONDS)
 
-        position = msgspec.msgpack.decode(outcome.result, type=Position)
+        encoded_position = outcome.result
+        position = msgspec.msgpack.decode(encoded_position, type=Position)
         has_pass_ended = position.next_key is None
         if has_pass_ended and not position.failed:
             self._finish(target)
             return ""
-        self._rows.write(self._name + REWRITES, target.encode(), outcome.result)
+        self._rows.write(self._name + REWRITES, target.encode(), encoded_position)
         if not has_pass_ended:
             return ""
         # The pass has left values that could not be converted, so another one tries them later.
@@ -247,7 +264,7 @@ class Rewriter:
         schema = replace(schema, stored=stored)
         self._schemas[self._name] = schema
         self._rows.write(SCHEMAS, self._name.encode(), encode(schema))
-        self._rows.write(self._name + REWRITES, target.encode(), None)
+        self._rows.write(self._name + REWRITES, target.encode(), value=None)  # deletes its position
 
 
 class Rewrite(Transaction):
@@ -255,7 +272,7 @@ class Rewrite(Transaction):
 
     target: str = ""  # a key of ``Schema.stored``
     position: Position = Position()  # where the batch starts
-    values: int = 1  # how many values it may convert, or fail to convert
+    values_max: int = 1  # how many values it may convert, or fail to convert
 
     @property
     def name(self) -> str:
@@ -264,75 +281,83 @@ class Rewrite(Transaction):
 
     def execute(self) -> Outcome:
         """Convert the next values. One that fails stays as it is."""
-        # ``origins`` remembers the records that the previous call has read.
+        # The codecs note in ``origins`` which stored records a call has read. Discard those of the previous
+        # call.
         self.scope.definition.origins.clear()
         return self._visit(self._converter())
 
     def skip(self, reason: str) -> Outcome:
-        """Return an outcome in which the next old value has failed for ``reason``. This runs no user code.
+        """Return the outcome of this batch as if the conversion of its only value had raised ``reason``.
 
-        The leader calls it after the conversion of that value was interrupted, so that the rewrite moves on.
+        The leader calls this after the real conversion was interrupted, so that the rewrite moves past that
+        value. It runs no user code.
         """
 
-        # This takes the place of the conversion. The batch allows one value, so only the first old row fails.
-        def fail(data: bytes) -> bytes | None:
+        def fail_to_convert(data: bytes) -> bytes | None:
             if self._is_current(data):
                 return None
             raise TypeError(reason)
 
-        return self._visit(fail)
+        return self._visit(fail_to_convert)
 
     def _visit(self, convert: Callable[[bytes], bytes | None]) -> Outcome:
         """Convert rows from ``position`` on until the batch is full. Return the writes and the new position.
 
         Args:
-            convert: Returns the new value of a row, or None if the row is current. It may raise anything.
+            convert: Returns the new value of a row, or None if the row is current. If it raises, the row
+                stays as it is, and the position records the failure.
         """
-        definition = self.scope.definition
         position = self.position
-        group, only_key = rows_of(definition.name, definition.active, self.target)
-        if only_key is None:
-            rows = self.scope.rows[group].scan(position.next_key)
-        else:
-            # An ordinary field is a single row, and this range contains only its key.
-            rows = self.scope.rows[group].scan(only_key, only_key + b"\0")
-
+        group, rows = self._remaining_rows()
         writes: list[Write] = []
         written_bytes = 0
-        old_values = 0  # converted or failed
+        failure_count = 0
         scanned = 0
         # Rows that are already current are cheap, but skipping them must be bounded too.
         scanned_max = VALUES_MAX * _SKIPPED_PER_VALUE
         next_key = None  # stays None if the batch reaches the last row
         for key, data in rows:
-            is_batch_full = old_values >= self.values or written_bytes >= _BYTES_MAX
-            if is_batch_full or scanned >= scanned_max:
+            has_enough_values = len(writes) + failure_count >= self.values_max
+            if has_enough_values or written_bytes >= _BYTES_MAX or scanned >= scanned_max:
                 next_key = key
                 break
             try:
                 converted = convert(data)
-                # A ``writes_max`` of 0 means that there is no limit.
-                if converted is not None and 0 < self.scope.writes_max < len(converted):
-                    raise TypeError(f"it would have {len(converted):,} bytes, more than --max-request-bytes")
-            except Exception as problem:
-                # The row stays as it is. The position records the first failure, where the next pass will
-                # start.
-                old_values += 1
-                if position.failed == 0:
-                    rows_before = position.visited + scanned  # in all batches of this pass
-                    first_failed = (key, rows_before)
-                    error = self._describe_failure(key, data, problem)
-                    position = replace(position, first_failed=first_failed, error=error)
-                position = replace(position, failed=position.failed + 1)
-            else:
                 if converted is not None:
-                    old_values += 1
+                    self._check_size(converted)
                     writes.append((group, key, converted))
                     written_bytes += len(key) + len(converted)
+            except Exception as problem:
+                is_first_failure_of_pass = position.failed + failure_count == 0
+                if is_first_failure_of_pass:  # the next pass will start here
+                    rows_before = position.visited + scanned
+                    error = self._describe_failure(key, data, problem)
+                    position = replace(position, first_failed=(key, rows_before), error=error)
+                failure_count += 1
             scanned += 1
 
-        position = replace(position, next_key=next_key, visited=position.visited + scanned)
-        return Outcome(encode(position), writes, written_bytes)
+        position = replace(
+            position,
+            next_key=next_key,
+            visited=position.visited + scanned,
+            failed=position.failed + failure_count,
+        )
+        return Outcome(result=encode(position), writes=writes, size=written_bytes)
+
+    def _remaining_rows(self) -> tuple[str, Iterator[tuple[bytes, bytes]]]:
+        """Return the name of the target's group, and the keys and values that the pass has yet to visit."""
+        definition = self.scope.definition
+        group, only_key = rows_of(definition.name, definition.active, self.target)
+        if only_key is None:
+            return group, self.scope.rows[group].scan(start=self.position.next_key)
+        # An ordinary field is a single row, and this range contains only its key.
+        return group, self.scope.rows[group].scan(start=only_key, stop=only_key + b"\0")
+
+    def _check_size(self, converted: bytes) -> None:
+        """Raise ``TypeError`` if a converted value is larger than one call may write."""
+        writes_max = self.scope.writes_max  # 0: no limit
+        if writes_max > 0 and len(converted) > writes_max:
+            raise TypeError(f"it would have {len(converted):,} bytes, more than --max-request-bytes")
 
     def _codec(self) -> StampedCodec:
         """Return the codec of the target, which must be a field."""
@@ -361,15 +386,7 @@ class Rewrite(Transaction):
             return self._convert_event
         if self.target == TIMERS:
             return self._convert_timer
-        codec = self._codec()
-
-        def convert_value(data: bytes) -> bytes | None:
-            if codec.is_current(data):
-                return None
-            value = codec.decode(data)
-            return codec.encode(value, previous=data)
-
-        return convert_value
+        return partial(_convert_field_value, self._codec())
 
     def _convert_event(self, data: bytes) -> bytes | None:
         """Return the converted row of an event; None if it is current."""
@@ -382,8 +399,8 @@ class Rewrite(Transaction):
         if len(text.encode()) > EVENT_BYTES_MAX:
             raise TypeError(f"it would have more than {EVENT_BYTES_MAX:,} bytes as JSON")
         # Check that the class can read the result, because the old form is about to be overwritten.
-        read, _ = event_readers(definition.events[event.type])
-        read(text.encode())
+        decode_event, _with_validators = event_readers(definition.events[event.type])
+        decode_event(text.encode())
         return encode(replace(event, data=text, version=definition.schema.version))
 
     def _convert_timer(self, data: bytes) -> bytes | None:
@@ -418,12 +435,14 @@ class TimerCall(Transaction):
     timer: Timer | None = None
 
     def _read_arguments(self, function: Function) -> msgspec.Struct:
-        """Decode the arguments as a stored value. Convert them if the rewrite has not reached them yet."""
+        """Decode the stored arguments of the timer. Convert them first if an earlier class wrote them."""
         assert self.timer is not None
-        if TIMERS in self.scope.definition.active.stored:
+        is_rewrite_of_timers_unfinished = TIMERS in self.scope.definition.active.stored
+        if is_rewrite_of_timers_unfinished:
             self.arguments = _converted_arguments(self.scope.definition, self.timer)
         arguments = function.read_stored(self.arguments)
         if function.has_models:
+            # As with fields, Pydantic models that the command passes on unchanged are not validated again.
             self.stored_models.add(function.read_stored, self.arguments)
         return arguments
 
@@ -431,8 +450,17 @@ class TimerCall(Transaction):
         """Implement ``StateMachine.cancel_timer``. The timer that is firing no longer counts as set."""
         assert self.timer is not None
         if name == self.timer.name:
+            # Its row is still there, so mark it as cancelled, unless this command has set it again.
             self.timers.setdefault(name, None)
         return super().cancel_timer(name)
+
+
+def _convert_field_value(codec: StampedCodec, data: bytes) -> bytes | None:
+    """Return the converted row of an ordinary field or of an item of a table; None if it is current."""
+    if codec.is_current(data):
+        return None
+    value = codec.decode(data)  # this applies the steps
+    return codec.encode(value, previous=data)
 
 
 def _converted_arguments(definition: Definition, timer: Timer) -> str:

@@ -114,6 +114,7 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
             level.append(stored.shape)
             level.extend(step.shape for step in stored.steps)
 
+        # Descend through all shapes together, one level at a time.
         depth = 0
         while level:
             depth += 1
@@ -125,7 +126,7 @@ def _is_valid_entry(name: str, stored: Stored) -> bool:
     """Return whether an activation could have written this entry of ``Schema.stored``."""
     if not name:
         return False
-    if not is_field(name) and name not in (EVENTS, TIMERS):
+    if not is_field(name) and name not in (EVENTS, TIMERS):  # only these two other entries exist
         return False
     # Each step raises the stamp, so an entry with steps cannot have the stamp 0.
     lowest_stamp = 1 if stored.steps else 0
@@ -167,33 +168,32 @@ class Plan:
                 self.after[name] = Stored(self._unused_row(name), shape)
 
     def _plan_stored_fields(self, schema: Schema, active: Schema) -> None:
-        """Add each field that is stored now either to ``after`` or to ``unreadable``."""
+        """Decide for each stored field whether it is kept, in ``after``, or is ``unreadable``."""
         added = [name for name in schema.fields if name not in self.before]
         for name, stored in self.before.items():
             try:
                 if name in schema.fields:
-                    # A conversion excuses a difference from the stored type only if it is new. So ``after``
-                    # keeps just the conversions to versions above the active one.
-                    declared = schema.fields[name].after(active.version)
+                    # Only a conversion that is new in this deployment can excuse a difference in type.
+                    declared = schema.fields[name].with_conversions_after(active.version)
                     self.after[name] = self._carry_over(name, stored, declared)
                 else:
-                    # The class lacks this field, so it stays stored, but hidden. ``check_hidden`` raises if
-                    # the version has changed, or if an added field suggests a rename. A field that the
-                    # active class already lacks cannot be the subject of a rename.
-                    was_hidden = name not in active.fields
-                    self._merger.check_hidden(name, [] if was_hidden else added)
+                    # The new class lacks the field, which stays stored unless it seems to have been renamed.
+                    # That is out of the question if the active class already lacks it.
+                    possible_new_names = added if name in active.fields else []
+                    self._merger.check_can_hide(name, possible_new_names)
                     self.after[name] = stored
             except Mismatch as reason:
                 self.unreadable[name] = str(reason)
 
     def _unused_row(self, field: str) -> str:
-        """Return the first free name among ``field``, ``field~2`` and so on, for storing a new field.
+        """Return the name under which to store a new field: ``field``, or else ``field~2`` and so on.
 
-        A renamed field keeps its rows, so they may still have this name.
+        The plain name is taken if a field that once had it was renamed, because a rename keeps the rows.
         """
         taken = set()
-        for fields in (self.before, self.after):
-            taken.update({stored.row for name, stored in fields.items() if name != field})
+        for name, stored in (*self.before.items(), *self.after.items()):
+            if name != field:  # an unreadable field that keeps its name may reuse its own rows
+                taken.add(stored.row)
         row = field
         number = 1
         while row in taken:
@@ -202,17 +202,16 @@ class Plan:
         return row
 
     def _carry_over(self, name: str, stored: Stored, new: Shape) -> Stored:
-        """Return how a field is stored once it has the shape ``new``. Raises ``Mismatch``."""
-        next_stamp = stored.stamp + 1
-        # ``merge`` sets this flag, and the same merger serves all fields.
-        self._merger.has_new_attribute = False
-        if {stored.shape.kind, new.kind} == {"dict", TABLE}:
-            # The activation moves all items and converts them on the way, so the field starts afresh.
-            shape = self._merger.merge(name, _as_dict(stored.shape), _as_dict(new), can_hide=False)
-            row_shape = shape.parts["value"] if stored.shape.kind == TABLE else shape
-            self.moved[name] = (*stored.steps, Step(next_stamp, row_shape))
-            return Stored(stored.row, new)
+        """Return how a field that is now stored as ``stored`` will be stored once it has the shape ``new``.
 
+        Raises ``Mismatch`` if the new class cannot read its values.
+        """
+        if {stored.shape.kind, new.kind} == {"dict", TABLE}:
+            return self._plan_move(name, stored, new)
+
+        self._merger.has_new_attribute = (
+            False  # ``merge`` sets this, and may have done so for the previous field
+        )
         shape = self._merger.merge(name, stored.shape, new)
         # Old values need a step if they must be converted, or must get the default of a new attribute.
         needs_step = self._merger.has_new_attribute or shape.conversion_versions()
@@ -220,7 +219,21 @@ class Plan:
             return replace(stored, shape=shape)
         # A step applies to one row, which is a whole ordinary field or the value of one item of a table.
         row_shape = shape.parts["value"] if shape.kind == TABLE else shape
-        return Stored(stored.row, shape, next_stamp, (*stored.steps, Step(next_stamp, row_shape)))
+        step = Step(stamp=stored.stamp + 1, shape=row_shape)
+        return Stored(stored.row, shape, stamp=step.stamp, steps=(*stored.steps, step))
+
+    def _plan_move(self, name: str, stored: Stored, new: Shape) -> Stored:
+        """Add a dict that becomes a table, or the reverse, to ``moved``. Return how it is stored afterward.
+
+        Raises ``Mismatch`` if the new class cannot read its items.
+        """
+        dict_shape = self._merger.merge(name, _as_dict(stored.shape), _as_dict(new), can_hide=False)
+        # A step applies to one stored row, which is either the value of one item of a table, or the whole
+        # dict.
+        row_shape = dict_shape.parts["value"] if stored.shape.kind == TABLE else dict_shape
+        self.moved[name] = (*stored.steps, Step(stamp=stored.stamp + 1, shape=row_shape))
+        # The activation converts all items while it moves them, so no steps remain afterward.
+        return Stored(stored.row, new)
 
 
 def _fields_by_new_name(schema: Schema, active: Schema) -> dict[str, Stored]:
@@ -240,32 +253,38 @@ class Merger:
         #: Set when a record has an attribute that stored values lack.
         self.has_new_attribute = False
 
-    def check_hidden(self, path: str, added: list[str]) -> None:
+    def check_can_hide(self, path: str, possible_new_names: list[str]) -> None:
         """Raise ``Mismatch`` unless the class may lack the stored field or attribute ``path``.
 
+        That is meant for a rollback, so the class must have the stored version and must add nothing instead.
+
         Args:
-            added: The names that the class has added next to it. With any, the change looks like a rename.
+            possible_new_names: The names that the class has added next to ``path``, which suggest a rename.
         """
-        if added or not self._is_same_version:
-            instead = f", and has the new {added[0]}" if added else ""
+        if possible_new_names or not self._is_same_version:
+            instead = f", and has the new {possible_new_names[0]}" if possible_new_names else ""
             raise Mismatch(f"{path} is stored, but the class does not have it{instead}")
 
     def merge(self, path: str, old: Shape, new: Shape, *, can_hide: bool = True) -> Shape:
-        """Return the declared shape ``new``, plus the attributes that only ``old`` has, marked as hidden.
+        """Check that values of the stored shape ``old`` can be read with the declared shape ``new``.
+
+        Return ``new``, plus the attributes that only ``old`` has. Those are marked as hidden.
 
         Args:
             path: Names the value in messages.
             can_hide: Whether ``new`` may lack attributes at all.
 
         Raises:
-            Mismatch: A value that is stored as ``old`` cannot be read as ``new``.
+            Mismatch: Such values cannot be read.
         """
         if old.kind == UNION and not new.conversions:
-            for alternative in old.parts.values():  # each of them must be readable
-                new = self.merge(path, alternative, new, can_hide=can_hide)
-            return new
-        # This precedes the test for conversions, because none can turn a table's many rows into one value.
+            # Each stored alternative must be readable, and may add hidden attributes to the result.
+            merged = new
+            for alternative in old.parts.values():
+                merged = self.merge(path, alternative, merged, can_hide=can_hide)
+            return merged
         if old.kind == TABLE and new.kind != TABLE:
+            # Not even a conversion can turn the many rows of a table into one value.
             raise Mismatch(f"{path} is stored as {TABLE}, but the class declares {new.kind}")
         if new.kind == UNION:
             return self._merge_alternative(path, old, new, can_hide)
@@ -274,70 +293,90 @@ class Merger:
             return new
 
         is_kind_readable = old.kind == new.kind or (old.kind, new.kind) in _WIDENINGS
-        # ``levels`` differs if a recursive type now refers to another enclosing record.
-        if not is_kind_readable or old.levels != new.levels:
+        # In a recursive type, ``levels`` tells to which of the enclosing records this part refers.
+        has_same_recursion = old.levels == new.levels
+        if not is_kind_readable or not has_same_recursion:
             raise Mismatch(f"{path} is stored as {old.kind}, but the class declares {new.kind}")
+        return self._merge_parts(path, old, new, can_hide)
+
+    def _merge_parts(self, path: str, old: Shape, new: Shape, can_hide: bool) -> Shape:
+        """Apply ``merge`` to the attributes or elements of two shapes of one kind. Raises ``Mismatch``."""
         if new.kind.startswith(("set", "frozenset")):
             can_hide = False  # an element has no position by which its hidden attributes could be found
+        # In a record that is stored as an array, the remaining attributes would change their positions.
+        can_hide_here = can_hide and new.is_record and not new.is_array
 
-        # If ``new`` also lacks an attribute, one of those that it adds may be that attribute renamed.
-        added = self._check_added_parts(path, old, new)
+        added = [name for name in new.parts if name not in old.parts]
+        _check_required_parts(path, old, new)
+        if added and new.is_record:
+            self.has_new_attribute = True
+
         parts = dict(new.parts)
         for name, old_part in old.parts.items():
             part_path = f"{path}.{name}"
             if name in new.parts:
                 parts[name] = self.merge(part_path, old_part, new.parts[name], can_hide=can_hide)
-            elif can_hide and new.is_record and not new.is_array and old_part.is_optional:
-                # Only an optional attribute of a record that is stored by name can be hidden. Values that
-                # this class creates may lack it, and in an array the other attributes would move.
-                # An attribute that is already hidden cannot be the subject of a rename.
-                self.check_hidden(part_path, [] if old_part.is_hidden else added)
-                # No conversion has a version this high, so ``after`` removes them all.
-                without_conversions = old_part.after(VERSION_MAX + 1)
-                parts[name] = replace(without_conversions, is_hidden=True)
+            elif can_hide_here and old_part.is_optional:  # the values that the new class creates may lack it
+                parts[name] = self._hide(part_path, old_part, added)
             else:
                 raise Mismatch(f"{part_path} is stored, but the class does not have it")
         return replace(new, parts=parts)
 
-    def _check_added_parts(self, path: str, old: Shape, new: Shape) -> list[str]:
-        """Return the parts that only ``new`` has. Raises ``Mismatch`` if old values lack a required part."""
-        added = [name for name in new.parts if name not in old.parts]
-        for name, part in new.parts.items():
-            may_be_absent = name in added or old.parts[name].is_optional
-            if may_be_absent and not part.is_optional:
-                raise Mismatch(f"{path}.{name} is required, but stored values may lack it")
-        # This tells ``Plan`` that old values must get the default of the new attribute.
-        if added and new.is_record:
-            self.has_new_attribute = True
-        return added
+    def _hide(self, path: str, attribute: Shape, added: list[str]) -> Shape:
+        """Return the shape of a stored attribute that the new class lacks. May raise ``Mismatch``.
+
+        Args:
+            added: The attributes that the new class has added to the same record.
+        """
+        # An attribute that the active class already lacks is not being renamed now.
+        possible_new_names = [] if attribute.is_hidden else added
+        self.check_can_hide(path, possible_new_names)
+        without_conversions = attribute.with_conversions_after(VERSION_MAX + 1)  # no version is that high
+        return replace(without_conversions, is_hidden=True)
 
     def _merge_alternative(self, path: str, old: Shape, union: Shape, can_hide: bool) -> Shape:
-        """Merge ``old`` into the first alternative of a union that can read it. Raises ``Mismatch``."""
+        """Find the first alternative of a declared union that can read the stored shape ``old``.
+
+        Return the union, with the result of ``merge`` in place of that alternative. Raises ``Mismatch`` if
+        none can.
+        """
         # Those of the same kind come first: they fit best, and give the most helpful error.
         same_kind = [name for name, alternative in union.parts.items() if alternative.kind == old.kind]
-        other_kinds = [name for name in union.parts if name not in same_kind]
-        if old.kind == "none":
-            other_kinds = []  # a conversion never receives None
-        reasons = []
+        # Another kind can read the value if it is wider or has a conversion. Neither applies to None.
+        other_kinds = []
+        if old.kind != "none":
+            other_kinds = [name for name in union.parts if name not in same_kind]
+        mismatches = []
         for name in same_kind + other_kinds:
             try:
                 merged = self.merge(path, old, union.parts[name], can_hide=can_hide)
-            except Mismatch as reason:
-                reasons.append(reason)
+            except Mismatch as mismatch:
+                mismatches.append(mismatch)
             else:
                 return replace(union, parts=union.parts | {name: merged})
-        if reasons:
-            raise reasons[0]
+        if mismatches:
+            raise mismatches[0]
+        # No alternative was tried, which happens only for None.
         raise Mismatch(f"{path} is stored as none, but the class does not allow it")
 
 
+def _check_required_parts(path: str, old: Shape, new: Shape) -> None:
+    """Raise ``Mismatch`` if ``new`` requires a part that values with the stored shape ``old`` may lack."""
+    for name, part in new.parts.items():
+        may_be_absent = name not in old.parts or old.parts[name].is_optional
+        if may_be_absent and not part.is_optional:
+            raise Mismatch(f"{path}.{name} is required, but stored values may lack it")
+
+
 def _as_dict(shape: Shape) -> Shape:
-    """Return the shape of a table or a dict in a form in which the two can be compared."""
+    """Return a shape with each table described as a dict, so that ``merge`` can compare the two."""
     kind = shape.kind
     if kind == TABLE:
         kind = "dict"
     elif kind == INT_KEY:
-        kind = "int"  # moving the items encodes each key again, so an int may become a float
+        # Normally, an int in a key must stay an int. Here it may become a float like any other int, because
+        # moving the items between a table and a dict encodes each key again.
+        kind = "int"
     return replace(shape, kind=kind, parts={name: _as_dict(part) for name, part in shape.parts.items()})
 
 
@@ -345,14 +384,17 @@ def _check_order(path: str, old: Shape, new: Shape) -> None:
     """Raise ``Mismatch`` if a deployment that skips a version would miss the values of a conversion.
 
     For example, version 2 converts a nested record, and version 3 renames the attribute that holds it.
-    Conversions find their values by the new names, so the one of version 2 would not find that record.
+    Conversions run in the order of their versions, but find their values by the newest names. So the one of
+    version 2 would look for the record under a name that it gets only later.
+
+    Args:
+        old, new: The stored and the declared shape of the outer record, which has a conversion.
     """
-    outer_version = max(new.conversions)
-    for name, part in new.parts.items():
-        inner_versions = part.conversion_versions()
-        # Only an attribute that has conversions inside it, and that stored values lack, can be affected.
-        if name in old.parts or not inner_versions:
-            continue
-        first = inner_versions[0]
-        if first < outer_version:
+    last_outer_version = max(new.conversions)
+    for name, attribute in new.parts.items():
+        if name in old.parts:
+            continue  # the stored values already have it under this name
+        inner_versions = attribute.conversion_versions()
+        if inner_versions and inner_versions[0] < last_outer_version:
+            first = inner_versions[0]
             raise Mismatch(f"{path}.{name} is not stored under this name, so deploy version {first} first")

@@ -71,9 +71,10 @@ class _User:
 
     def __init__(self) -> None:
         self.sessions: OrderedDict[int, _Session] = OrderedDict()  # least recently used first
-        self.sizes: OrderedDict[bytes, int] = OrderedDict()  # of the rows with results, oldest first
+        #: The size of each row that still has its outcomes, by key, oldest first.
+        self.result_sizes: OrderedDict[bytes, int] = OrderedDict()
         self.commands = 0  # the number of commands that the sessions remember
-        self.bytes = 0  # the sum of ``sizes``
+        self.result_bytes = 0  # the sum of ``result_sizes``
 
 
 class _Session:
@@ -81,14 +82,20 @@ class _Session:
 
     __slots__ = ("floor", "key", "row_of", "rows", "used", "user")
 
-    def __init__(self, number: int, user: _User, used: float) -> None:
-        self.key = b"%x" % number  # of its row
+    def __init__(self, session_id: int, user: _User, used: float) -> None:
+        self.key = b"%x" % session_id  # of its row
         self.user = user
         self.used = used  # the replicated time of its last command, or of its opening
         self.floor = 0  # commands with lower numbers are rejected
         #: A heap of its rows of results, each as its last sequence number, its key and all its numbers.
         self.rows: list[tuple[int, bytes, list[int]]] = []
         self.row_of: dict[int, bytes] = {}  # the key of the row with each sequence number
+
+
+def _session_id(row_key: bytes) -> int:
+    """Return the ID of the session to which a row belongs. Its key starts with that in hexadecimal digits."""
+    digits, _, _ = row_key.partition(b"/")
+    return int(digits, 16)
 
 
 class Sessions:
@@ -107,29 +114,29 @@ class Sessions:
         """Read all sessions and their results from the rows, as a new leader must."""
         rows = self._rows[SESSIONS]
         sessions: dict[int, _Session] = {}  # by ID
-        results: dict[bytes, _Results] = {}  # by key
+        results: dict[bytes, _Results] = {}  # by the key of their row
         for key, data in rows.items():
             # The key is "SESSION/LAST_SEQUENCE" for a row of results, and "SESSION" for the session itself.
             if b"/" in key:
                 results[key] = msgspec.msgpack.decode(data, type=_Results)
             else:
-                number = int(key, 16)
                 user_name, opened_at = msgspec.msgpack.decode(data)
-                sessions[number] = _Session(number, self._user(user_name), opened_at)
+                session_id = _session_id(key)
+                sessions[session_id] = _Session(session_id, self._user(user_name), used=opened_at)
 
-        # Replay the results in the order in which they were recorded.
+        # The row of a session never changes. Its last use and its floor are in its rows of results, so replay
+        # those in the order in which they were recorded.
         for key in sorted(results, key=lambda key: results[key].used):
             row = results[key]
-            session_key, _, _ = key.partition(b"/")
-            session = sessions[int(session_key, 16)]
+            session = sessions[_session_id(key)]
             session.used = row.used
             session.floor = max(session.floor, row.floor)
             self._index(session, key, row, size=len(rows[key]))
 
-        # Each user's sessions are ordered by their last use.
-        for number in sorted(sessions, key=lambda number: sessions[number].used):
-            session = sessions[number]
-            session.user.sessions[number] = session
+        # Add the sessions to their users, the least recently used first.
+        for session_id in sorted(sessions, key=lambda session_id: sessions[session_id].used):
+            session = sessions[session_id]
+            session.user.sessions[session_id] = session
 
     def _user(self, name: str) -> _User:
         """Return the sessions of a user, creating the entry if there is none."""
@@ -137,14 +144,14 @@ class Sessions:
             self._users[name] = _User()
         return self._users[name]
 
-    def open(self, name: str, number: int, now: float) -> None:
-        """Open a session for the user ``name``. Its ID ``number`` is a random number other than 0."""
-        user = self._user(name)
-        session = _Session(number, user, now)
+    def open(self, user_name: str, session_id: int, now: float) -> None:
+        """Open a session for a user. Its ID is a random number other than 0."""
+        user = self._user(user_name)
+        session = _Session(session_id, user, used=now)
         if session.key in self._rows[SESSIONS]:
-            return  # a retry
-        user.sessions[number] = session
-        self._rows.write(SESSIONS, session.key, encode((name, now)))
+            return  # the session is already open, so this request is a retry
+        user.sessions[session_id] = session
+        self._rows.write(SESSIONS, session.key, encode((user_name, now)))
         # The new session may exceed the user's limit, which closes the least recently used one.
         self._enforce_limits(user)
 
@@ -162,21 +169,23 @@ class Sessions:
                     break
                 self._close_oldest(user)
 
-    def known(self, name: str, calls: Calls) -> dict[int, bytes | Failure]:
-        """Return those of the calls of the user ``name`` that must not be evaluated, by position.
+    def known(self, user_name: str, calls: Calls) -> dict[int, bytes | Failure]:
+        """Return the calls of a group that must not run, by their position in ``calls``.
 
-        A value is either the failure of the call, or the key of the row from which ``outcome`` reads its
-        stored outcome.
+        For a retry of a call that has run, the value is the key of the row with its outcome; pass that to
+        ``outcome``. For a call that the session rejects, the value is the failure.
         """
-        session = self._user(name).sessions.get(calls.session)
+        session = self._user(user_name).sessions.get(calls.session)
         sequences = calls.sequences
         call_count = len(calls.arguments)
-        if len(sequences) != call_count or len(set(sequences)) != call_count:
+        has_distinct_number_per_call = len(sequences) == call_count and len(set(sequences)) == call_count
+        if not has_distinct_number_per_call:
             return dict.fromkeys(range(call_count), _MISNUMBERED)
         if session is None:
             return dict.fromkeys(range(call_count), _EXPIRED)
+        # A shortcut for the usual case, in which no number is below the floor or has a stored outcome.
         if min(sequences, default=0) >= session.floor and session.row_of.keys().isdisjoint(sequences):
-            return {}  # the usual case: all calls are new
+            return {}
 
         by_position: dict[int, bytes | Failure] = {}
         for position, sequence in enumerate(sequences):
@@ -193,7 +202,8 @@ class Sessions:
         The caller counts those bytes toward the size of the entry, which bounds the work that retries cause.
         """
         data = self._rows[SESSIONS][key]
-        if data is self._cached_row:  # the retry of a batch reads one row many times
+        # The retry of a batch reads one row many times, but only the first time decodes it.
+        if data is self._cached_row:
             return self._cached_outcomes[sequence], 0
         row = self._load(key)
         if row.outcomes:
@@ -205,29 +215,30 @@ class Sessions:
         return self._cached_outcomes[sequence], len(data)
 
     def record(
-        self, name: str, calls: Calls, sequences: list[int], outcomes: list[bytes | Failure], now: float
+        self, user_name: str, calls: Calls, sequences: list[int], outcomes: list[bytes | Failure], now: float
     ) -> int:
         """Store the outcomes of those of ``calls`` that have run, in one row. Return the bytes written.
 
         Args:
-            name: The user.
-            sequences: The number of the call for each outcome.
+            calls: The group that the calls belong to, which names the session.
+            sequences: The sequence number of the call for each of the ``outcomes``.
         """
-        user = self._users[name]
+        user = self._users[user_name]
         session = user.sessions[calls.session]
         user.sessions.move_to_end(calls.session)
         session.used = now
         # The client promises never to retry a command with a number below ``first_pending``.
         session.floor = max(session.floor, calls.first_pending)
 
-        # Forget the results that the client will not ask for again, and those beyond the limit.
+        # Delete the oldest rows of results that the client no longer needs, or that exceed the limit.
         while session.rows:
-            last_sequence, _, _ = session.rows[0]
-            if last_sequence >= session.floor and len(session.row_of) < COMMANDS_PER_SESSION_MAX:
+            last_sequence_in_oldest_row, _key, _sequences = session.rows[0]
+            may_be_retried = last_sequence_in_oldest_row >= session.floor
+            if may_be_retried and len(session.row_of) < COMMANDS_PER_SESSION_MAX:
                 break
             self._forget_oldest(session)
 
-        key = b"%b/%x" % (session.key, max(sequences))
+        key = b"%b/%x" % (session.key, max(sequences))  # SESSION/LAST_SEQUENCE
         row = _Results(now, session.floor, sequences, outcomes)
         data = encode(row)
         if len(data) > ROW_BYTES_MAX:
@@ -245,12 +256,14 @@ class Sessions:
 
     def _index(self, session: _Session, key: bytes, row: _Results, size: int) -> None:
         """Add a row of results with ``size`` bytes to its session and to the totals of its user."""
-        heappush(session.rows, (max(row.sequences), key, row.sequences))
+        last_sequence = max(row.sequences)
+        heappush(session.rows, (last_sequence, key, row.sequences))
         session.row_of |= dict.fromkeys(row.sequences, key)
         session.user.commands += len(row.sequences)
+        # Only outcomes count toward the limit in bytes, because dropping them is how that limit is enforced.
         if row.outcomes is not None:
-            session.user.sizes[key] = size
-            session.user.bytes += size
+            session.user.result_sizes[key] = size
+            session.user.result_bytes += size
 
     def _forget_oldest(self, session: _Session) -> None:
         """Delete the oldest row of results, and raise the floor so that its commands cannot run again."""
@@ -261,8 +274,8 @@ class Sessions:
         for sequence in sequences:
             del session.row_of[sequence]
         session.user.commands -= len(sequences)
-        # A row whose outcomes were dropped is no longer in ``sizes``.
-        session.user.bytes -= session.user.sizes.pop(key, 0)
+        # A row whose outcomes were dropped is no longer in ``result_sizes``.
+        session.user.result_bytes -= session.user.result_sizes.pop(key, 0)
         self._rows.write(SESSIONS, key, None)
 
     def _close_oldest(self, user: _User) -> None:
@@ -276,9 +289,9 @@ class Sessions:
         """Close the oldest sessions and drop the oldest outcomes until a user is within all limits."""
         while len(user.sessions) > SESSIONS_MAX or user.commands > COMMANDS_MAX:
             self._close_oldest(user)
-        while user.bytes > RESULT_BYTES_MAX:
-            key, size = user.sizes.popitem(last=False)
-            user.bytes -= size
+        while user.result_bytes > RESULT_BYTES_MAX:
+            key, size = user.result_sizes.popitem(last=False)
+            user.result_bytes -= size
             # Keep the row with its sequence numbers, so that a retry fails instead of running again.
             row = self._load(key)
             row.outcomes = None

@@ -114,11 +114,11 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
             versions.update(part.conversions)
         return sorted(versions)
 
-    def after(self, version: int) -> Shape:
-        """Return this shape with only the conversions that a value of ``version`` needs."""
+    def with_conversions_after(self, version: int) -> Shape:
+        """Return a copy of this shape without the conversions up to ``version``, also in its nested parts."""
         return replace(
             self,
-            parts={name: part.after(version) for name, part in self.parts.items()},
+            parts={name: part.with_conversions_after(version) for name, part in self.parts.items()},
             conversions={target: name for target, name in self.conversions.items() if target > version},
         )
 
@@ -127,6 +127,7 @@ def shape_of(kind: Any, conversions: ConversionsByClass | None = None, *, defaul
     """Return the shape of a type annotation.
 
     Args:
+        conversions: The user's conversions, which are attached to the shapes of the classes they convert.
         defaults: Include the defaults of attributes. This calls their factories.
     """
     builder = _Builder(conversions or {}, defaults)
@@ -161,7 +162,8 @@ def _as_key(shape: Shape) -> Shape:
     """
     parts = {}
     for name, part in shape.parts.items():
-        is_enum_value = part.kind == "value"  # an enum may still gain values
+        # The allowed values of an enum are parts too. They stay optional, so that the enum can gain values.
+        is_enum_value = part.kind == "value"
         parts[name] = replace(_as_key(part), is_optional=is_enum_value, default=None)
     kind = INT_KEY if shape.kind == "int" else shape.kind
     return replace(shape, kind=kind, parts=parts, conversions={})
@@ -186,8 +188,8 @@ class _Builder(msgspec.Struct):
             if enclosing is info:
                 return Shape("recursive", levels=levels)
 
-        if hasattr(info, "fields"):
-            shape = self._record(info, (*records, info))
+        if hasattr(info, "fields"):  # a class with attributes
+            shape = self._record(info, records=(*records, info))
         elif isinstance(info, types.EnumType):
             shape = _enum_shape([member.value for member in info.cls])
         elif isinstance(info, types.LiteralType):
@@ -206,19 +208,23 @@ class _Builder(msgspec.Struct):
         return replace(shape, conversions=self._conversions(cls))
 
     def _conversions(self, cls: Any) -> dict[int, str]:
-        """Return the conversions of a class by version. ``Box[int]`` also has those of ``Box``.
+        """Return the name of the function that converts a class to each version.
+
+        A parameterized class such as ``Box[int]`` also has the conversions of ``Box``. But a subclass does
+        not inherit any, so it must declare its own for each version for which a base class has one.
 
         Raises:
-            TypeError: A base class has a conversion that this class lacks.
+            TypeError: It does not. Its inherited attributes would silently keep their old form.
         """
-        origin = _unparameterized(cls)
-        conversions = self.conversions.get(origin, {}) | self.conversions.get(cls, {})
-        for base in origin.__mro__[1:]:
+        plain_class = _unparameterized(cls)
+        conversions = self.conversions.get(plain_class, {}) | self.conversions.get(cls, {})
+        name = plain_class.__name__
+        for base in plain_class.__mro__[1:]:
             for version, function in self.conversions.get(base, {}).items():
-                if version not in conversions:  # the inherited attributes would keep their old meaning
+                if version not in conversions:
                     raise TypeError(
-                        f"{function} converts {base.__name__}, but not its subclass {origin.__name__}: add "
-                        f"@tercet.convert({origin.__name__}, to_version={version}) to it or to another method"
+                        f"{function} converts {base.__name__}, but not its subclass {name}: add "
+                        f"@tercet.convert({name}, to_version={version}) to it or to another method"
                     )
         return conversions
 
@@ -227,38 +233,44 @@ class _Builder(msgspec.Struct):
         is_array = isinstance(info, types.NamedTupleType) or getattr(info, "array_like", False)
         parts = {}
         for position, field in enumerate(info.fields):
-            key = f"{position}:{field.encode_name}" if is_array else field.encode_name
-            # ``encode_name`` is the name in the stored data. ``attribute`` keeps the Python name if it
-            # differs.
-            parts[key] = replace(
-                self.shape(field.type, records),
-                is_optional=not field.required,
-                attribute=field.name if field.name != field.encode_name else "",
-                default=_encoded_default(field) if self.has_defaults else None,
-            )
+            stored_name = field.encode_name
+            key = f"{position}:{stored_name}" if is_array else stored_name
+            parts[key] = self._attribute(field, records)
         if getattr(info, "tag", None) is None:
             return Shape("record", parts, is_array=is_array)
         # The tag is part of the kind, so that a record with another tag counts as another type.
         kind = f"record({info.tag_field}={info.tag!r})"
         return Shape(kind, parts, tag=(info.tag_field, info.tag), is_array=is_array)
 
+    def _attribute(self, field: types.Field, records: tuple[object, ...]) -> Shape:
+        """Return the shape of one attribute of a record: that of its type, plus how it is declared."""
+        is_stored_under_other_name = field.encode_name != field.name
+        return replace(
+            self.shape(field.type, records),
+            is_optional=not field.required,
+            attribute=field.name if is_stored_under_other_name else "",
+            default=_encoded_default(field) if self.has_defaults else None,
+        )
+
     def _numbered_parts(self, infos: Iterable[Any], records: tuple[object, ...]) -> dict[str, Shape]:
         """Return the shapes of the members of a union or a tuple, with the keys "0", "1" and so on."""
         return {str(position): self.shape(info, records) for position, info in enumerate(infos)}
 
     def _scalar_or_collection(self, info: Any, records: tuple[object, ...]) -> Shape:
-        """Return a shape such as "int(ge=0)" for ``IntType(ge=0)``, or "list" with the part "item"."""
+        """Return the shape of a type such as ``int``, ``list[str]`` or ``dict[str, int]``.
+
+        It is derived from the attributes of msgspec's description. ``IntType(ge=0)`` gets the kind
+        "int(ge=0)", and ``ListType(item_type=...)`` gets the kind "list" and the part "item".
+        """
         parts = {}
         constraints = []
-        # Each attribute of the description is either a nested type, such as ``item_type``, or a constraint,
-        # such as ``max_length``. ``cls`` is skipped, because a shape must not refer to a class.
         for attribute, value in asdict(info).items():
             name = attribute.removesuffix("_type")
             if isinstance(value, types.Type):
                 parts[name] = self.shape(value, records)
-            elif value is not None and name != "cls":
+            elif value is not None and name != "cls":  # a shape must not refer to a class
                 constraints.append(f"{name}={value}")
-        if "key" in parts:
+        if "key" in parts:  # a dict, whose keys are subject to stricter rules
             parts["key"] = _as_key(parts["key"])
         kind = type(info).__name__.removesuffix("Type").lower()
         if constraints:
@@ -298,24 +310,21 @@ class _RecordKey(dict[Any, Any]):
 
 
 def as_plain(data: bytes) -> Any:
-    """Decode msgpack without a type."""
+    """Decode msgpack without a type, even if a record is the key of a dict in it."""
     try:
         return _decode(data)
     except (TypeError, msgspec.DecodeError):
-        # msgspec fails if a record is the key of a dict somewhere, so take this container apart by hand.
+        # msgspec fails on such a key, because a record becomes a dict, which is not hashable. So take the
+        # container apart by hand. If this is no container, the data is really invalid.
         is_array = data[0] in _FIXARRAYS or data[0] in (_ARRAY_16, _ARRAY_32)
         is_map = data[0] in _FIXMAPS or data[0] in (_MAP_16, _MAP_32)
         if not is_array and not is_map:
             raise
-    # Split the container into its encoded elements, and decode each on its own. For a map, these are its keys
-    # and values in turn.
-    if is_map:
-        data = _map_as_array(data)
-    elements = [as_plain(bytes(element)) for element in _split_array(data)]
     if is_array:
-        return elements
-    keys = [_hashable(key) for key in elements[0::2]]
-    values = elements[1::2]
+        return [as_plain(bytes(element)) for element in _split_array(data)]
+    keys_and_values = [as_plain(bytes(element)) for element in _split_array(_map_as_array(data))]
+    keys = [_hashable(key) for key in keys_and_values[0::2]]
+    values = keys_and_values[1::2]
     return dict(zip(keys, values, strict=True))
 
 
@@ -350,58 +359,58 @@ def resolve(shape: Shape, data: Any, outer: Outer) -> tuple[Shape, Outer]:
     Args:
         outer: The shapes of the records that enclose ``data``, outermost first.
     """
-    # ``levels`` is set only for a recursive reference, and counts the records outward to its target.
-    if shape.levels:
-        return outer[-shape.levels], outer[: -shape.levels]
+    if shape.levels:  # a recursive reference; 1 is the innermost enclosing record
+        index = -shape.levels
+        return outer[index], outer[:index]
     if shape.kind != UNION:
         return shape, outer
-    convertible = []
+
+    with_conversions = []
     for part in shape.parts.values():
         alternative, alternative_outer = resolve(part, data, outer)
         if _matches(alternative, data):
             return alternative, alternative_outer
         if alternative.conversions:
-            convertible.append((alternative, alternative_outer))
-    # No alternative matches, so the value has an earlier form of one that has a conversion.
-    if len(convertible) == 1:
-        return convertible[0]
-    # The alternative is unknown. This shape has no parts, so a traversal leaves the value as it is.
+            with_conversions.append((alternative, alternative_outer))
+    # No alternative matches, so the value is in an earlier form that has yet to be converted. If only one
+    # alternative has conversions, the value must belong to it.
+    if len(with_conversions) == 1:
+        return with_conversions[0]
+    # Otherwise the alternative is unknown. This shape has no parts, so a traversal leaves the value as it is.
     return Shape("any"), outer
 
 
 def _matches(shape: Shape, data: Any) -> bool:
-    """Return whether ``data`` belongs to an alternative of a union.
+    """Return whether plain ``data`` belongs to the alternative ``shape`` of a union.
 
-    msgspec allows only one alternative per form, except for records, which then have tags.
-
-    The *form* of plain data is its basic type: "dict", "list", "number", "bool", "none", or "text" for all
-    others.
+    It mostly suffices to compare the *form*, which is "dict", "list", "number", "bool", "none", or "text" for
+    anything else. msgspec allows only one alternative per form, except for records, which then have tags.
     """
-    kind, _, _constraints = shape.kind.partition("(")
-    # The parts of an enum are named by the ``repr`` of its values.
+    kind, _, _constraints = shape.kind.partition("(")  # as in "int(ge=0)"
     if kind == "enum":
-        return repr(data) in shape.parts
+        return repr(data) in shape.parts  # the parts of an enum are named by the ``repr`` of its values
     form = _FORM_OF_TYPE.get(type(data), "text")
     if kind != "record":
         return form == _FORM_OF_KIND.get(kind, "text")
 
-    if form != ("list" if shape.is_array else "dict"):
+    record_form = "list" if shape.is_array else "dict"
+    if form != record_form:
         return False
     if shape.tag is None:
         return True
     tag_attribute, tag_value = shape.tag
-    # A record that is stored as an array has its tag as the first element.
     if shape.is_array:
-        return bool(data[:1] == [tag_value])
+        return bool(data[:1] == [tag_value])  # the tag is the first element
     return bool(data.get(tag_attribute) == tag_value)
 
 
 def children(shape: Shape, data: Any) -> list[tuple[Any, Shape]]:
-    """Return the key or index, and the shape, of each part of plain ``data`` that a traversal must visit.
+    """Return the elements or attributes of plain ``data`` that a recursive traversal must visit.
 
-    Parts such as numbers and strings are omitted: they have neither parts nor conversions.
+    Each is a pair of its key or index in ``data``, and its shape. Numbers, strings and the like are omitted,
+    because they contain nothing and have no conversions.
     """
-    # A part matters if it has parts or conversions, or refers to an enclosing record (``levels``).
+    # ``levels`` is set for a recursive reference to a record, whose parts are listed elsewhere.
     parts = {key: part for key, part in shape.parts.items() if part.parts or part.conversions or part.levels}
     # The parts of an enum are its allowed values, not components of ``data``.
     if not parts or shape.kind == "enum":
@@ -414,7 +423,11 @@ def children(shape: Shape, data: Any) -> list[tuple[Any, Shape]]:
 
 
 def _children_of_dict(shape: Shape, parts: dict[str, Shape], data: dict[Any, Any]) -> list[tuple[Any, Shape]]:
-    """Implement ``children`` for a record or a dict. ``parts`` has the parts of ``shape`` to visit."""
+    """Return the key and the shape of each value to visit in a dict, or in a record that is stored as one.
+
+    Args:
+        parts: The subset of ``shape.parts`` that needs a visit.
+    """
     if shape.is_record:
         by_name = [(shape.part_name(key), part) for key, part in parts.items()]
         return [(name, part) for name, part in by_name if name in data]
@@ -425,7 +438,11 @@ def _children_of_dict(shape: Shape, parts: dict[str, Shape], data: dict[Any, Any
 
 
 def _children_of_list(shape: Shape, parts: dict[str, Shape], data: list[Any]) -> list[tuple[Any, Shape]]:
-    """Implement ``children`` for a record, a tuple or a collection. ``parts`` is as above."""
+    """Return the index and the shape of each element to visit in a list, a set, a tuple or an array record.
+
+    Args:
+        parts: The subset of ``shape.parts`` that needs a visit.
+    """
     if shape.is_array or shape.kind == "tuple":  # each position has its own shape
         first_index = 1 if shape.tag else 0  # a tag precedes the attributes
         by_index = []

@@ -91,15 +91,19 @@ class Standalone:
             if fired_at_this_instant > _TIMERS_PER_INSTANT_MAX:
                 raise RuntimeError(f"the timer {timer.name!r} keeps firing at one instant: give it a delay")
             self._time = timer.due
-            self._timers.remove(timer)
-            try:
-                self._call(machine, timer.method, timer.arguments, timer)
-            except BaseException as problem:
-                # As in a cluster, ``Rejected`` ends a timer, and any other error schedules a retry.
-                if not is_declared(problem):
-                    self._timers.put_failed(timer, self._time, type(problem).__name__)
-                raise
+            self._fire(machine, timer)
         self._time = end
+
+    def _fire(self, machine: Any, timer: Timer) -> None:
+        """Remove a due timer and run its command. An exception of the command propagates to the test."""
+        self._timers.remove(timer)
+        try:
+            self._call(machine, timer.method, timer.arguments, timer)
+        except BaseException as problem:
+            # As in a cluster, ``Rejected`` ends a timer, and any other error schedules a retry.
+            if not is_declared(problem):
+                self._timers.put_failed(timer, self._time, error=type(problem).__name__)
+            raise
 
     def emitted(self, machine: Any, types: Sequence[type]) -> list[Any]:
         """Return the retained events of these types."""
@@ -115,7 +119,13 @@ class Standalone:
         return events
 
     def _call(self, machine: Any, name: str, arguments: str, timer: Timer | None = None) -> bytes:
-        """Run a method in a transaction, show the new state in ``machine``, and return the result as JSON."""
+        """Run the method ``name`` as a cluster would, and return its result as JSON.
+
+        Args:
+            machine: The test's instance. The method runs on a copy, and this one gets the new state only if
+                the method succeeds.
+            timer: The timer that is firing; None for a call by the test.
+        """
         # The call reads the rows, so they must first get what the test has assigned to the instance.
         self._store_fields(machine)
         function = self._definition.methods[name]
@@ -127,7 +137,7 @@ class Standalone:
             with localcontext(self._definition.machine.__decimal_context__):
                 outcome = transaction.execute()
         finally:
-            # This also counts for a call that has raised an exception.
+            # Note the use of the time even if the call has raised an exception.
             if transaction.has_read_time or transaction.timers:
                 self.uses_time = True
         self._commit(outcome)
@@ -137,16 +147,19 @@ class Standalone:
         return outcome.result
 
     def _store_fields(self, machine: Any) -> None:
-        """Store what the test has done to the instance since the last call."""
+        """Write to the rows what the test has done directly to its instance since the last call.
+
+        It may have assigned fields, or called a plain method that sets timers or emits events.
+        """
         transaction = self.outside_calls()
-        self._outside = None
-        outcome = transaction.finish(b"", vars(machine), owner=self)
+        self._outside = None  # later direct changes belong to a new transaction
+        outcome = transaction.finish(result=b"", fields=vars(machine), owner=self)
         self._commit(outcome)
         self._reopen_tables(machine)
 
     def _commit(self, outcome: Outcome) -> None:
         """Apply the writes of a call to the rows."""
-        self._timers.reorder(outcome.timers or {})
+        self._timers.update_indexes(outcome.timers or {})
         for group, key, value in outcome.writes:
             self._rows.write(group, key, value)
         self._rows.take_writes()  # discard the record for the next log entry, because there is no log

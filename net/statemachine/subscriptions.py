@@ -80,39 +80,50 @@ def slowest(rows: Rows, machine: str) -> tuple[int, str] | None:
 def change_subscription(
     rows: PendingRows, machine: str, change: SubscriptionChange, held: Fence | None
 ) -> int | Failure:
-    """Open, acknowledge or remove a subscription, and return its position.
+    """Open, acknowledge or remove a subscription. Return its position, or the failure of the request.
 
     Args:
-        held: The lock of the consumer. The caller has checked that it is still held.
+        held: The lock of the consumer, which the caller has checked. Only a removal comes without one.
     """
     group = machine + SUBSCRIPTIONS
     key = change.name.encode()
     log = EventLog(rows[machine + EVENTS])
-    # Without a position, a new subscription starts just before the oldest retained event.
-    position = log.first - 1 if change.position is None else change.position
-    if key not in rows[group]:
-        failure = _why_not_created(rows[group], machine, change, position, log)
+    # A request without a position asks for all retained events, so it starts just before the oldest.
+    requested_position = log.first - 1 if change.position is None else change.position
+    stored = _decode(rows[group][key]) if key in rows[group] else None
+
+    if stored is None:
+        failure = _why_not_created(rows[group], machine, change, requested_position, log)
         if failure is not None:
             return failure
+        position = requested_position
+    elif change.action == rpc.SubscriptionRequest.REMOVE:
+        rows.write(group, key, value=None)
+        return stored.position
+    elif change.action == rpc.SubscriptionRequest.OPEN:
+        position = stored.position  # the new consumer continues where the last one stopped
     else:
-        stored = _decode(rows[group][key])
-        if change.action == rpc.SubscriptionRequest.REMOVE:
-            rows.write(group, key, None)
-            return stored.position
-        if change.action == rpc.SubscriptionRequest.OPEN:
-            position = stored.position  # the new consumer continues where the last one stopped
-        else:  # an acknowledgment
-            # Another consumer may have opened the subscription since, and only the last one may acknowledge.
-            if held is None or stored.consumer != held:
-                return NOT_HELD
-            if position > log.last:
-                text = f"cannot acknowledge event {position}: the last event of {machine} is {log.last}"
-                return Failure(Status.OUT_OF_RANGE, text)
-            position = max(position, stored.position)  # a delayed retry must not move it back
-    # Only a removal comes without a lock, and that has returned above.
+        failure = _why_not_acknowledged(stored, machine, held, requested_position, log)
+        if failure is not None:
+            return failure
+        position = max(requested_position, stored.position)  # a delayed retry must not move it back
+
     assert held is not None
-    rows.write(group, key, msgspec.msgpack.encode(_Subscription(position, held)))
+    rows.write(group, key, msgspec.msgpack.encode(_Subscription(position, consumer=held)))
     return position
+
+
+def _why_not_acknowledged(
+    subscription: _Subscription, machine: str, held: Fence | None, position: int, log: EventLog
+) -> Failure | None:
+    """Return why the consumer with the lock ``held`` may not acknowledge an event; None if it may."""
+    # Another consumer may have opened the subscription since, and only the last one may acknowledge.
+    if held is None or subscription.consumer != held:
+        return NOT_HELD
+    if position > log.last:
+        text = f"cannot acknowledge event {position}: the last event of {machine} is {log.last}"
+        return Failure(Status.OUT_OF_RANGE, text)
+    return None
 
 
 def _why_not_created(

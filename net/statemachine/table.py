@@ -138,8 +138,8 @@ class Table(MutableMapping[K, V]):
     def __setitem__(self, key: K, value: V) -> None:
         row_key = self._codec.key.check(key)
         if not self._has(row_key):
-            self._deleted.pop(row_key, None)
-            self._unordered[row_key] = True
+            self._deleted.pop(row_key, None)  # this call may have deleted the item earlier
+            self._unordered[row_key] = True  # the next scan adds the key to the order of iteration
             self._size += 1
         self._values[row_key] = value
 
@@ -176,6 +176,7 @@ class Table(MutableMapping[K, V]):
         """Return an iterator over the items that are in a range now, as pairs of row key and value.
 
         Args:
+            start, stop: The row keys that bound the range; None is no bound. ``stop`` itself is outside.
             with_values: If false, stored values are not decoded, and ``_MISSING`` stands for them.
         """
         # First bring the order up to date with the insertions and deletions since the last scan.
@@ -189,28 +190,33 @@ class Table(MutableMapping[K, V]):
                     order.discard(row_key)
             self._order = order
             self._unordered = {}
-        return self._remaining(self._order.scan(start, stop, reverse), self._rows, with_values)
+        scanned = self._order.scan(start, stop, reverse)
+        return self._remaining(scanned, rows_at_start=self._rows, with_values=with_values)
 
     def _remaining(
         self, scanned: Iterator[tuple[bytes, bytes]], rows_at_start: Group, with_values: bool
     ) -> Iterator[tuple[bytes, V]]:
-        """Yield each scanned row that still exists, with its current value. The loop may change the table.
+        """Yield the row key and the current value of each scanned item that still exists.
+
+        The user's loop may change the table between two items, so each is looked up only when its turn comes.
 
         Args:
-            scanned: Rows of ``_order``.
+            scanned: The row keys when the scan began, each with its stored bytes. An item that this call has
+                inserted has b"" instead.
             rows_at_start: What ``_rows`` was when the scan began.
             with_values: If false, stored values need not be decoded, and ``_MISSING`` stands for them.
         """
         for row_key, data in scanned:
-            if row_key in self._values:
+            if row_key in self._values:  # it was assigned, or has already been decoded
                 yield row_key, self._values[row_key]
             elif self._rows is not rows_at_start:
-                # After ``clear``, or after a call in a unit test, ``data`` is out of date.
+                # ``clear``, or a call in a unit test, has replaced the stored rows, so ``data`` is stale.
                 if self._has(row_key):
                     yield row_key, self._read(row_key)
-            elif not data or row_key in self._deleted:
-                # Empty ``data`` marks an inserted item. If that still existed, it would be in ``_values``.
-                continue  # an inserted or a stored item that has been deleted since
+            elif row_key in self._deleted:
+                continue  # a stored item that the loop has deleted
+            elif not data:
+                continue  # an inserted item that the loop has deleted, or it would be in ``_values``
             elif with_values:
                 yield row_key, self._decode(row_key, data)
             else:
@@ -382,12 +388,14 @@ class ItemCodec:
     def open(
         self, rows: Group, owner: object, reused: object = None, stored_models: StoredModels | None = None
     ) -> Table[Any, Any]:
-        """Return a table of ``rows``, which must not change while it is used.
+        """Return a ``Table`` that shows ``rows``. The rows must not change while it is used.
 
         Args:
-            owner: The call, or the instance in a unit test, that uses the table. See ``writes``.
-            reused: If this is a table of the same owner, it forgets its changes and is returned.
-            stored_models: Records the items that are read.
+            owner: The call, or the instance in a unit test, that uses the table. It lets ``writes`` tell this
+                table from any other mapping that user code has assigned to the field.
+            reused: The field's previous value in a unit test. If that is a table of the same owner, it is
+                reset and returned, so that references to it stay valid.
+            stored_models: Records the Pydantic models in the items that are read.
         """
         table: Any = reused
         if reused is None or not self._is_open(reused, owner):
@@ -410,9 +418,12 @@ class ItemCodec:
             raise TypeError(f"the stored item {item} cannot be read: {problem!r}") from problem
 
     def writes(self, table: Any, owner: object, stored_models: StoredModels) -> list[Write]:
-        """Return the writes that store what a call has left in the field.
+        """Return the writes that store the changes of a call to this field.
 
-        Any mapping other than the table that ``owner`` has opened replaces all items.
+        Args:
+            table: The value of the field after the call. This is normally the table that ``owner`` has
+                opened. If the call has assigned another mapping instead, that replaces all items.
+            stored_models: The Pydantic models that the call has read, which are exempt from validation.
 
         Raises:
             TypeError, ValueError: An item cannot be stored.
@@ -422,18 +433,16 @@ class ItemCodec:
         group = self.group
         codec = self.value
         writes: list[Write] = []
-        # A write with the key None deletes all rows of the group, and one with the value None deletes one
-        # row.
         if table._is_cleared:
-            writes.append((group, None, None))
+            writes.append((group, None, None))  # the key None deletes all rows of the group
         for row_key in table._deleted:
-            writes.append((group, row_key, None))
-        # These include the mutable values that were only read, so write just those that are new or changed.
+            writes.append((group, row_key, None))  # the value None deletes the row
+        # ``_values`` also has the mutable values that were only read, so write just the new and changed ones.
         for row_key, value in table._values.items():
             stored = table._rows.get(row_key)
             data = codec.encode(value, stored)
-            if stored is None or (data != stored and self._differs(value, data, stored)):
-                codec.check(value, data, stored_models)
+            if stored is None or (data != stored and self._has_changed(value, data, stored)):
+                codec.check(value, data, stored_models)  # raises unless it would be read back equal
                 writes.append((group, row_key, data))
         return writes
 
@@ -442,18 +451,18 @@ class ItemCodec:
         if not isinstance(items, Mapping):
             raise TypeError(f"{self.name} is a Table, so it cannot hold a {type(items).__name__}")
         table = self.open(Group(), owner)
-        table.clear()
+        table.clear()  # the table is empty already, but this makes ``writes`` delete the stored rows
         table.update(items)
         return table
 
-    def _differs(self, value: Any, data: bytes, stored: bytes) -> bool:
+    def _has_changed(self, value: Any, data: bytes, stored: bytes) -> bool:
         """Return whether ``value`` has really changed, given that its encoding ``data`` is not ``stored``.
 
         The bytes of an unchanged value can differ: a set has another order, an int is read as a float. A
         command that only reads a large table would then exceed the limit on its writes.
         """
-        if type(value) in _IMMUTABLE:  # it was assigned
-            return True
+        if type(value) in _IMMUTABLE:
+            return True  # a table keeps such a value only if the call has assigned it, not if it has read it
         try:
             # Decoding and encoding the stored value gives the bytes that an untouched value would have now.
             unchanged = self.value.decode(stored)

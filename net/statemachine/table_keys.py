@@ -95,7 +95,8 @@ class KeyCodec:
             TypeError: The key does not have the declared type.
             ValueError: It is too long, out of range, or NaN.
         """
-        # ``bound`` encodes the key with helpful errors, but it allows None, which means "no bound".
+        # A key is encoded like the bound of a range. Two bounds are not valid keys: None, which means "no
+        # bound", and a tuple that lacks its last parts.
         data = self.bound(key)
         if data is None:
             raise TypeError(f"None cannot be a key of {self._name}")
@@ -105,12 +106,12 @@ class KeyCodec:
                 f"{KEY_BYTES_MAX}: use a hash of it as the key, and keep it in the value"
             )
         if not self._is_plain:
-            self.decode(data)  # raises for a tuple that lacks parts, which ``bound`` allows
+            self.decode(data)  # raises for an incomplete tuple
         return data
 
     def decode(self, data: bytes) -> Any:
         """Return the key of a row. Raises ``TypeError`` if it does not have the declared type."""
-        key, _end = _read(data, 0)
+        key, _end = _read(data, offset=0)
         if self._is_plain:
             return key
         # The bytes hold only the value of an enum and the parts of a named tuple, so restore their classes.
@@ -122,7 +123,7 @@ class KeyCodec:
 
 def decode_key(data: bytes) -> Any:
     """Decode a key without its type: an enum is its value, and a named tuple is a tuple."""
-    key, _end = _read(data, 0)
+    key, _end = _read(data, offset=0)
     return key
 
 
@@ -137,7 +138,7 @@ def _encoder(info: Any, outer: tuple[object, ...]) -> _Encoder:
     if is_recursive:
         raise TypeError(_UNSUPPORTED)
     outer = (*outer, info)
-    if isinstance(info, types.Metadata):
+    if isinstance(info, types.Metadata):  # this only wraps a type with documentation
         return _encoder(info.type, outer)
     if isinstance(info, types.EnumType):
         return _enum_encoder(info.cls)
@@ -173,15 +174,24 @@ def _enum_encoder(kind: Any) -> _Encoder:
     encode_value = _encoder_of_values([member.value for member in kind])
 
     def encode(key: Any) -> bytes:
-        # The member of an IntEnum or a StrEnum is equal to its value, so the value also finds the item.
-        member = kind(key) if issubclass(kind, int | str) else _require(key, kind)
+        if issubclass(kind, int | str):
+            # A member of an IntEnum or a StrEnum equals its value. So, as in a dict, the value finds the
+            # item.
+            member = kind(key)
+        else:
+            member = _require(key, kind)
         return encode_value(member.value)
 
     return encode
 
 
 def _tuple_encoder(encoders: Iterable[_Encoder], length: int | None) -> _Encoder:
-    """Return a function that encodes a tuple with at most ``length`` parts; None: with any number."""
+    """Return a function that encodes a tuple as "(", its encoded parts, and a zero byte.
+
+    Args:
+        encoders: The encoder for each position.
+        length: The declared number of parts; None: any number is allowed.
+    """
 
     def encode(key: Any) -> bytes:
         _require(key, tuple)
@@ -224,7 +234,10 @@ def _int(key: Any) -> bytes:
 
 def _float(key: Any) -> bytes:
     """Encode a float so that its bytes sort as the numbers do."""
-    number = float(key) if isinstance(key, float) else float(index(key))
+    if isinstance(key, float):
+        number = float(key)
+    else:
+        number = float(index(key))  # accepts any integer, and raises ``TypeError`` for anything else
     number += 0.0  # turns -0.0 into 0.0
     if number != key:  # NaN, or an integer that a float cannot hold
         raise ValueError("it is not equal to any float")
@@ -300,7 +313,7 @@ def _read(data: bytes, offset: int) -> tuple[Any, int]:
     tag = data[offset : offset + 1]
     start = offset + 1
     if tag in (b"s", b"b"):
-        # Find the first zero that is not escaped.
+        # A str or a bytes ends at the first zero byte that is not escaped.
         end = data.index(0, start)
         while data[end : end + 2] == _ESCAPED_ZERO:
             end = data.index(0, end + 2)

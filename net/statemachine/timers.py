@@ -59,7 +59,7 @@ class TimerQueue:
         key = next(iter(self._rows[self._due]), None)
         if key is None:
             return None
-        due: float = _DUE.unpack_from(key)[0]
+        due: float = _DUE.unpack_from(key)[0]  # the keys of the index start with the due time
         return due
 
     def first_due(self, now: float) -> Timer | None:
@@ -75,23 +75,23 @@ class TimerQueue:
         timer_key = index_key[_DUE.size :]
         return _decode(self._rows[self._timers][timer_key])
 
-    def reorder(self, timers: Mapping[str, Timer | None]) -> None:
-        """Update the index of due times and the counts. Call this before the timers themselves are written.
+    def update_indexes(self, timers: Mapping[str, Timer | None]) -> None:
+        """Update the index of due times and the counts per command for timers that are about to be written.
+
+        Call this before the rows of the timers are written, because it looks up the timers that they replace.
 
         Args:
             timers: The new timer for each name; None: the timer is deleted.
         """
         for name, timer in timers.items():
-            # Take the stored timer with this name out of the index and the counts, and then add its
-            # replacement.
-            old = self.get(name)
-            if old is not None:
-                self._rows.write(self._due, _due_key(old), None)
-                self._adjust_count(old, -1)
+            replaced = self.get(name)
+            if replaced is not None:
+                self._rows.write(self._due, _due_key(replaced), None)
+                self._adjust_count(replaced, -1)
             if timer is not None:
                 self._adjust_count(timer, +1)
                 if not timer.is_suspended:
-                    self._rows.write(self._due, _due_key(timer), _NIL)
+                    self._rows.write(self._due, _due_key(timer), _NIL)  # only the key of this row matters
 
     def _adjust_count(self, timer: Timer, change: int) -> None:
         """Add ``change`` to the number of timers that have the command and the calling style of ``timer``."""
@@ -117,7 +117,7 @@ class TimerQueue:
 
     def put(self, timer: Timer) -> None:
         """Store a timer, in place of one with the same name."""
-        self.reorder({timer.name: timer})
+        self.update_indexes({timer.name: timer})
         self._rows.write(self._timers, short_key(timer.name.encode()), msgspec.msgpack.encode(timer))
 
     def put_failed(self, timer: Timer, now: float, error: str, *, suspend: bool = False) -> Timer:

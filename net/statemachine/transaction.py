@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from decimal import setcontext
 from functools import lru_cache
-from math import inf, isfinite
+from math import isfinite
 from typing import Any, get_origin
 
 import msgspec
@@ -109,7 +109,7 @@ class Transaction(msgspec.Struct):
             return Outcome(failure=failure, trace=trace)
 
     def execute(self) -> Outcome:
-        """Run the call, and propagate its exception."""
+        """Run the call and return its result and its writes. Unlike ``run``, this propagates an exception."""
         assert self.function is not None
         machine = self._instance()
         arguments = self._read_arguments(self.function)
@@ -127,8 +127,10 @@ class Transaction(msgspec.Struct):
         definition = self.scope.definition
         machine: Any = object.__new__(definition.machine)
         machine._transaction = self
+        # The codecs note in ``origins`` which stored records a call has read. Discard those of the previous
+        # call.
         if definition.origins:
-            definition.origins.clear()  # they describe the records of the previous call
+            definition.origins.clear()
         return machine
 
     # ---- fields
@@ -164,8 +166,9 @@ class Transaction(msgspec.Struct):
 
         Args:
             fields: The attributes of the instance after the command, which are the fields that it has used.
-            replaced: Fields whose rows have another type. They are written completely.
-            owner: The object that has opened the tables; None: this transaction.
+            replaced: Fields that an activation gives a new type. Their stored rows are ignored, not compared.
+            owner: In a unit test, the object that has opened the tables in ``fields``; None: this
+                transaction.
 
         Raises:
             TypeError, ValueError, AttributeError: A value cannot be stored.
@@ -205,8 +208,8 @@ class Transaction(msgspec.Struct):
         size = 0
         for _, key, row in writes:
             size += len(key or b"") + len(row or b"")
-        # A limit of 0 means that there is none.
-        if 0 < self.scope.writes_max < size:
+        writes_max = self.scope.writes_max  # 0: no limit
+        if writes_max > 0 and size > writes_max:
             raise self._too_large(writes, size)
         return Outcome(result, writes, size, timers)
 
@@ -220,12 +223,12 @@ class Transaction(msgspec.Struct):
             is_ordinary_field = group == machine
             field = f"{machine}.{key.decode()}" if is_ordinary_field else group
             sizes[field] += len(key) + len(row or b"")
-        field, largest = sizes.most_common(1)[0]
+        [(largest_field, largest_size)] = sizes.most_common(1)
         return InvalidCall(
             Status.RESOURCE_EXHAUSTED,
-            f"{self.name} writes {size:,} bytes, {largest:,} of them to {field}, but the limit is "
-            f"{self.scope.writes_max:,} (--max-request-bytes). Only a tercet.Table is written item by "
-            "item: keep large data in one, and change it in several commands",
+            f"{self.name} writes {size:,} bytes, {largest_size:,} of them to {largest_field}, but the "
+            f"limit is {self.scope.writes_max:,} (--max-request-bytes). Only a tercet.Table is written "
+            "item by item: keep large data in one, and change it in several commands",
         )
 
     # ---- the time, timers and events
@@ -244,36 +247,45 @@ class Transaction(msgspec.Struct):
     def set_timer(
         self, name: str, delay: float, method: Any, args: Sequence[Any], named: Mapping[str, Any]
     ) -> None:
-        """Implement ``StateMachine.set_timer``."""
+        """Schedule ``method(*args, **named)`` to run in ``delay`` seconds, for ``StateMachine.set_timer``.
+
+        The timer is stored with the other writes of this call, if that succeeds.
+        """
         self._require_command("set_timer")
         _timer_key(name)  # raises if the name is invalid
-        # NaN becomes infinity here, so that one check rejects both.
-        seconds = float(delay) if isfinite(delay) else inf  # ``isfinite`` also raises for a str
-        if not 0 <= seconds < inf:
+        # ``isfinite`` comes first, because it raises ``TypeError`` for a str, which ``float`` would parse.
+        if not isfinite(delay) or float(delay) < 0:
             raise ValueError(f"the delay of the timer {name!r} must be >= 0 seconds and finite, got {delay}")
-        definition = self.scope.definition
-        # ``method`` is a bound method such as ``self.retry``, or a ``Method`` such as ``Jobs.retry``.
-        function = getattr(method, "__func__", None)
-        if function is None:
-            function = getattr(method, "function", None)
-        command = definition.methods.get(getattr(function, "__name__", ""))
-        if command is None or command.is_query:
-            raise TypeError(
-                f"the timer {name!r} needs a command of {definition.machine.__name__}: mark the "
-                "method with @tercet.command and pass it without calling it, as in self.retry"
-            )
+        command = self._command_for_timer(name, method)
         arguments = encode_arguments(command.function, args, named, is_stored=True)
         # Check the arguments now, while the command that has passed them can still fail.
         try:
             command.check_timer(name, arguments, self.stored_models)
         except InvalidCall as problem:
             raise TypeError(f"the timer {name!r} has invalid arguments: {problem}") from None
-        due = self.scope.time.elapsed + seconds
+        due = self.scope.time.elapsed + float(delay)
         # The version tells a later class which conversions the arguments need.
-        self.timers[name] = Timer(name, due, command.name, arguments, version=definition.schema.version)
+        version = self.scope.definition.schema.version
+        self.timers[name] = Timer(name, due, command.name, arguments, version=version)
+
+    def _command_for_timer(self, timer_name: str, method: Any) -> Function:
+        """Return the command that a user has passed to ``set_timer``. Raises ``TypeError`` if it is none."""
+        definition = self.scope.definition
+        function = getattr(method, "__func__", None)  # of a bound method, such as ``self.retry``
+        if function is None:
+            function = getattr(
+                method, "function", None
+            )  # of an attribute of the class, such as ``Jobs.retry``
+        command = definition.methods.get(getattr(function, "__name__", ""))
+        if command is None or command.is_query:
+            raise TypeError(
+                f"the timer {timer_name!r} needs a command of {definition.machine.__name__}: mark the "
+                "method with @tercet.command and pass it without calling it, as in self.retry"
+            )
+        return command
 
     def cancel_timer(self, name: str) -> bool:
-        """Implement ``StateMachine.cancel_timer``."""
+        """Cancel a timer if this call succeeds, and return whether it was set."""
         self._require_command("cancel_timer")
         key = _timer_key(name)
         if name in self.timers:  # this call has already set or cancelled it
@@ -284,19 +296,24 @@ class Transaction(msgspec.Struct):
         return was_set
 
     def emit(self, event: object) -> None:
-        """Implement ``StateMachine.emit``."""
+        """Check and encode an event, for ``StateMachine.emit``. It is stored if this call succeeds.
+
+        Raises:
+            TypeError: The class does not declare such events, or a subscriber would decode another value.
+            ValueError: The event is too large.
+        """
         self._require_command("emit")
-        kind: Any = type(event)
+        event_class: Any = type(event)
         if field_names(event) is None:
             raise TypeError(
                 f"an event must be an instance of a dataclass, a Struct or a Pydantic model, got {event!r}"
             )
         definition = self.scope.definition
-        name = f"{kind.__name__}"  # a plain str, even if ``__name__`` is an instance of a subclass
+        name = f"{event_class.__name__}"  # a plain str, even if ``__name__`` is an instance of a subclass
         declared = definition.events.get(name)
         declared_class = get_origin(declared) or declared  # ``Box`` for ``Box[int]``
-        if declared_class is not kind:
-            raise TypeError(_undeclared_event(definition, kind))
+        if declared_class is not event_class:
+            raise TypeError(_undeclared_event(definition, event_class))
         # msgspec would omit an attribute that a decoded dataclass only inherits from its class.
         fill_defaults(event)
         data = to_json(event)
@@ -306,7 +323,7 @@ class Transaction(msgspec.Struct):
                 "store the data in a field and emit its key"
             )
         # Check that a subscriber will decode an equal event, and that its validators accept it.
-        read, validate = event_readers(kind)
+        read, validate = event_readers(event_class)
         check_round_trip(event, read(data), f"the event {name}")
         if validate is not None:
             check_models(event, data, validate, f"the event {name}", self.stored_models)
@@ -327,18 +344,23 @@ class Transaction(msgspec.Struct):
         return writes
 
     def _event_writes(self, events: list[tuple[str, str]]) -> list[Write]:
-        """Return the writes that append events to the stored ones, and delete those that then expire."""
+        """Return the writes that append events to the stored ones, and delete those that then expire.
+
+        Args:
+            events: The name of the class and the JSON of each new event.
+        """
         definition = self.scope.definition
         group = definition.name + EVENTS
-        last = last_number(self.scope.rows[group])
+        last_stored = last_number(self.scope.rows[group])
         writes: list[Write] = []
         newest_by_class = {}
-        for number, (class_name, text) in enumerate(events, start=last + 1):
+        for number, (class_name, text) in enumerate(events, start=last_stored + 1):
             event = Event(number, class_name, text, definition.schema.version)
             writes.append((group, event_key(number), encode(event)))
             newest_by_class[class_name] = number
-        if last + len(events) > EVENTS_MAX:
-            for number in self._expired_events(last, len(events)):
+        # Events are numbered from 1, so none expires before the numbers exceed the limit.
+        if last_stored + len(events) > EVENTS_MAX:
+            for number in self._expired_events(last_stored, emitted_count=len(events)):
                 writes.append((group, event_key(number), None))
         # With the newest number of each class, a deployment can tell which classes have retained events
         # without reading them.
@@ -346,32 +368,41 @@ class Transaction(msgspec.Struct):
             writes.append((definition.name + NEWEST_EVENTS, short_key(class_name.encode()), encode(number)))
         return writes
 
-    def _expired_events(self, last: int, count: int) -> range:
-        """Return the numbers of the events to delete when ``count`` are emitted after the event ``last``.
+    def _expired_events(self, last_stored: int, emitted_count: int) -> range:
+        """Return the numbers of the old events that this call deletes to make room for its new ones.
+
+        The newest ``EVENTS_MAX`` events are kept, and so are all that a named subscription has not
+        acknowledged.
+
+        Args:
+            last_stored: The number of the newest event before this call.
 
         Raises:
             InvalidCall: A subscription would have too many unacknowledged events.
         """
-        name = self.scope.definition.name
+        machine = self.scope.definition.name
         rows = self.scope.rows
-        oldest = last - len(rows[name + EVENTS]) + 1
-        new_last = last + count
-        first_to_keep = new_last - EVENTS_MAX + 1
-        # After a subscription has caught up, its backlog is deleted over many commands.
-        first_to_keep = min(first_to_keep, oldest + count + _BACKLOG_PER_CALL)
-        # The position of a subscription is the number of the last event that its consumer has acknowledged.
-        slowest_subscription = slowest(rows, name)
+        first_stored = last_stored - len(rows[machine + EVENTS]) + 1
+        last_emitted = last_stored + emitted_count
+        first_to_keep = last_emitted - EVENTS_MAX + 1
+
+        # When a slow subscription catches up, very many events expire at once. One call deletes only a few.
+        deletions_max = emitted_count + _BACKLOG_PER_CALL
+        first_to_keep = min(first_to_keep, first_stored + deletions_max)
+
+        slowest_subscription = slowest(rows, machine)
         if slowest_subscription is not None:
-            position, subscription = slowest_subscription
-            if new_last - position > UNACKNOWLEDGED_MAX:
+            last_acknowledged, subscription = slowest_subscription
+            if last_emitted - last_acknowledged > UNACKNOWLEDGED_MAX:
+                backlog = last_stored - last_acknowledged
                 raise InvalidCall(
                     Status.RESOURCE_EXHAUSTED,
                     f"{self.name} cannot emit events, because the subscription {subscription!r} has not "
-                    f"acknowledged {last - position:,}, and the limit is {UNACKNOWLEDGED_MAX:,}: run its "
-                    f"consumer, or run tercetctl machine unsubscribe {name} {subscription}",
+                    f"acknowledged {backlog:,}, and the limit is {UNACKNOWLEDGED_MAX:,}: run its "
+                    f"consumer, or run tercetctl machine unsubscribe {machine} {subscription}",
                 )
-            first_to_keep = min(first_to_keep, position + 1)  # unacknowledged events never expire
-        return range(oldest, first_to_keep)
+            first_to_keep = min(first_to_keep, last_acknowledged + 1)
+        return range(first_stored, first_to_keep)
 
 
 def _timer_key(name: object) -> bytes:
