@@ -251,7 +251,7 @@ class Lifecycle:
         is_active = name.encode() in self._rows[SCHEMAS]
         if not is_active or row_count == 0:
             return False
-        initial_digest = self._rows[INITIAL].get(name.encode())
+        initial_digest: bytes | None = self._rows[INITIAL].get(name.encode())
         if initial_digest is None:
             return True  # it was imported or renamed, and not created by a class, so all its rows are data
         # A digest starts with the number of rows. Comparing that first avoids hashing a large state.
