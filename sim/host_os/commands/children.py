@@ -11,7 +11,7 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final, NoReturn
 
@@ -42,11 +42,13 @@ def start_child(
     descriptors: Iterable[int] = (),
     streams: tuple[int, ...] = (INHERITED, INHERITED, INHERITED),
 ) -> Process:
-    """Return a new child of the caller. It begins to run when the caller waits or is preempted.
+    """Start a child of the calling process, and return it. It runs once the caller waits or is preempted.
 
     Args:
-        name: For reports, which show it after the name of the parent.
-        descriptors: Those that the child inherits, under the same numbers.
+        command: The child's arguments, environment and working directory.
+        target: The Python code that the child runs.
+        name: The name of the child in reports, which show it after the name of the parent.
+        descriptors: The caller's descriptors that the child inherits, under the same numbers.
         streams: The caller's descriptors for the child's standard input, output and error.
 
     Raises:
@@ -61,29 +63,42 @@ def start_child(
     if manager is None or parent is parent.host.process:
         refuse("starting a process", "only a program on a host can have children; use host.run(command)")
     kernel.on_command()
-    state = kernel.state(parent)
-    parent_streams = state.standard_streams or (INHERITED, INHERITED, INHERITED)  # a function has none
+
+    # A parent that is a function, and not a command, has no standard streams to pass on.
+    parent_streams = kernel.state(parent).standard_streams or (INHERITED, INHERITED, INHERITED)
     child_streams = _replace_inherited(streams, parent_streams)
     inherited = [number for number in (*child_streams, *descriptors) if number != INHERITED]
     for number in inherited:
         kernel.find(number)  # raises if it is closed
 
-    # Build a unique name, such as "gunicorn:python#2" for the second child with the name "python".
-    state.child_names[name] += 1
-    if state.child_names[name] > 1:
-        name = f"{name}#{state.child_names[name]}"
-    name = f"{parent.name}:{name}"
     is_stderr_redirected = child_streams[_STDERR] != parent_streams[_STDERR]
     child = _Child(command, target, child_streams, manager, is_stderr_redirected)
-    # Let the programs' clocks advance by the time that the start of a process takes.
-    kernel.durations.add_start(machine_of(parent))
-    process = kernel.sim.spawn(parent.host.name, child.run, f"{parent.host.name}: {name}")
-    process.name = name
-    # The key only identifies the callback. ``adopt`` records the parent, and passes on its descriptors,
-    # signal mask and process group.
-    process.on_end[child] = partial(child.on_end, process)
+    process = _spawn(parent, child, name)
+    # The child inherits these descriptors, and the parent's signal mask and process group.
     family.adopt(process, inherited)
     manager.is_shared = True  # the host has now run several processes concurrently
+    return process
+
+
+def _spawn(parent: Process, child: _Child, name: str) -> Process:
+    """Create the simulated process that runs ``child`` on the host of ``parent``.
+
+    The process gets a unique name, such as "gunicorn:python#2" for the second child of "gunicorn" whose
+    ``name`` is "python".
+    """
+    kernel = current_kernel()
+    name_counts = kernel.state(parent).child_names
+    name_counts[name] += 1
+    unique_name = f"{parent.name}:{name}"
+    if name_counts[name] > 1:
+        unique_name += f"#{name_counts[name]}"
+
+    # Let the programs' clocks advance by the time that the start of a process takes.
+    kernel.durations.add_start(machine_of(parent))
+    process = kernel.sim.spawn(parent.host.name, child.run, f"{parent.host.name}: {unique_name}")
+    process.name = unique_name
+    # ``on_end`` holds the callbacks for the end of the process, each under an arbitrary key.
+    process.on_end[child] = partial(child.on_end, process)
     return process
 
 
@@ -119,22 +134,25 @@ class _Child:
 
     async def run(self, process: Process) -> None:
         """Run the command in the process's main thread, and then end the process with its exit status."""
-        # A kill cancels ``process.scope`` or raises ``ProcessDied``. Either is a normal end of this task, and
-        # ``done`` is set in every case.
-        with ExitStack() as stack, suppress(ProcessDied), process.scope:
-            stack.callback(process.done.set)
-            process.check()  # it may have been killed before its first step
-            status = await run_in_thread(self._main, threading.Thread(name="MainThread", daemon=False))
-            self._has_exited = True
-            self._exit(status)
+        try:
+            # A kill raises ``ProcessDied`` or cancels ``process.scope``. Either is a normal end of this task.
+            with suppress(ProcessDied), process.scope:
+                process.check()  # it may have been killed before its first step
+                main_thread = threading.Thread(name="MainThread", daemon=False)
+                status = await run_in_thread(self._main, main_thread)
+                self._has_exited = True
+                self._exit(status)
+        finally:
+            process.done.set()
 
     def on_end(self, process: Process) -> None:
         """Clean up after the process has exited or has been killed."""
         kernel = current_kernel()
         # ``was_killed`` means that some of its code was stopped midway. That is also true after a normal
         # exit if daemon threads were still running.
-        process.was_killed = not self._has_exited or bool(kernel.state(process).threads)
-        # The next process then starts at a later time on the programs' clocks.
+        has_running_threads = bool(kernel.state(process).threads)
+        process.was_killed = has_running_threads or not self._has_exited
+        # Note the end, so that the next process starts at a later time on the programs' clocks.
         kernel.durations.note_end()
         shutdown.clean_up(process)
         if process.fatal_signal:
@@ -155,8 +173,8 @@ class _Child:
         # The stand-in for ``os._exit`` calls this.
         current_kernel().state().exit_now = self._exit
         status = self._run_command()
-        # Join the threads and run the exit handlers. The callback would announce a thread that the program
-        # has left running, which a child does not report.
+        # Join the threads and run the exit handlers. The callback could report that the program has left a
+        # thread running, but a child needs no such report.
         shutdown.shut_down(lambda: None)
         if status is None:
             # After an unhandled ``KeyboardInterrupt``, Python kills itself with SIGINT. The process is then
@@ -166,16 +184,19 @@ class _Child:
         return status
 
     def _run_command(self) -> int | None:
-        """Return the exit status, or None after ``KeyboardInterrupt``, which Python turns into a signal.
+        """Run the command, and handle an uncaught exception as the ``python`` program does.
 
-        Errors are printed and converted to a status as the ``python`` program does it.
+        Returns:
+            The exit status, or None after ``KeyboardInterrupt``, which Python turns into a signal.
         """
         try:
             with reporting_errors(is_expected=self._is_stderr_redirected):
                 run_command(self._command, self._target, self._open_streams)
         except SystemExit as request:
-            if request.code is None or isinstance(request.code, int):
-                return request.code or 0
+            if request.code is None:
+                return 0
+            if isinstance(request.code, int):
+                return request.code
             _print_safely(print, request.code, file=sys.stderr)  # as in ``sys.exit("message")``
             return 1
         except BaseException as error:
@@ -187,7 +208,11 @@ class _Child:
         return 0
 
     def _open_streams(self) -> tuple[int, int, int]:
-        """Return the child's standard streams. Output that it would inherit from a function is logged."""
+        """Return the descriptors for the child's standard input, output and error.
+
+        A stream is still ``INHERITED`` here if the parent is a function, which has no streams to pass on.
+        The child then gets an empty input, or an output whose lines go to the timeline.
+        """
         streams = self._streams
         if INHERITED in streams:
             logged_streams = open_standard_streams(Output(self._on_line), Output(self._on_line))
@@ -216,16 +241,17 @@ def reporting_errors(is_expected: bool = False) -> Iterator[None]:
     """
     try:
         yield
-    except (ProcessDied, SystemExit, KeyboardInterrupt):
+    except (ProcessDied, SystemExit, KeyboardInterrupt):  # these are normal ways for a program to end
         raise
     except BaseException as error:
         kernel = current_kernel()
         process = current_process()
         process.check()  # an error while a killed process unwinds could not happen in reality
         leaf = only_leaf(error)  # unwraps exception groups that have a single member
-        is_ordinary = isinstance(leaf, Exception) and not isinstance(leaf, AssertionError)
+        is_ordinary_error = isinstance(leaf, Exception) and not isinstance(leaf, AssertionError)
+        is_left_to_parent = is_expected and is_ordinary_error
         # ``explains_exit`` is true if an injected disk fault has caused the error.
-        if (is_expected and is_ordinary) or kernel.explains_exit(process, leaf):
+        if is_left_to_parent or kernel.explains_exit(process, leaf):
             log_event(f"{process.name} ends with {type(leaf).__name__}")
         else:
             kernel.on_thread_error(f"{process.name} on {process.host.name}", error)  # fails the test
@@ -242,7 +268,7 @@ def log_event(text: str) -> None:
 def exit_now(status: int) -> NoReturn:
     """Stand in for ``os._exit``."""
     process = system_call()
-    # Only a process that runs a command has this function.
+    # The function that ends the process. It is None unless the process runs a command.
     exit_process = current_kernel().state().exit_now
     if exit_process is None:
         refuse("os._exit", "only a command can call it; use sys.exit")

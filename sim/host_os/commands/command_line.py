@@ -14,6 +14,7 @@ import sys
 import sysconfig
 from collections.abc import Mapping, Sequence
 from enum import Enum, auto
+from functools import partial
 from typing import Final, NamedTuple
 
 from ...engine.escape_guard import harness
@@ -106,13 +107,8 @@ def parse_command(line: str | Sequence[str], environment: Mapping[str, str], dir
     """
     variables = dict(environment)
     if isinstance(line, str):
-        # Splitting removes the quotes. So ``_protect`` first hides the dollar signs that they make literal.
-        words = shlex.split(_TOKEN.sub(_protect, line))
-        words = [_expand(word, environment) for word in words]
-        while words and (words[0] == "exec" or _ASSIGNMENT.match(words[0])):
-            name, equals, value = words.pop(0).partition("=")
-            if equals:  # an assignment, and not ``exec``
-                variables[name] = value
+        words = _split_line(line, environment)
+        variables |= _pop_leading_assignments(words)
     else:
         words = [os.fspath(word) for word in line]
     if not words:
@@ -120,19 +116,46 @@ def parse_command(line: str | Sequence[str], environment: Mapping[str, str], dir
     return Command(tuple(words), variables, directory)
 
 
-def _protect(token: re.Match[str]) -> str:
-    """Hide the dollar signs that the shell would not expand, and reject its operators.
+def _split_line(line: str, environment: Mapping[str, str]) -> list[str]:
+    """Split a line of the shell into words, and replace the variables in them with their values."""
+    # The shell does not expand a dollar sign that is quoted or escaped. Splitting removes the quotes, so
+    # such dollar signs are first replaced with a placeholder, and restored after the expansion.
+    protected_line = _TOKEN.sub(_hide_literal_dollars, line)
+    words = []
+    for word in shlex.split(protected_line):
+        expanded = _VARIABLE.sub(partial(_value_of, environment=environment), word)
+        words.append(expanded.replace(_LITERAL_DOLLAR, "$"))
+    return words
 
-    A hidden dollar sign is replaced with ``_LITERAL_DOLLAR``, and ``_expand`` restores it later.
+
+def _pop_leading_assignments(words: list[str]) -> dict[str, str]:
+    """Remove ``exec`` and each ``NAME=value`` from the start of the list, and return the values by name."""
+    variables = {}
+    while words:
+        if words[0] == "exec":
+            del words[0]
+        elif _ASSIGNMENT.match(words[0]):
+            name, _, value = words.pop(0).partition("=")
+            variables[name] = value
+        else:
+            break
+    return variables
+
+
+def _hide_literal_dollars(token: re.Match[str]) -> str:
+    """Return a token with ``_LITERAL_DOLLAR`` in place of each dollar sign that the shell would not expand.
 
     Args:
-        token: A quoted string, a character after a backslash, or an operator such as ``|``.
+        token: A quoted string, a backslash with the character after it, or an operator such as ``|``.
+
+    Raises:
+        ValueError: The token is an operator, which needs a real shell.
     """
     text = token[0]
     # In single quotes, every dollar sign is literal. Otherwise, only one after a backslash is.
-    if text[0] == "'":
+    if text.startswith("'"):
         return text.replace("$", _LITERAL_DOLLAR)
-    if text[0] in '"\\':
+    if text.startswith(('"', "\\")):
         return text.replace("\\$", _LITERAL_DOLLAR)
     raise ValueError(
         f"the command {token.string!r} needs a shell for {text!r}, but only Python programs are simulated."
@@ -140,23 +163,16 @@ def _protect(token: re.Match[str]) -> str:
     )
 
 
-def _expand(word: str, environment: Mapping[str, str]) -> str:
-    """Replace the variables in a word with their values, and restore the dollar signs of ``_protect``.
-
-    ``_protect`` has replaced each quoted or escaped dollar sign with ``_LITERAL_DOLLAR``.
-    """
-
-    def value_of(variable: re.Match[str]) -> str:
-        # The group "bare" matches the name in ``$NAME``, and "name" that in ``${NAME}``.
-        name = variable["bare"] or variable["name"]
-        if variable["default"] is not None:
-            # As in the shell, ``${NAME:-default}`` also gives the default for an empty value.
-            return environment.get(name) or variable["default"]
-        if name not in environment:
-            raise ValueError(f"the command uses ${name}, which is not set; pass it with world.host(env=...)")
-        return environment[name]
-
-    return _VARIABLE.sub(value_of, word).replace(_LITERAL_DOLLAR, "$")
+def _value_of(variable: re.Match[str], environment: Mapping[str, str]) -> str:
+    """Return the value of ``$NAME``, ``${NAME}`` or ``${NAME:-default}``, as matched by ``_VARIABLE``."""
+    # The group "bare" matches the name in ``$NAME``, and "name" that in ``${NAME}``.
+    name = variable["bare"] or variable["name"]
+    if variable["default"] is not None:
+        # As in the shell, ``${NAME:-default}`` also gives the default for an empty value.
+        return environment.get(name) or variable["default"]
+    if name not in environment:
+        raise ValueError(f"the command uses ${name}, which is not set; pass it with world.host(env=...)")
+    return environment[name]
 
 
 def reject_launcher(command: Command) -> None:
@@ -186,7 +202,8 @@ def find_target(command: Command) -> Target:
             header = file.read(_HEADER_BYTES)
     if not _is_python_script(header):
         raise NotPython(f"{program} is not a Python program, and only those are simulated")
-    script = program if os.sep in program else path  # as in ``sys.argv[0]``
+    # This becomes ``sys.argv[0]``: a path as the command has it, or else the result of the search in PATH.
+    script = program if os.sep in program else path
     return Target(TargetKind.SCRIPT, script, tuple(arguments))
 
 
@@ -215,19 +232,26 @@ def _find_program(program: str, command: Command) -> str:
 
 
 def _parse_python_arguments(arguments: list[str]) -> Target:
-    """Return the target of the ``python`` program with these arguments. Consumes the list."""
+    """Return the code that the ``python`` program would run with these arguments.
+
+    This removes Python's own options from the front of the list. The rest are the arguments of that code.
+
+    Raises:
+        ValueError: The arguments name no code, or have an option that is not simulated.
+    """
     while arguments:
         word = arguments.pop(0)
         if not word.startswith("-"):
             return Target(TargetKind.SCRIPT, word, tuple(arguments))
         option = word[:2]
         attached_value = word[2:]  # as in "-mhttp.server"
-        if option in ("-m", "-c") and (attached_value or arguments):
+        has_value = bool(attached_value or arguments)
+        if option in ("-m", "-c") and has_value:
             kind = TargetKind.MODULE if option == "-m" else TargetKind.CODE
             source = attached_value if attached_value else arguments.pop(0)
             return Target(kind, source, tuple(arguments))
         if word in _IGNORED_OPTIONS:
-            del arguments[:1]  # the option's value
+            del arguments[:1]  # skip the option's value, if there is one
         elif not _IGNORED_FLAGS.fullmatch(word):
             raise ValueError(f"Python's option {word} is not simulated; remove it from the command")
     raise ValueError("python needs a script, -m MODULE or -c CODE")

@@ -44,7 +44,10 @@ _ONLY_AS_CALLER: Final = ("gunicorn", "socketserver", "tornado", "twisted", "san
 
 
 def hint_for_caller() -> str | None:
-    """Return the hint for the innermost known package on the stack, or None."""
+    """Return advice on how the program that is trying to fork can avoid that, or None if there is none.
+
+    The advice is that for the innermost module on the call stack that has an entry in ``HINTS``.
+    """
     modules = [str(frame.f_globals.get("__name__")) for frame, _ in walk_stack(sys._getframe())]
     # The simulator and these wrappers only pass the call on, so they do not count as its caller.
     callers = [name for name in modules if not name.startswith(("tercet.", "multiprocessing.", "contextlib"))]

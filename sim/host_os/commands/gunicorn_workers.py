@@ -68,12 +68,16 @@ class _Heartbeat:
     """
 
     def __init__(self, _config: object) -> None:
+        """Create a new timestamp in the master. In a worker, find the one that its master has created."""
         kernel = current_kernel()
         inherited = _inheritance()
-        # The master has inherited nothing, and creates the timestamp. The worker finds the same one.
+        if inherited is None:  # the caller is the master
+            descriptor = kernel.add(_Timestamp())
+        else:
+            descriptor = inherited.heartbeat
         #: The descriptor through which master and worker share the timestamp; -1 once it is closed.
-        self._descriptor = kernel.add(_Timestamp()) if inherited is None else inherited.heartbeat
-        self._timestamp: Any = kernel.find(self._descriptor)
+        self._descriptor = descriptor
+        self._timestamp: Any = kernel.find(descriptor)
         #: The clock with which the master compares it. gunicorn 22 has changed to the monotonic one.
         self._clock = time.monotonic if sys.modules["gunicorn"].version_info >= (22,) else time.time
 
@@ -92,7 +96,7 @@ class _Heartbeat:
 
 
 def _start_worker(arbiter: Any) -> int:
-    """Start a worker as a child command, and return its PID. Replaces the master's ``spawn_worker``."""
+    """Start a worker as a child command, and return its PID. This replaces the master's ``spawn_worker``."""
     # These steps are those of gunicorn before it forks. The "age" is the serial number of the worker.
     arbiter.worker_age += 1
     age = arbiter.worker_age
@@ -100,17 +104,19 @@ def _start_worker(arbiter: Any) -> int:
         age, arbiter.pid, arbiter.LISTENERS, arbiter.app, arbiter.timeout / 2, arbiter.cfg, arbiter.log
     )
     arbiter.cfg.pre_fork(arbiter, worker)
+
     # Instead of forking, start the master's own command again. Like a forked child, it gets the current
     # environment, the listening sockets and the heartbeat.
-    command = current_commands().started[current_process()]
-    target = find_target(command)
-    command = command._replace(environment=dict(os.environ))
+    master_command = current_commands().started[current_process()]
+    target = find_target(master_command)
+    worker_command = master_command._replace(environment=dict(os.environ))
     listeners = [listener.fileno() for listener in arbiter.LISTENERS]
-    heartbeat = worker.tmp.fileno()
-    child = start_child(command, target, f"worker-{age}", [*listeners, heartbeat])
-    # From this entry, the child will learn that it is a worker and not a master.
+    heartbeat = worker.tmp.fileno()  # ``tmp`` is a ``_Heartbeat``
+    child = start_child(worker_command, target, name=f"worker-{age}", descriptors=[*listeners, heartbeat])
+    # The child has not run yet. From this entry, it will learn that it is a worker and not a master.
     workers = current_kernel().singleton(_Workers)
     workers[child] = _Inheritance(arbiter.pid, age, listeners, heartbeat)
+
     # Register the worker, as gunicorn does after the fork.
     worker.pid = child.pid
     arbiter.WORKERS[child.pid] = worker
@@ -118,7 +124,10 @@ def _start_worker(arbiter: Any) -> int:
 
 
 def _become_worker(module: Any, arbiter: Any, inherited: _Inheritance) -> None:
-    """Run a worker until it raises ``SystemExit``.
+    """Turn the calling child into a gunicorn worker, and run that until it raises ``SystemExit``.
+
+    The child puts its ``Arbiter`` into the state that the master's had before the fork. It then calls
+    gunicorn's own ``spawn_worker`` with a fake ``os.fork``, which makes that method act as the forked child.
 
     Args:
         module: The child's copy of ``gunicorn.arbiter``.
@@ -129,13 +138,13 @@ def _become_worker(module: Any, arbiter: Any, inherited: _Inheritance) -> None:
     arbiter.worker_age = inherited.age - 1  # ``spawn_worker`` increments it
     # Given descriptors, this wraps the master's sockets instead of binding new ones.
     arbiter.LISTENERS = module.sock.create_sockets(arbiter.cfg, arbiter.log, inherited.listeners)
-    initialize = arbiter.worker_class.init_process
+    real_init_process = arbiter.worker_class.init_process
 
     def init_process(worker: Any) -> None:
         # This method runs the worker's whole loop. gunicorn would only log its error, which must fail
         # the test.
         with reporting_errors():
-            initialize(worker)
+            real_init_process(worker)
 
     arbiter.worker_class.init_process = init_process
     # In this copy of gunicorn, ``os.fork`` returns 0, so ``spawn_worker`` takes the branch of the child.
@@ -146,25 +155,30 @@ def _become_worker(module: Any, arbiter: Any, inherited: _Inheritance) -> None:
 
 
 def _adapt_arbiter(module: Any) -> None:
-    """Make gunicorn's ``Arbiter`` start its workers as commands, and run as a worker in those."""
+    """Patch a command's copy of ``gunicorn.arbiter``, so that it starts workers without ``fork``.
+
+    Master and workers all run the same command line, so each of them reaches ``Arbiter.run``.
+    """
     real_setup = module.Arbiter.setup
     real_run = module.Arbiter.run
 
     def setup(arbiter: Any, app: Any) -> None:
+        """Reject or turn off the settings that cannot be simulated, and then apply the configuration."""
         worker_class = str(app.cfg.settings["worker_class"].get())
         if "gevent" in worker_class.lower() or "eventlet" in worker_class.lower():
             refuse(
                 f"gunicorn -k {worker_class}", "green threads are not simulated; use -k gthread --threads 8"
             )
-        # Turn off the features that are not simulated, if this version of gunicorn has them.
+        # Older versions of gunicorn lack some of these settings.
         for name in _SETTINGS.keys() & app.cfg.settings.keys():
             app.cfg.set(name, _SETTINGS[name])
         real_setup(arbiter, app)
 
     def run(arbiter: Any) -> None:
+        """Run as the master, or as a worker if a master has started this process."""
         inherited = _inheritance()
         if inherited is None:
-            # This is the master. The summary of a search must note that its fork is only imitated.
+            # This is the master. ``trusted`` tells the user what a run could only imitate, such as this fork.
             current_kernel().trusted.add(_TRUSTED)
             module.Arbiter.spawn_worker = _start_worker
             real_run(arbiter)

@@ -34,10 +34,10 @@ _DERIVED_KEYS_MAX: Final = 1000
 _COPY_BUFFER_BYTES: Final = 1 << 24
 _TEMPORARY_DIRECTORY: Final = os.environ.get("TMPDIR") or "/tmp"
 
-_find_spec = PathFinder.find_spec
-_read_metadata = PathDistribution.read_text
-_get_code = SourceFileLoader.get_code
-_compile_pattern = vars(re)["_compiler"].compile
+_real_find_spec = PathFinder.find_spec
+_real_read_metadata = PathDistribution.read_text
+_real_get_code = SourceFileLoader.get_code
+_real_compile_pattern = vars(re)["_compiler"].compile
 
 #: The name of a module, and the directories in which to look for it.
 _Query = tuple[str, tuple[str, ...]]
@@ -96,69 +96,73 @@ class ImportCache:
         self.added = _empty_warm_up()
 
     def find_spec(self, name: str, path: Sequence[str]) -> ModuleSpec | None:
-        """Return what ``PathFinder`` finds for a module in these absolute directories."""
+        """Return what ``PathFinder`` finds for a module in these absolute directories, or None.
+
+        The cache remembers where a source file is, and that a module is missing. For other kinds of module,
+        such as extension modules, each call searches the real disk.
+        """
         query = name, tuple(path)
         if query not in self._locations:
             with harness():
-                spec = _find_spec(name, list(path))
+                spec = _real_find_spec(name, list(path))
             if spec is not None and type(spec.loader) is not SourceFileLoader:
-                return spec  # only source files are cached
+                return spec
             self._locations[query] = None if spec is None else _location_of(spec)
             self.added.locations[query] = self._locations[query]
         location = self._locations[query]
         if location is None:
             return None
         # The import system changes a spec, and a package may change its path, so each caller gets new ones.
-        directories = location.package_directories
-        return spec_from_file_location(
-            name,
-            location.file,
-            loader=SourceFileLoader(name, location.file),
-            submodule_search_locations=None if directories is None else list(directories),
-        )
+        return _new_spec(name, location)
 
     def get_code(self, loader: SourceFileLoader, name: str) -> CodeType | None:
         """Return the code of a source file. Raises like ``SourceFileLoader.get_code``."""
         if loader.path not in self._code:
             with harness():
-                self._code[loader.path] = _get_code(loader, name)
+                self._code[loader.path] = _real_get_code(loader, name)
             self.added.sources[loader.path] = name
         return self._code[loader.path]
 
     def read_metadata(self, distribution: Any, name: str) -> str | None:
-        """Return what ``PathDistribution.read_text`` does."""
+        """Return the text of the metadata file ``name`` of an installed package, or None if it is missing."""
         file = str(distribution._path), str(name)
         if file not in self._metadata:
             with harness():
-                self._metadata[file] = _read_metadata(distribution, name)
+                self._metadata[file] = _real_read_metadata(distribution, name)
             self.added.metadata[file] = self._metadata[file]
         return self._metadata[file]
 
     def compile_pattern(self, pattern: Any, flags: int = 0) -> re.Pattern[Any]:
-        """Compile a regular expression that is not in the cache of ``re``."""
+        """Stand in for the compiler behind ``re.compile``, and cache its results.
+
+        ``re`` calls this only for a pattern that is missing from its own, much smaller cache.
+        """
         # Bypass this cache if it is full, or if the pattern is not plain text and so may be no reliable key.
         if type(pattern) not in (str, bytes) or len(self._patterns) >= _PATTERNS_MAX:
-            return _compile_pattern(pattern, flags)  # type: ignore[no-any-return]
+            return _real_compile_pattern(pattern, flags)  # type: ignore[no-any-return]
         key = pattern, int(flags)
         if key not in self._patterns:
-            self._patterns[key] = _compile_pattern(pattern, flags)
+            self._patterns[key] = _real_compile_pattern(pattern, flags)
             self.added.patterns.append(key)
         return self._patterns[key]
 
     def derive_key(self, function: Callable[..., bytes], /, *args: Any, **options: Any) -> bytes:
-        """Call a key derivation function of ``hashlib``, unless the result is cached."""
+        """Call a key derivation function such as ``hashlib.scrypt``, or return its cached result.
+
+        These functions are slow by design, and each run would compute the same password hashes again.
+        """
         values = (*args, *options.values())
         is_immutable = all(type(value) in (str, bytes, int, type(None)) for value in values)
         # An argument such as a ``bytearray`` cannot be part of a key of the cache.
         if not is_immutable:
             return function(*args, **options)
-        call = function.__name__, args, tuple(options.items())
-        if call in self._derived_keys:
-            return self._derived_keys[call]
+        cache_key = function.__name__, args, tuple(options.items())
+        if cache_key in self._derived_keys:
+            return self._derived_keys[cache_key]
         derived_key = function(*args, **options)
         if len(self._derived_keys) < _DERIVED_KEYS_MAX:
-            self._derived_keys[call] = derived_key
-            self.added.derived_keys[call] = derived_key
+            self._derived_keys[cache_key] = derived_key
+            self.added.derived_keys[cache_key] = derived_key
         return derived_key
 
     def take_copy(self, file: str) -> str:
@@ -170,7 +174,7 @@ class ImportCache:
         Raises:
             OSError: The copy cannot be written or loaded.
         """
-        # ``preload`` prepares this many spare copies, so that later runs need not wait for the copying.
+        # Count the copies that this run uses. ``preload`` prepares as many spare ones for the next run.
         self.added.extensions[file] += 1
         if self._spare_copies[file]:
             return self._spare_copies[file].pop()
@@ -178,7 +182,11 @@ class ImportCache:
             return _load_copy(file)
 
     def preload(self, warm_up: WarmUp) -> None:
-        """Add what a forked run has needed, so that the next fork finds it. No run may be in progress."""
+        """Fill this cache with what a run in a forked process has added to its own copy of it.
+
+        That copy is lost with its process. So the parent calls this between two runs, and repeats the work
+        once for all the runs that it forks later.
+        """
         self._locations |= warm_up.locations
         self._metadata |= warm_up.metadata
         self._derived_keys |= warm_up.derived_keys
@@ -195,7 +203,7 @@ class ImportCache:
         for file, count in warm_up.extensions.items():
             spare = self._spare_copies[file]
             missing = count - len(spare)
-            spare += [_load_copy(file) for _ in range(missing)]
+            spare.extend([_load_copy(file) for _ in range(missing)])
         # The calls above have recorded their results as new. The next run must report only its own.
         self.added = _empty_warm_up()
 
@@ -204,6 +212,17 @@ def _location_of(spec: ModuleSpec) -> _Location:
     assert spec.origin is not None
     directories = spec.submodule_search_locations
     return _Location(spec.origin, None if directories is None else tuple(directories))
+
+
+def _new_spec(name: str, location: _Location) -> ModuleSpec | None:
+    """Return a new spec for the module ``name``, whose source file is at ``location``."""
+    directories = location.package_directories
+    return spec_from_file_location(
+        name,
+        location.file,
+        loader=SourceFileLoader(name, location.file),
+        submodule_search_locations=None if directories is None else list(directories),
+    )
 
 
 def _load_copy(file: str) -> str:

@@ -6,7 +6,7 @@ module is imported with the state of the test, so that it never refers to the mo
 A *command* is a Python program that a simulated host starts from a command line. A module is *private* if
 each command imports its own copy, and *shared* if all use the test's, as for most of the standard library. An
 ``Interpreter`` holds the modules of one command, and the ``Switcher`` puts those of the running process in
-place. A global such as ``_find_spec`` is the original function that the method with the same name replaces.
+place.
 """
 
 from __future__ import annotations
@@ -43,14 +43,13 @@ _SHARING_ADVICE: Final = (
     " use one copy, with simulate(shared_packages=[{package!r}])."
 )
 
-_find_and_load = _BOOTSTRAP._find_and_load
-_lock_unlock_module = _BOOTSTRAP._lock_unlock_module
-_find_spec = PathFinder.find_spec
-_read_metadata = PathDistribution.read_text
-_get_code = SourceFileLoader.get_code
-_create_dynamic = _imp.create_dynamic
-_exec_dynamic = _imp.exec_dynamic
-_compile_pattern = vars(re)["_compiler"].compile
+_real_find_and_load = _BOOTSTRAP._find_and_load
+_real_lock_unlock_module = _BOOTSTRAP._lock_unlock_module
+_real_find_spec = PathFinder.find_spec
+_real_read_metadata = PathDistribution.read_text
+_real_get_code = SourceFileLoader.get_code
+_real_create_dynamic = _imp.create_dynamic
+_real_exec_dynamic = _imp.exec_dynamic
 
 
 class Importer:
@@ -61,23 +60,17 @@ class Importer:
         self._cache = cache
 
     def stand_ins(self) -> dict[Attribute, Any]:
-        """Return what to replace while the run has commands. Other callers get the usual behavior."""
+        """Return the functions to replace while the run has commands, each with its replacement.
 
+        The replacements also receive the calls of the test itself, for which they behave like the originals.
+        """
+
+        # These two become methods of other classes. A bound method of ours would not receive their instance.
         def get_code(loader: SourceFileLoader, name: str) -> CodeType | None:
-            if self._switcher.is_in_command and type(loader) is SourceFileLoader:
-                # The module may patch the standard library. This makes the switcher look for such patches
-                # before another process runs.
-                self._switcher.active.has_imported = True
-                # The cache reads the real disk, where a relative path would start in the wrong directory.
-                if not loader.path.startswith("/"):
-                    loader = SourceFileLoader(name, _absolute(loader.path))
-                return self._cache.get_code(loader, name)
-            return _get_code(loader, name)
+            return self._get_code(loader, name)
 
         def read_metadata(distribution: PathDistribution, name: str) -> str | None:
-            if self._switcher.is_in_command:
-                return self._cache.read_metadata(distribution, name)
-            return _read_metadata(distribution, name)
+            return self._read_metadata(distribution, name)
 
         stand_ins: dict[Attribute, Any] = {
             Attribute(_BOOTSTRAP, "_find_and_load"): self._find_and_load,
@@ -94,7 +87,8 @@ class Importer:
         for name in ("pbkdf2_hmac", "scrypt"):
             if hasattr(hashlib, name):  # it depends on the build of OpenSSL
                 stand_ins[Attribute(hashlib, name)] = partial(self._cache.derive_key, getattr(hashlib, name))
-        # A command's environment is only its ``os.environ``, and its fork handlers would outlast the run.
+        # A command must not change the real process: its environment is only its ``os.environ``, and its fork
+        # handlers would outlast the run.
         for name in ("putenv", "unsetenv", "register_at_fork"):
             stand_ins[Attribute(os, name)] = self._unless_in_command(name)
         return stand_ins
@@ -112,38 +106,41 @@ class Importer:
     # -- modules ----------------------------------------------------------------------------------
 
     def _find_and_load(self, name: str, import_: Any) -> Any:
-        """Stand in for importlib's function that imports one module. It uses a simulated import lock.
+        """Stand in for importlib's function that imports one module, and return the module.
 
         Args:
             name: The full name of the module.
             import_: importlib's function for importing the parent package.
         """
         if not self._switcher.is_in_command:
-            return _find_and_load(name, import_)
+            return _real_find_and_load(name, import_)
         if name in self._switcher.shared:
             return self._import_shared(name, import_)
-        # The rest follows the original. Another thread may have imported the module while we waited for the
-        # lock, and an entry of None forbids the import.
+        # The rest follows importlib's function, but with a simulated lock.
         with _importing(self._switcher.active, name):
+            # Another thread may have imported the module while this one waited for the lock.
             module = sys.modules.get(name, MISSING)
             if module is MISSING:
                 return _BOOTSTRAP._find_and_load_unlocked(name, import_)
-        if module is None:
+        if module is None:  # such an entry in ``sys.modules`` forbids the import
             raise ModuleNotFoundError(f"import of {name} halted; None in sys.modules", name=name)
         return module
 
     def _import_shared(self, name: str, import_: Any) -> Any:
-        """Import a shared module for a command. A new one is loaded with the interpreter of the test."""
+        """Import a module that all commands share with the test, on behalf of the running command.
+
+        The arguments are those of ``_find_and_load``.
+        """
         if name in sys.modules:
-            return _find_and_load(name, import_)
-        # The module's own imports must not find the private modules of this command, because it would keep
-        # them and hand them to other processes.
-        command = self._switcher.active
+            return _real_find_and_load(name, import_)
+        # Load the module while the test's ``sys.modules`` is in place. Otherwise its own imports would find
+        # the private modules of this command, and it would keep them and hand them to other processes.
+        command_interpreter = self._switcher.active
         self._switcher.activate(self._switcher.test)
         try:
-            module = _find_and_load(name, import_)
+            module = _real_find_and_load(name, import_)
         finally:
-            self._switcher.activate(command)
+            self._switcher.activate(command_interpreter)
         # Note the name, so that the module can be imported in advance for later runs.
         self._cache.added.shared_modules.append(name)
         # So far, the module and those that it has imported are only in the test's ``sys.modules``.
@@ -155,16 +152,35 @@ class Importer:
         if self._switcher.is_in_command and name not in self._switcher.shared:
             _wait_for_importer(self._switcher.active, name)
         else:
-            _lock_unlock_module(name)
+            _real_lock_unlock_module(name)
 
     def _find_spec(self, name: str, path: Sequence[str] | None = None, target: Any = None) -> Any:
         """Stand in for ``PathFinder.find_spec``. For a command, the cache searches the real directories."""
         if not self._switcher.is_in_command:
-            return _find_spec(name, path, target)
+            return _real_find_spec(name, path, target)
         if path is None:  # a top-level module
             path = sys.path
         directories = [_absolute(entry) for entry in path if isinstance(entry, str)]
         return self._cache.find_spec(name, directories)
+
+    def _get_code(self, loader: SourceFileLoader, name: str) -> CodeType | None:
+        """Stand in for ``SourceFileLoader.get_code``. A command gets the compiled code from the cache."""
+        # A subclass of the loader may transform the source, so its code is not cached.
+        if not self._switcher.is_in_command or type(loader) is not SourceFileLoader:
+            return _real_get_code(loader, name)
+        # The module may patch the standard library. This makes the switcher look for such patches before
+        # another process runs.
+        self._switcher.active.has_imported = True
+        # The cache reads the real disk, where a relative path would start in the wrong directory.
+        if not loader.path.startswith("/"):
+            loader = SourceFileLoader(name, _absolute(loader.path))
+        return self._cache.get_code(loader, name)
+
+    def _read_metadata(self, distribution: PathDistribution, name: str) -> str | None:
+        """Stand in for ``PathDistribution.read_text``. A command gets the file's text from the cache."""
+        if self._switcher.is_in_command:
+            return self._cache.read_metadata(distribution, name)
+        return _real_read_metadata(distribution, name)
 
     # -- extension modules ------------------------------------------------------------------------
 
@@ -175,7 +191,7 @@ class Importer:
         command loads a copy of the file.
         """
         if not self._switcher.is_in_command:
-            return _create_dynamic(spec, *args)
+            return _real_create_dynamic(spec, *args)
         assert spec.origin is not None
         spec_of_copy = copy(spec)
         with _advising_to_share(spec.name):
@@ -183,16 +199,16 @@ class Importer:
                 spec_of_copy.origin = self._cache.take_copy(spec.origin)
             except OSError as error:
                 raise ImportError(str(error), name=spec.name, path=spec.origin) from None
-            module = _create_dynamic(spec_of_copy)
+            module = _real_create_dynamic(spec_of_copy)
         # The file of the copy is already deleted, and packages find their data relative to this path.
         module.__file__ = spec.origin
         return module
 
     def _execute_extension(self, module: ModuleType) -> int:
         if not self._switcher.is_in_command:
-            return _exec_dynamic(module)
+            return _real_exec_dynamic(module)
         with _advising_to_share(module.__name__):
-            return _exec_dynamic(module)
+            return _real_exec_dynamic(module)
 
 
 def _absolute(entry: str) -> str:
@@ -214,7 +230,11 @@ def _advising_to_share(module: str) -> Iterator[None]:
 
 @contextmanager
 def _importing(interpreter: Interpreter, name: str) -> Iterator[None]:
-    """Hold the import lock of a module. Python's own locks are real, and are shared by all processes."""
+    """Hold the simulated import lock of the module ``name`` during the body.
+
+    Python's own import locks are real, so waiting for one would stop the whole simulation. The simulated lock
+    is an entry in ``interpreter.importers``, which maps the module to the thread that is importing it.
+    """
     _wait_for_importer(interpreter, name)
     # The lock is still held if waiting would have been a deadlock, as in a circular import. Like Python,
     # continue without it.
@@ -234,31 +254,39 @@ def _importing(interpreter: Interpreter, name: str) -> Iterator[None]:
 
 
 def _wait_for_importer(interpreter: Interpreter, name: str) -> None:
-    """Wait while another thread imports a module. Like Python, do not wait if that would be a deadlock."""
+    """Block the calling thread until no other thread is importing the module ``name``.
+
+    Like Python, return immediately if waiting would be a deadlock, as in a circular import.
+    """
     caller = current_kernel().thread
-    # The caller is None in a Trio task, which cannot block.
-    if name not in interpreter.importers or caller is None or _waits_for(interpreter, name, caller):
+    if name not in interpreter.importers:
+        return
+    if caller is None:  # the caller is a Trio task, which cannot block
+        return
+    if _would_deadlock(interpreter, name, caller):
         return
     # With this record, other threads can detect that their own wait would be a deadlock.
     interpreter.awaited_modules[caller] = name
     try:
-        block("import", lambda: name not in interpreter.importers, None, interpreter.import_ended)
+        no_timeout = None
+        block("import", lambda: name not in interpreter.importers, no_timeout, interpreter.import_ended)
     finally:
         del interpreter.awaited_modules[caller]
 
 
-def _waits_for(interpreter: Interpreter, name: str | None, thread: HostThread) -> bool:
-    """Return whether the import of a module can end only after ``thread`` has continued.
+def _would_deadlock(interpreter: Interpreter, name: str, thread: HostThread) -> bool:
+    """Return whether ``thread`` would wait for itself if it waited for the import of the module ``name``.
 
     This follows a chain: from the module to the thread that imports it, from there to the module for which
     that thread waits, and so on. The result is True if the chain reaches ``thread``.
     """
+    awaited_module: str | None = name
     # Take at most one step per import in progress. A longer chain would be a cycle of other threads.
-    for _ in interpreter.importers:
-        if name not in interpreter.importers:
-            break
-        importer = interpreter.importers[name]
+    for _ in range(len(interpreter.importers)):
+        if awaited_module not in interpreter.importers:  # the previous thread is not blocked
+            return False
+        importer = interpreter.importers[awaited_module]
         if importer is thread:
             return True
-        name = interpreter.awaited_modules.get(importer)
+        awaited_module = interpreter.awaited_modules.get(importer)
     return False

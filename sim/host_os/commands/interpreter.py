@@ -98,7 +98,7 @@ class Switcher(trio.abc.Instrument):
         #: The names of the modules that all commands share with the test.
         self.shared = shared
         #: The state of the test, its functions and the members.
-        self.test = Interpreter({}, [], _zone_of_test())
+        self.test = Interpreter(modules={}, values=[], zone=_zone_of_test())
         #: The one whose state is in place.
         self.active = self.test
         #: The interpreter of each process that runs a command.
@@ -112,13 +112,16 @@ class Switcher(trio.abc.Instrument):
         return self.active is not self.test and escape_guard.is_guarded_thread()
 
     def add(self, process: Process, environment: Mapping[str, str]) -> None:
-        """Give the calling process a new interpreter, and activate it. It has the test's ``sys.path``."""
+        """Create the interpreter of a command that is starting in the calling ``process``, and activate it.
+
+        It starts with the shared modules, an empty main module, and the variables in ``environment``.
+        """
         # A process without an interpreter uses the test's, so ``sys.modules`` below is that of the test.
         assert self.active is self.test
         values = _initial_values(environment)
         modules = self._shared_modules(sys.modules)
         modules["__main__"] = ModuleType("__main__")
-        interpreter = Interpreter(modules, values, environment.get("TZ", _UTC))
+        interpreter = Interpreter(modules, values, zone=environment.get("TZ", _UTC))
         # ``concurrent.futures`` is shared, but each command needs its own process pool module, which builds
         # on its own ``multiprocessing``. With these attributes absent, the package imports that on demand.
         for name in ("process", "ProcessPoolExecutor"):
@@ -151,33 +154,27 @@ class Switcher(trio.abc.Instrument):
     def activate(self, new: Interpreter) -> None:
         """Save the state of the active interpreter, and put that of ``new`` in its place."""
         old = self.active
-        # Save the old state. Comparing the whole standard library with its snapshot is slow, so that happens
-        # only after an import, which is when packages usually patch it.
-        if old.has_imported:
-            self._look_for_shared_state(old)
-        old.modules = sys.modules.copy()
-        old.values = list(map(dict.get, _NAMESPACES, _NAMES))  # reads each attribute of ``_PER_PROCESS``
-        old.socket_timeout = socket.getdefaulttimeout()
-        # Take the old command's patches out of the standard library, and put the shared values back.
-        _exchange(old.overrides)
-
-        # ``map`` makes both calls in C. No other thread can run between them, so the watchdog's thread never
-        # sees an empty ``sys.modules``.
-        steps: list[Any] = [sys.modules.clear, partial(sys.modules.update, new.modules)]
-        list(map(operator.call, steps))
-        # Set each attribute of ``_PER_PROCESS``. This runs at every switch, and ``map`` loops in C.
-        list(map(operator.setitem, _NAMESPACES, _NAMES, new.values))
-        if new.socket_timeout != old.socket_timeout:
-            socket.setdefaulttimeout(new.socket_timeout)
-        _exchange(new.overrides)  # puts the new command's patches in place
-        if new.zone != old.zone:
-            _apply_zone(new.zone)
+        self._save(old)
+        _restore(new, previous=old)
         self.active = new
-        # The guard makes exceptions for imports that happen only once per real process. The imports of a
-        # command's own modules happen in every run, so it must be able to tell them apart.
+        # The escape guard tolerates real file access in imports that happen only once per real process. It
+        # must know that a command's imports are not of that kind, because they happen in every run.
         escape_guard.set_modules_private(new is not self.test)
 
-    def _look_for_shared_state(self, interpreter: Interpreter) -> None:
+    def _save(self, interpreter: Interpreter) -> None:
+        """Copy the state of the real process into the active interpreter, and take its patches out."""
+        # Searching the whole standard library for new patches is slow. So that happens only after an import,
+        # which is when packages usually make them.
+        if interpreter.has_imported:
+            self._record_patches(interpreter)
+        interpreter.modules = sys.modules.copy()
+        # Read each attribute of ``_PER_PROCESS``. This runs at every switch, and ``map`` loops in C.
+        interpreter.values = list(map(dict.get, _NAMESPACES, _NAMES))
+        interpreter.socket_timeout = socket.getdefaulttimeout()
+        # Put the shared values back in place of the interpreter's patches of the standard library.
+        _exchange(interpreter.overrides)
+
+    def _record_patches(self, interpreter: Interpreter) -> None:
         """Find the patches that a command has made to the standard library, and keep them to that command.
 
         A package may patch a shared module or class when it is imported, as Sentry does with ``http.client``.
@@ -186,8 +183,8 @@ class Switcher(trio.abc.Instrument):
         """
         interpreter.has_imported = False
         # Every switch already swaps these attributes, so their changes need no attention.
-        known = _OF_MODULES.union(interpreter.overrides)
-        interpreter.overrides |= self._namespaces.private_changes(known)
+        already_swapped = _OF_MODULES.union(interpreter.overrides)
+        interpreter.overrides |= self._namespaces.private_changes(ignored=already_swapped)
         # The caches of ``typing`` are shared too. A cached ``Optional["Order"]`` remembers the class that the
         # name referred to in this process, and would hand that class to another one.
         for clear_cache in vars(typing)["_cleanups"]:
@@ -205,6 +202,21 @@ class Switcher(trio.abc.Instrument):
         _apply_zone(os.environ.get("TZ"))
 
 
+def _restore(interpreter: Interpreter, previous: Interpreter) -> None:
+    """Give the real process the saved state of ``interpreter``, in place of that of ``previous``."""
+    # Replace the contents of ``sys.modules``. ``map`` makes both calls in C, so no other thread can run
+    # between them, and the watchdog's thread never sees an empty ``sys.modules``.
+    steps: list[Any] = [sys.modules.clear, partial(sys.modules.update, interpreter.modules)]
+    list(map(operator.call, steps))
+    # For each attribute of ``_PER_PROCESS``, do ``namespace[name] = value``. ``map`` is faster than a loop.
+    list(map(operator.setitem, _NAMESPACES, _NAMES, interpreter.values))
+    if interpreter.socket_timeout != previous.socket_timeout:
+        socket.setdefaulttimeout(interpreter.socket_timeout)
+    _exchange(interpreter.overrides)  # puts its patches of the standard library in place
+    if interpreter.zone != previous.zone:
+        _apply_zone(interpreter.zone)
+
+
 def _initial_values(environment: Mapping[str, str]) -> list[Any]:
     """Return the value of each attribute in ``_PER_PROCESS`` for a new command.
 
@@ -212,15 +224,16 @@ def _initial_values(environment: Mapping[str, str]) -> list[Any]:
     """
     # ``os.environ`` keeps its variables as bytes, in its attribute ``_data``.
     variables = {os.fsencode(name): os.fsencode(value) for name, value in environment.items()}
-    # These are the values of a fresh Python, without what pytest or the test has installed. A warning filter
-    # consists of action, message, category, module and line number.
+    # A warning filter consists of action, message, category, module and line number.
+    warning_filters = [("ignore", None, category, None, 0) for category in _IGNORED_WARNINGS]
+    # These are the values of a fresh Python, without what pytest or the test has installed.
     defaults = {
         Attribute(sys, "path"): list(sys.path),
         Attribute(sys, "meta_path"): list(filter(_is_installed_at_startup, sys.meta_path)),
         Attribute(sys, "path_hooks"): list(sys.path_hooks),
         Attribute(sys, "excepthook"): sys.__excepthook__,
         Attribute(threading, "excepthook"): threading.__excepthook__,
-        Attribute(warnings, "filters"): [("ignore", None, kind, None, 0) for kind in _IGNORED_WARNINGS],
+        Attribute(warnings, "filters"): warning_filters,
         Attribute(warnings, "showwarning"): vars(warnings)["_showwarning_orig"],
         Attribute(warnings, "_showwarnmsg_impl"): _print_warning,
     }
@@ -258,13 +271,15 @@ def _apply_zone(zone: str | None) -> None:
 
 
 def _is_installed_at_startup(finder: object) -> bool:
-    """Return whether Python or a ``.pth`` file has installed a finder, and not a module of the test.
+    """Return whether a fresh Python would have this finder in its ``sys.meta_path``.
 
-    A new command gets only such finders in its ``sys.meta_path``. They are recognized by the name of their
-    module. The hook of ``_pytest`` has a similar name, and must be excluded.
+    That is true for the finders of Python itself and of ``.pth`` files, but not for those that the test has
+    installed. They are told apart by the name of their module.
     """
     module = getattr(finder, "__module__", MISSING)
-    if not isinstance(module, str) or "pytest" in module:
+    if not isinstance(module, str):
+        return False
+    if "pytest" in module:  # ``_pytest`` would otherwise match the prefix below
         return False
     # Examples are _frozen_importlib, _distutils_hack and the finders of editable installs.
     return module.startswith(("_", "editables."))

@@ -63,28 +63,39 @@ class Commands:
         self._switcher.add(current_process(), command.environment)
 
     def _install(self) -> Switcher:
-        """Replace the parts of Python that commands need for their own modules. ``close`` undoes that."""
+        """Patch Python so that each command can have its own modules. ``close`` undoes all of this.
+
+        Returns:
+            The object that puts the modules of a process in place whenever that process runs.
+        """
         kernel = current_kernel()
         switcher = Switcher(SharedNames(kernel.shared_packages))
         # The simulator cannot check that sharing these packages is safe, so the summary of a search lists
         # that among its assumptions.
         kernel.trusted.update(f"that commands can share {name}" for name in kernel.shared_packages)
-        # Replace functions of the import system. ``_restore`` puts each original back.
-        importer = Importer(switcher, self.lasting_cache or ImportCache())
-        for attribute, stand_in in importer.stand_ins().items():
-            self._restore.callback(attribute.set, attribute.get())
-            attribute.set(stand_in)
+        self._replace_import_system(switcher)
         # Hash objects by the seed instead of by address, so that sets have the same order in a replay.
         self._restore.enter_context(seeded_hashes(switcher))
-        # Trio calls an instrument before each step of a task, so the switcher can put the state of that
-        # task's process in place. Callbacks run in reverse order: the switching stops before ``finish``
-        # restores the state of the test.
+        self._start_switching(switcher)
+        return switcher
+
+    def _replace_import_system(self, switcher: Switcher) -> None:
+        """Replace the functions of the import system that differ for commands, until ``close``."""
+        importer = Importer(switcher, self.lasting_cache or ImportCache())
+        for attribute, stand_in in importer.stand_ins().items():
+            original = attribute.get()
+            self._restore.callback(attribute.set, original)
+            attribute.set(stand_in)
+
+    def _start_switching(self, switcher: Switcher) -> None:
+        """Have ``switcher`` called whenever another process is about to run, until ``close``."""
+        # Trio calls an instrument before each step of a task.
         trio.lowlevel.add_instrument(switcher)
+        # These run in reverse order: the switching stops before ``finish`` restores the state of the test.
         self._restore.callback(switcher.finish)
         self._restore.callback(trio.lowlevel.remove_instrument, switcher)
         # The kernel sometimes runs a thread outside the step of its own task, and must then switch itself.
-        kernel.switch_to = switcher.switch_to
-        return switcher
+        current_kernel().switch_to = switcher.switch_to
 
     def close(self) -> None:
         """Restore the real process at the end of the run."""
@@ -97,9 +108,11 @@ def current_commands() -> Commands:
 
 
 def run_command(command: Command, target: Target, open_streams: Callable[[], tuple[int, int, int]]) -> None:
-    """Run a command's main module. The caller must be the main thread of a new process.
+    """Run a command as the ``python`` program would. The caller must be the main thread of a new process.
 
     Args:
+        command: The arguments, environment and working directory of the process.
+        target: The module, code or script to run.
         open_streams: Returns the descriptors for standard input, output and error.
 
     Raises:
@@ -107,36 +120,26 @@ def run_command(command: Command, target: Target, open_streams: Callable[[], tup
     """
     # The command finds the same packages as the test. A relative entry would mean something else in the
     # command's working directory.
-    inherited_path = [entry for entry in sys.path if os.path.isabs(entry)]
-    state = current_kernel().state()
-    # The calls of this preparation are not the program's, so the call log omits them while this is set.
-    state.is_starting = True
+    path_of_test = [entry for entry in sys.path if os.path.isabs(entry)]
+    # A failure report lists the program's system calls. This hides those that only prepare its start.
+    current_kernel().state().is_starting = True
     # From here on, ``sys`` and ``os.environ`` hold this command's own values, and can be changed freely.
     current_commands().begin(command)
     os.chdir(command.directory)
     _set_standard_streams(open_streams())
     sys.orig_argv = [sys.executable, *_python_arguments(target)]
     python_path = command.environment.get("PYTHONPATH", "").split(os.pathsep)
-    sys.path = [os.path.abspath(entry) for entry in python_path if entry] + inherited_path
-    # ``begin`` has created an empty main module. Below, ``sys.argv[0]`` and ``sys.path[0]`` get the values
-    # that Python gives them for each kind of target.
+    sys.path = [os.path.abspath(entry) for entry in python_path if entry] + path_of_test
+
+    # ``begin`` has created an empty main module.
     namespace = vars(sys.modules["__main__"])
     namespace["__builtins__"] = builtins
     if target.kind is TargetKind.MODULE:
-        sys.argv = ["-m", *target.arguments]
-        sys.path.insert(0, command.directory)
-        state.is_starting = False
-        run_module_as_main = vars(runpy)["_run_module_as_main"]  # what ``python -m`` calls
-        run_module_as_main(target.source)
+        _run_module(target, command.directory)
     elif target.kind is TargetKind.CODE:
-        sys.argv = ["-c", *target.arguments]
-        sys.path.insert(0, "")
-        state.is_starting = False
-        code = compile(target.source, "<string>", "exec", dont_inherit=True)
-        exec(code, namespace)
+        _run_code(target, namespace)
     else:
-        sys.argv = [target.source, *target.arguments]
-        _run_script(os.path.abspath(target.source), namespace)
+        _run_script(target, namespace)
 
 
 def _python_arguments(target: Target) -> list[str]:
@@ -151,7 +154,7 @@ def _python_arguments(target: Target) -> list[str]:
 def _set_standard_streams(descriptors: tuple[int, int, int]) -> None:
     """Open ``sys.stdin``, ``sys.stdout`` and ``sys.stderr`` on these descriptors.
 
-    Output is line-buffered, so that a kill loses no complete line of the log.
+    Output is line-buffered (``buffering=1``), so that a kill loses no complete line of the log.
     """
     current_kernel().state().standard_streams = descriptors
     for name, descriptor in zip(_STREAM_NAMES, descriptors, strict=True):
@@ -165,14 +168,38 @@ def _set_standard_streams(descriptors: tuple[int, int, int]) -> None:
         setattr(sys, f"__{name}__", stream)
 
 
-def _run_script(path: str, namespace: dict[str, Any]) -> None:
+def _run_module(target: Target, working_directory: str) -> None:
+    """Run a module as the main module, as ``python -m NAME`` does."""
+    sys.argv = ["-m", *target.arguments]
+    sys.path.insert(0, working_directory)
+    _end_preparation()
+    run_module_as_main = vars(runpy)["_run_module_as_main"]  # the private function that ``python -m`` calls
+    run_module_as_main(target.source)
+
+
+def _run_code(target: Target, namespace: dict[str, Any]) -> None:
+    """Run source code in the ``namespace`` of the main module, as ``python -c CODE`` does."""
+    sys.argv = ["-c", *target.arguments]
+    sys.path.insert(0, "")  # the empty entry stands for the working directory
+    _end_preparation()
+    code = compile(target.source, "<string>", "exec", dont_inherit=True)
+    exec(code, namespace)
+
+
+def _run_script(target: Target, namespace: dict[str, Any]) -> None:
     """Run a file in the ``namespace`` of the main module, as ``python PATH`` does."""
+    sys.argv = [target.source, *target.arguments]
+    path = os.path.abspath(target.source)
     # Like Python, follow symbolic links to find the directory from which the script can import.
     sys.path.insert(0, os.path.dirname(os.path.realpath(path)))
     with open(path, "rb") as file:
         code = compile(file.read(), path, "exec", dont_inherit=True)
     namespace["__file__"] = path
     namespace["__cached__"] = None
-    # From here on, calls are the program's own, and appear in the call log.
-    current_kernel().state().is_starting = False
+    _end_preparation()
     exec(code, namespace)
+
+
+def _end_preparation() -> None:
+    """Note that the caller's further system calls are the program's own, which a failure report lists."""
+    current_kernel().state().is_starting = False

@@ -35,6 +35,7 @@ __all__ = ["ADAPTERS", "NO_SHARED_MEMORY"]
 
 NO_SHARED_MEMORY: Final = "named shared memory is not simulated; use multiprocessing.Array"
 _RECURSIVE_MUTEX: Final = 0
+_NEW_ARENA: Final = -1  # in place of the descriptor of existing shared memory
 _NO_FORK: Final = 'fork is not simulated, so multiprocessing starts every process as with "spawn"'
 _PICKLING_HINT: Final = "use a module-level function as the target, and arguments that can be pickled"
 
@@ -96,7 +97,7 @@ class _SemLock:
         is_reentry = self.kind == _RECURSIVE_MUTEX and self._is_mine()
         if not is_reentry:
             seconds = timeout if block else 0
-            if not _await_unit(self._counter, seconds):
+            if not _wait_until_positive(self._counter, seconds):
                 return False
             self._counter.value -= 1
             self._holder = threading.current_thread()
@@ -104,7 +105,10 @@ class _SemLock:
         return True
 
     def release(self) -> None:
-        """Undo one acquisition. A recursive mutex becomes free only with the last one."""
+        """Undo one acquisition, and wake the waiters if that makes the semaphore available.
+
+        A recursive mutex becomes available only when its holder has undone all of its acquisitions.
+        """
         # This raises if the process has been killed. Its ``finally`` blocks still run in the simulator, but
         # must not release what a real process would have left locked.
         current_process().check()
@@ -119,7 +123,9 @@ class _SemLock:
         if not is_still_held:
             self._counter.value += 1
             self._counter.raised.fire()
-        system_call()  # afterward, because the exception of a signal handler must not prevent the release
+        # This can run a signal handler. It comes last, so that the handler's exception cannot prevent the
+        # release.
+        system_call()
 
     def __enter__(self) -> bool:
         return self.acquire()
@@ -144,7 +150,7 @@ class _SemLock:
         self._acquisitions = 0
 
 
-def _await_unit(counter: _Counter, seconds: float | None) -> bool:
+def _wait_until_positive(counter: _Counter, seconds: float | None) -> bool:
     """Wait until the counter is positive. Return False if ``seconds`` pass first."""
     return block("multiprocessing's acquire", lambda: counter.value > 0, seconds, counter.raised)
 
@@ -164,15 +170,19 @@ class _Memory(Description):
         self.buffer = bytearray(size)
 
 
-def _open_arena(arena: Any, size: int, fd: int = -1) -> None:
-    """Replaces ``heap.Arena.__init__``. It creates new memory, or shares that of the descriptor ``fd``.
+def _open_arena(arena: Any, size: int, fd: int = _NEW_ARENA) -> None:
+    """Replace ``heap.Arena.__init__``. An arena is the shared memory behind ``Value`` and ``Array``.
 
-    The creator passes the descriptor to its children, which thereby find the same ``bytearray``.
+    Args:
+        size: The size of the memory in bytes.
+        fd: In a child, the inherited descriptor of its parent's arena. Both then use the same ``bytearray``.
     """
     kernel = current_kernel()
+    if fd == _NEW_ARENA:
+        fd = kernel.add(_Memory(size))
+    memory: Any = kernel.find(fd)
     arena.size = size
-    arena.fd = kernel.add(_Memory(size)) if fd == -1 else fd
-    memory: Any = kernel.find(arena.fd)
+    arena.fd = fd
     arena.buffer = memory.buffer
 
 
@@ -193,16 +203,20 @@ def _adapt_resource_tracker(module: Any) -> None:
 
 
 def _spawn(path: object, arguments: Sequence[Any], descriptors: Sequence[int | None]) -> int:
-    """Replaces ``util.spawnv_passfds``. The arguments end with ``-c``, the code and a marker.
+    """Replace ``util.spawnv_passfds``: start a Python child process, and return its PID.
 
-    The marker is the argument ``--multiprocessing-fork``. ``path`` and the interpreter's options are ignored,
-    because the child runs in this interpreter. The child inherits ``descriptors``, and its PID is returned.
+    Args:
+        path: The path of Python. It is ignored, because the child runs in this interpreter.
+        arguments: The child's command line. Only the last three words matter, which are ``-c``, the code to
+            run, and ``--multiprocessing-fork``.
+        descriptors: The descriptors that the child inherits. None stands for that of the resource tracker,
+            which a simulation does not have.
     """
-    option, code, marker = map(os.fsdecode, arguments[-3:])
-    command = Command((sys.executable, option, code, marker), dict(os.environ), os.getcwd())
-    target = Target(TargetKind.CODE, code, (marker,))
-    inherited = [number for number in descriptors if number is not None]  # None is the resource tracker's
-    # ``Process.start`` has left the name of its ``Process`` here, which reports then show for the child.
+    option, code, fork_flag = map(os.fsdecode, arguments[-3:])
+    command = Command((sys.executable, option, code, fork_flag), dict(os.environ), os.getcwd())
+    target = Target(TargetKind.CODE, source=code, arguments=(fork_flag,))
+    inherited = [number for number in descriptors if number is not None]
+    # If ``Process.start`` has led here, it has left the name of its ``Process`` in this thread-local.
     name = getattr(_starting, "name", target.name)
     child: Process = start_child(command, target, name, inherited)
     return child.pid
@@ -213,10 +227,11 @@ def _adapt_util(module: Any) -> None:
 
 
 def _adapt_context(module: Any) -> None:
-    """Make every start method behave like "spawn"."""
+    """Patch ``multiprocessing.context``, so that "fork" and "forkserver" start processes as "spawn" does."""
     real_start = module.SpawnProcess._Popen
 
     def start(process: Any) -> Any:
+        """Replace ``_Popen``, the method with which ``Process.start`` creates the child."""
         # ``real_start`` does not pass the name on to ``_spawn``, which needs it for reports.
         _starting.name = process.name
         try:
@@ -227,22 +242,27 @@ def _adapt_context(module: Any) -> None:
             reason = f"{_NO_FORK}, but it cannot pickle this one ({error})"
             refuse("multiprocessing.Process.start", f"{reason}; {hint_for_caller() or _PICKLING_HINT}")
 
-    for kind in (module.ForkProcess, module.ForkServerProcess, module.SpawnProcess):
-        kind._Popen = staticmethod(start)
+    for process_class in (module.ForkProcess, module.ForkServerProcess, module.SpawnProcess):
+        process_class._Popen = staticmethod(start)
         # Like a spawned process, the child has inherited no state that it would have to reset.
-        kind._after_fork = staticmethod(lambda: None)
+        process_class._after_fork = staticmethod(lambda: None)
     # Locks and other objects check this name to decide whether they may be pickled for a child.
-    module.ForkContext._name = module.ForkServerContext._name = "spawn"
+    module.ForkContext._name = "spawn"
+    module.ForkServerContext._name = "spawn"
 
 
 def _adapt_process(module: Any) -> None:
-    """Let an exception that ends a child's target fail the test."""
+    """Patch ``multiprocessing.process``, so that an exception in a child's target fails the test.
+
+    The package itself would only print the exception. ``_bootstrap`` is the method that calls ``run`` in the
+    child.
+    """
     real_bootstrap = module.BaseProcess._bootstrap
 
     def bootstrap(process: Any, *args: Any, **options: Any) -> Any:
         # A context manager from ``contextmanager`` also works as a decorator.
         decorate = reporting_errors()
-        process.run = decorate(process.run)  # the package would only print the error
+        process.run = decorate(process.run)
         return real_bootstrap(process, *args, **options)
 
     module.BaseProcess._bootstrap = bootstrap
@@ -268,7 +288,10 @@ def _adapt_spawn(module: Any) -> None:
 
 
 def _adapt_managers(module: Any) -> None:
-    """Replace ``id`` in the module. A manager sends IDs to its clients, and addresses differ between runs."""
+    """Replace ``id`` in ``multiprocessing.managers`` with a function that numbers objects from 1.
+
+    A manager sends the IDs of its objects to its clients. Real IDs are addresses, which differ between runs.
+    """
     numbers: dict[int, int] = {}  # by address
     kept_alive: list[object] = []  # so that no address is reused
 
@@ -287,14 +310,15 @@ def _adapt_reduction(module: Any) -> None:
     module.register(type(Lock), _reduce_lock_class)
 
 
-def _reduce_lock_class(kind: type) -> Any:
-    """Return how to pickle a class whose metaclass is that of the stand-in for ``threading.Lock``.
+def _reduce_lock_class(cls: type) -> Any:
+    """Tell ``pickle`` how to store the stand-in for ``threading.Lock``, or another class with its metaclass.
 
-    A manager's registry contains that stand-in, which cannot be imported under its own name.
+    A manager pickles its registry, which contains that stand-in. The result has the form of ``__reduce__``.
     """
-    if kind is Lock:
+    # The stand-in cannot be imported under its own name, so the child must look it up in ``threading``.
+    if cls is Lock:
         return pkgutil.resolve_name, ("threading:Lock",)
-    return kind.__qualname__
+    return cls.__qualname__  # a string makes ``pickle`` store the class by name, as usual
 
 
 #: By the name of a module, the function that changes a command's copy of it.

@@ -32,7 +32,8 @@ def seeded_hashes(switcher: Switcher) -> Iterator[None]:
     Args:
         switcher: Knows whether a command is running, and which modules it shares with the test.
     """
-    # By an object's usual hash: its new hash, and a weak reference that removes the entry with the object.
+    # For each object that has been hashed, by its usual hash: the hash that it was given, and a weak
+    # reference to it. The callback of that reference removes the entry when the object dies.
     entries: dict[int, tuple[int, weakref.ref[Any]]] = {}
 
     def __hash__(self: object) -> int:
@@ -40,18 +41,21 @@ def seeded_hashes(switcher: Switcher) -> Iterator[None]:
         address = _address_hash(self)
         entry = entries.get(address)
         if entry is not None:
-            value, _ = entry
-            return value
-        kind = type(self)
-        if not kind.__weakrefoffset__:  # without a weak reference, its address could be reused unnoticed
+            recorded_hash, _ = entry
+            return recorded_hash
+
+        cls = type(self)
+        # This class does not support weak references, so an entry would outlive the object and apply to the
+        # next one at its address.
+        if not cls.__weakrefoffset__:
             return address
-        is_private = switcher.is_in_command and kind.__module__ not in switcher.shared
-        # The usual hash is recorded too, because a hash must not change when another process asks for it.
-        value = next_hash(kind.__qualname__) if is_private else address
-        # When the object dies, this is called with the weak reference, which becomes the default of ``pop``.
+        is_class_of_command = switcher.is_in_command and cls.__module__ not in switcher.shared
+        # Even the usual hash is recorded, because a hash must not change when another process asks for it.
+        new_hash = next_hash(cls.__qualname__) if is_class_of_command else address
+        # A weak reference passes itself to its callback. ``pop`` takes that argument as its default.
         remove_entry = partial(entries.pop, address)
-        entries[address] = (value, weakref.ref(self, remove_entry))
-        return value
+        entries[address] = (new_hash, weakref.ref(self, remove_entry))
+        return new_hash
 
     # An ordinary assignment cannot change a built-in type.
     set_methods(object, {"__hash__": __hash__})

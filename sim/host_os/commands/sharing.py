@@ -81,8 +81,8 @@ class _Snapshot(NamedTuple):
     """The attributes of a shared module or class."""
 
     owner: Any
-    namespace: Mapping[str, Any]  # its live ``__dict__``
-    copy: dict[str, Any]  # the attributes that all processes see
+    current: Mapping[str, Any]  # its live ``__dict__``
+    saved: dict[str, Any]  # the attributes that all processes see
 
 
 class SharedNamespaces:
@@ -108,63 +108,69 @@ class SharedNamespaces:
             # ``sys.modules`` can also hold None, and objects that only imitate a module.
             if is_standard and name in self._shared and type(module) is ModuleType:
                 for owner in (module, *_classes_of(module, name)):
-                    self._snapshots.append(_Snapshot(owner, vars(owner), dict(vars(owner))))
+                    self._snapshots.append(_Snapshot(owner, current=vars(owner), saved=dict(vars(owner))))
 
-    def private_changes(self, known: Collection[Attribute]) -> dict[Attribute, Any]:
-        """Return the changes since the snapshots that other processes must not see, with the old values.
+    def private_changes(self, ignored: Collection[Attribute]) -> dict[Attribute, Any]:
+        """Find the changes to the standard library that only the running command may see.
 
-        Those are the attributes that hold an object of a private module, and those that a class has lost.
-        All other changes become part of the snapshots.
+        Those are the attributes that now hold an object of one of its private modules, and those that it has
+        deleted from a class. All other changes are harmless to other processes, and update the snapshots.
 
         Args:
-            known: The attributes of which the command already has a value of its own. They are skipped.
+            ignored: The attributes to skip, because the command already has values of its own for them.
+
+        Returns:
+            For each such attribute, its value before the change, which the other processes must keep seeing.
         """
         old_values: dict[Attribute, Any] = {}
         for snapshot in filter(_has_changed, self._snapshots):
-            old_values |= self._private_removals(snapshot, known)
-            old_values |= self._private_assignments(snapshot, known)
+            old_values |= self._private_removals(snapshot, ignored)
+            old_values |= self._private_assignments(snapshot, ignored)
         return old_values
 
-    def _private_removals(self, snapshot: _Snapshot, known: Collection[Attribute]) -> dict[Attribute, Any]:
+    def _private_removals(self, snapshot: _Snapshot, ignored: Collection[Attribute]) -> dict[Attribute, Any]:
         """Return the attributes that have been deleted from a shared class since its snapshot.
 
         A removal from a class is private to the command, so the result has the old value, which the other
         processes keep. A removal from a module applies to all processes, so it only updates the snapshot.
 
         Args:
-            known: The attributes of which the command already has a value of its own. They are skipped.
+            ignored: The attributes to skip, because the command already has values of its own for them.
         """
         old_values = {}
-        for name in snapshot.copy.keys() - snapshot.namespace.keys():
+        for name in snapshot.saved.keys() - snapshot.current.keys():
             attribute = Attribute(snapshot.owner, name)
-            if attribute in known:
+            if attribute in ignored:
                 continue
             # For example, importlib_metadata deletes a method of ``PathFinder`` to install its own finder.
             if isinstance(snapshot.owner, type):
-                old_values[attribute] = snapshot.copy[name]
+                old_values[attribute] = snapshot.saved[name]
             else:
-                del snapshot.copy[name]
+                del snapshot.saved[name]
         return old_values
 
-    def _private_assignments(self, snapshot: _Snapshot, known: Collection[Attribute]) -> dict[Attribute, Any]:
+    def _private_assignments(
+        self, snapshot: _Snapshot, ignored: Collection[Attribute]
+    ) -> dict[Attribute, Any]:
         """Return the attributes that have been set to a private object since the snapshot.
 
         Each attribute comes with its old value, which the other processes keep. A new value whose code is in
         a shared module is safe for all processes, so it only updates the snapshot.
 
         Args:
-            known: The attributes of which the command already has a value of its own. They are skipped.
+            ignored: The attributes to skip, because the command already has values of its own for them.
         """
         old_values = {}
-        for name, value in list(snapshot.namespace.items()):
-            old_value = snapshot.copy.get(name, MISSING)
+        for name, value in list(snapshot.current.items()):
+            old_value = snapshot.saved.get(name, MISSING)
             if value is old_value:
                 continue
             attribute = Attribute(snapshot.owner, name)
-            if attribute in known:
+            if attribute in ignored:
                 continue
-            if _defining_module(value) in self._shared:
-                snapshot.copy[name] = value
+            is_shared_object = _defining_module(value) in self._shared
+            if is_shared_object:
+                snapshot.saved[name] = value
             else:
                 old_values[attribute] = old_value
         return old_values
@@ -182,15 +188,18 @@ def _classes_of(module: ModuleType, name: str) -> Iterator[type]:
 
 def _has_changed(snapshot: _Snapshot) -> bool:
     with suppress(Exception):  # from the ``__eq__`` of a new value; identical values are not compared
-        return snapshot.namespace != snapshot.copy
+        return snapshot.current != snapshot.saved
     return True
 
 
 def _defining_module(value: object) -> object:
-    """Return the name of the module that has the code of a function, a class or an instance."""
+    """Return the name of the module that defines a function or a class, or the class of any other value.
+
+    The checks use ``type`` and not ``isinstance``, which would run the code of a lazy proxy.
+    """
     if type(value) in (staticmethod, classmethod):
         value = value.__func__  # type: ignore[attr-defined]
     if type(value) is FunctionType:
         return value.__globals__.get("__name__")  # ``functools.wraps`` overwrites ``__module__``
-    kind: Any = value if issubclass(type(value), type) else type(value)
-    return kind.__module__
+    is_class = issubclass(type(value), type)
+    return value.__module__ if is_class else type(value).__module__

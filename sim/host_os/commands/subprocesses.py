@@ -17,6 +17,7 @@ from typing import Any, Final, NoReturn
 from tercet.net.common.portable import require_unix
 
 from ...engine.escape_guard import is_importing, refuse
+from ...world.host import Process
 from ..io import descriptors
 from ..kernel import FIRST_DESCRIPTOR, current_kernel, current_process, os_error
 from .children import INHERITED, exit_now, log_event, start_child
@@ -75,53 +76,91 @@ def execute_child(
     starts_session: bool,
     group: int,
 ) -> None:
-    """Stand in for ``Popen._execute_child``, which forks and executes the program.
+    """Stand in for ``Popen._execute_child``, and start the program as a simulated process.
 
     The parameters are that method's. The six descriptors are the ends of the pipes for the standard streams.
     For them, ``umask`` and ``group``, -1 means that the caller has given none.
     """
     require_unix("a simulated child process")
-    # Find out what to run.
-    given = [args] if isinstance(args, str | bytes | os.PathLike) else args
-    words = [os.fsdecode(word) for word in given]
+    words = _words_of(args)
     if executable is not None and not shell:
         words[0] = os.fsdecode(executable)
-    command = Command(tuple(words), _environment(env), _working_directory(cwd))
-    # The top level of a shared module runs only once, so only the first run would have this child.
-    if is_importing():
-        _reject(words[0], "all processes and runs share this module, so import it before the run")
-    try:
-        if shell:
-            command, target = _resolve_line(command)
-        else:
-            target = _resolve(command)
-    except ValueError as error:
-        _reject(words[0], str(error))
-    if uid not in (None, os.getuid()) or gid not in (None, os.getgid()):
-        _reject(words[0], "all programs run as the user of the test")
-    if preexec_fn not in (None, os.setsid, os.setpgrp):
-        _reject(words[0], "preexec_fn needs fork; use start_new_session, process_group or umask")
+    requested = Command(tuple(words), _environment(env), _working_directory(cwd))
+    command, target = _resolve_for_popen(requested, shell)
+    _reject_unsupported_options(words[0], uid, gid, preexec_fn)
 
-    # Start the child. In a command, the numbers 0, 1 and 2 stand for other, simulated descriptors.
-    inherited = list(map(descriptors.resolve_standard, pass_fds))
+    # In a command, the numbers 0, 1 and 2 stand for other, simulated descriptors.
+    inherited = [descriptors.resolve_standard(number) for number in pass_fds]
     if not close_fds:
         inherited += _inheritable()
     streams = (_stream(child_stdin), _stream(child_stdout), _stream(child_stderr))
     child = start_child(command, target, target.name, inherited, streams)
+
     # The child has not run yet, so it is not too late for what ``Popen`` does between fork and exec.
-    state = current_kernel().state(child)
     if umask >= 0:
-        state.umask = umask
-    if starts_session or preexec_fn is os.setsid:
-        state.group = state.session = child.pid
-    elif group > 0:
-        state.group = group
-    elif group == 0 or preexec_fn is not None:  # ``os.setpgrp`` also makes it the leader of a new group
-        state.group = child.pid
+        current_kernel().state(child).umask = umask
+    _set_process_group(child, starts_session, group, preexec_fn)
+
     # Leave ``popen`` as the real method does. The parent closes its copies of the child's ends of the pipes.
     popen.pid = child.pid
     popen._child_created = True
     popen._close_pipe_fds(child_stdin, parent_stdin, parent_stdout, child_stdout, parent_stderr, child_stderr)
+
+
+def _words_of(args: Any) -> list[str]:
+    """Convert the first argument of ``Popen``, a single word or a sequence of words, to a list of strings."""
+    if isinstance(args, str | bytes | os.PathLike):
+        return [os.fsdecode(args)]
+    return [os.fsdecode(word) for word in args]
+
+
+def _resolve_for_popen(command: Command, shell: bool) -> tuple[Command, Target]:
+    """Return the command to start for a call of ``Popen``, and the Python code that it runs.
+
+    With ``shell``, the first argument of ``command`` is a line of the shell, which is parsed here.
+
+    Raises:
+        FileNotFoundError: The program is missing.
+        Escape: The program cannot be simulated.
+    """
+    program = command.arguments[0]
+    # The top level of a shared module runs only once, so only the first run would have this child.
+    if is_importing():
+        _reject(program, "all processes and runs share this module, so import it before the run")
+    try:
+        if shell:
+            return _resolve_line(command)
+        return command, _resolve(command)
+    except ValueError as error:
+        _reject(program, str(error))
+
+
+def _reject_unsupported_options(program: str, uid: int | None, gid: int | None, preexec_fn: Any) -> None:
+    """Fail the run if ``Popen`` is asked to change the user or group, or to run code after a fork."""
+    if uid not in (None, os.getuid()) or gid not in (None, os.getgid()):
+        _reject(program, "all programs run as the user of the test")
+    # ``_set_process_group`` imitates these two functions.
+    if preexec_fn not in (None, os.setsid, os.setpgrp):
+        _reject(program, "preexec_fn needs fork; use start_new_session, process_group or umask")
+
+
+def _set_process_group(child: Process, starts_session: bool, group: int, preexec_fn: Any) -> None:
+    """Move a new child to the session and the process group that the options of ``Popen`` ask for.
+
+    Args:
+        starts_session: The option ``start_new_session``.
+        group: The ID of the group to join, 0 for a new group, or -1 to stay in the parent's.
+        preexec_fn: ``os.setsid`` for a new session, ``os.setpgrp`` for a new group, or None.
+    """
+    state = current_kernel().state(child)
+    # The ID of a new session or group is the PID of its first process.
+    if starts_session or preexec_fn is os.setsid:
+        state.session = child.pid
+        state.group = child.pid
+    elif group > 0:
+        state.group = group
+    elif group == 0 or preexec_fn is not None:
+        state.group = child.pid
 
 
 def system(command: str | bytes) -> int:
@@ -153,22 +192,36 @@ def execute(path: Any, argv: Sequence[Any], env: Mapping[Any, Any] | None = None
         target = _resolve(command)
     except ValueError as error:
         refuse(call, str(error))
+
     child = start_child(command, target, target.name, _inheritable())
-    # The child has its own copies. Ours would keep pipes and sockets open after it has closed them.
+    # The child has its own descriptors. Ours would keep pipes and sockets open after it has closed them.
     for descriptor in kernel.descriptors_of(current_process()):
         kernel.close(descriptor)
+    _forward_signals_to(child)
+    _end_like(child)
 
-    # Others still send their signals to this process. From now on it only forwards them, and the old
-    # program's handler of SIGCHLD must not run when the child ends.
+
+def _forward_signals_to(child: Process) -> None:
+    """Make the calling process pass the usual signals on to ``child``, instead of handling them."""
+
+    def forward(signal_number: int, _frame: object) -> None:
+        os.kill(child.pid, signal_number)
+
+    state = current_kernel().state()
     state.blocked_signals = set()
     for signal_number in _FORWARDED_SIGNALS:
-        state.signal_handlers[signal_number] = lambda caught, _: os.kill(child.pid, caught)
+        state.signal_handlers[signal_number] = forward
+    # The caller's program counts as replaced, so its handler must not run when the child ends.
     state.signal_handlers.pop(signal.SIGCHLD, None)
 
+
+def _end_like(child: Process) -> NoReturn:
+    """Wait for the end of ``child``, and end the calling process with the same exit status or signal."""
     _, wait_status = os.waitpid(child.pid, 0)
     code = os.waitstatus_to_exitcode(wait_status)
     if code < 0:  # a signal has killed the child
-        kernel.sim.end_process(current_process(), child.fatal_signal)
+        current_kernel().sim.end_process(current_process(), child.fatal_signal)
+    # If the caller has just been killed, this only raises ``ProcessDied``, which unwinds its thread.
     exit_now(code)
 
 
@@ -204,6 +257,7 @@ def _stream(descriptor: int) -> int:
         descriptor: The parent's descriptor that ``Popen`` has chosen for the stream, or ``INHERITED`` for
             none.
     """
+    # In a command, the numbers 0, 1 and 2 stand for other, simulated descriptors.
     descriptor = descriptors.resolve_standard(descriptor)
     # Simulated descriptors have the numbers from ``FIRST_DESCRIPTOR``, and real ones are below it.
     if descriptor == INHERITED or descriptor >= FIRST_DESCRIPTOR:
@@ -219,7 +273,7 @@ def _resolve(command: Command) -> Target:
     """Return the code that a command runs.
 
     Raises:
-        FileNotFoundError: The program is missing. The error is the one of Linux.
+        FileNotFoundError: The program is missing. The error has the same text as on Linux.
         ValueError: The program cannot be simulated.
     """
     program = command.arguments[0]
@@ -238,14 +292,21 @@ def _resolve(command: Command) -> Target:
         raise NotPython(f"{error}; {hint}") from None
 
 
-def _resolve_line(command: Command) -> tuple[Command, Target]:
-    """Parse the shell line in the first argument. Return the resulting command, and the code that it runs."""
-    line = command.arguments[0]
+def _resolve_line(shell_command: Command) -> tuple[Command, Target]:
+    """Return the command that ``sh -c LINE`` would start, and the Python code that it runs.
+
+    The line is the first argument of ``shell_command``.
+    """
+    line = shell_command.arguments[0]
     words = line.split()
+    # A tool such as git will be reported as missing anyway. Drop the rest of its line, which may have a
+    # redirection that ``parse_command`` would reject.
     if words and words[0] in _NOT_INSTALLED:
-        line = words[0]  # the rest may have a redirection, which ``parse_command`` would reject
-    command = parse_command(line, command.environment, command.directory)
+        line = words[0]
+    command = parse_command(line, shell_command.environment, shell_command.directory)
     try:
         return command, _resolve(command)
-    except FileNotFoundError:  # the shell starts nevertheless, prints an error and exits
-        return command, Target(TargetKind.CODE, _COMMAND_NOT_FOUND, command.arguments[:1])
+    except FileNotFoundError:
+        # A real shell would start nevertheless, print an error and exit. This code imitates that.
+        program = command.arguments[0]
+        return command, Target(TargetKind.CODE, source=_COMMAND_NOT_FOUND, arguments=(program,))
