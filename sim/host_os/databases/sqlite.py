@@ -56,7 +56,7 @@ _DEFAULT_TIMEOUT: Final = 5.0
 _BUSY_POLL_SECONDS: Final = 0.005
 _DEFAULT_BACKUP_SLEEP: Final = 0.25  # in seconds
 #: The methods that a trusted connection repeats while the database is locked.
-_REPEATABLE: Final = ("execute", "executemany", "commit")
+_RETRIED_METHODS: Final = ("execute", "executemany", "commit")
 _WRONG_THREAD: Final = (
     "SQLite objects created in a thread can only be used in that same thread. The object was created in"
     " thread id {} and this is thread id {}."
@@ -77,14 +77,17 @@ class _Mutex:
         self._deferred: list[Callable[[], object]] = []  # what the holder must call before it frees the lock
 
     def acquire(self) -> None:
+        """Take the lock, after waiting for it if another thread holds it."""
         caller = current_kernel().thread
-        if self._depth and self._holder is not caller:
-            block("a call of an SQLite connection in use", lambda: self._depth == 0, None, self._released)
+        if self._depth > 0 and self._holder is not caller:
+            call = "a call of an SQLite connection in use"  # for the error if the caller cannot wait
+            no_timeout = None
+            block(call, lambda: self._depth == 0, no_timeout, self._released)
         self._holder = caller
         self._depth += 1
 
     def release(self) -> None:
-        """Release the lock once. The outermost release first calls the deferred functions."""
+        """Undo one ``acquire``. Before the lock becomes free, call the functions of ``run_when_free``."""
         try:
             # The lock is still held during these calls, and they may defer further functions.
             while self._depth == 1 and self._deferred:
@@ -103,7 +106,8 @@ class _Mutex:
         """
         self._deferred.append(function)
         if self._depth == 0:
-            # ``acquire`` needs a run in progress, but a finalizer can call this after the run.
+            # The lock is free. Take it and release it again, because ``release`` calls the function. This
+            # avoids ``acquire``, which needs a run in progress, whereas a finalizer can run later.
             kernel = Kernel.current
             self._holder = None if kernel is None else kernel.thread
             self._depth = 1
@@ -137,11 +141,13 @@ class _Session:
     """
 
     def __init__(self, connection: Any, process: Process, mutex: _Mutex, checks_thread: bool) -> None:
-        self.process = process  # that has opened the connection
-        self.mutex = mutex
+        self.process = process  # the process that has opened the connection
+        self.mutex = mutex  # held during each call of SQLite
         #: The connection's cursors, by their ``id``.
         self.cursors: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-        self.busy_seconds = 0.0  # how long a trusted connection waits for a locked database
+        #: How long ``call_until_free`` retries while the database is locked. It is 0 with the simulated VFS,
+        #: where SQLite itself waits in virtual time.
+        self.busy_seconds = 0.0
         self._connection = weakref.ref(connection)
         #: With ``check_same_thread``, the only thread that may use the connection. Otherwise None.
         self._creator: _Creator | None = None
@@ -151,11 +157,7 @@ class _Session:
         # when the process ends, it calls ``cut`` of each entry.
         self._handle = process.next_handle()
         process.sockets[self._handle] = self
-        # On a normal exit, one handler closes all connections of the process. It must run after the program's
-        # own ``atexit`` handlers, which may still use them.
-        handlers = current_kernel().state().exit_handlers
-        if _EXIT_HANDLER not in handlers:
-            handlers.insert(0, _EXIT_HANDLER)  # the last one to run
+        _register_exit_handler()
 
     def check_caller(self, process: Process) -> None:
         """Raise an error unless the calling thread of ``process`` may use the connection."""
@@ -165,49 +167,52 @@ class _Session:
             raise sqlite3.ProgrammingError(_WRONG_THREAD.format(self._creator.ident, threading.get_ident()))
 
     def call(self, function: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
-        """Call a function of the C module ``_sqlite3`` while holding the connection's lock.
+        """Call a function of the C module ``_sqlite3`` under the connection's lock, and return its result.
 
-        No exception can pass through SQLite. So if a callback of the VFS has failed or the process has been
-        killed during the call, this raises that exception afterward, instead of SQLite's own error.
+        SQLite calls back into Python for its I/O, but no exception can pass through its C code. So three
+        things wait until the function has returned: the exception of a callback, which the VFS stores in
+        ``pending.error``; the ``ProcessDied`` of a kill; and signal handlers. Their exceptions replace
+        SQLite's own result or error.
         """
         self.mutex.acquire()
-        # Tell the callbacks that this method will raise an exception that they store. Calls can nest, so the
-        # previous value is restored afterward.
+        # Let the callbacks store an exception. Calls can nest, so the previous value is restored afterward.
         was_expected = pending.is_expected
         pending.is_expected = True
         was_alive = self.process.alive
-        # Signal handlers run in the main thread. CPython runs them only after the C function has returned,
-        # so they must not abort its I/O here either.
-        thread = current_kernel().thread
-        process_state = None
-        if thread is not None and thread.thread is thread.main:
-            process_state = thread.state
-            was_deferring = process_state.defers_handlers
-            process_state.defers_handlers = True
+        # Hold back the signal handlers, as CPython does in C code. Only the main thread runs them.
+        caller = current_kernel().thread
+        signal_state = None
+        if caller is not None and caller.thread is caller.main:
+            signal_state = caller.state
+            was_deferring = signal_state.defers_handlers
+            signal_state.defers_handlers = True
         try:
             return function(*args, **options)
         finally:
+            # Undo the preparations first, because each of the steps after them can raise.
             callback_error = pending.error
             pending.error = None
             pending.is_expected = was_expected
             self.mutex.release()
-            if process_state is not None:
-                process_state.defers_handlers = was_deferring
+            if signal_state is not None:
+                signal_state.defers_handlers = was_deferring
+
             if callback_error is not None:
                 raise callback_error from None
-            # A kill may have struck in an SQL function written in Python, whose exceptions the C module
-            # swallows.
+            # A kill inside an SQL function that is written in Python leaves no error, because the C module
+            # swallows the exceptions of such functions.
             if was_alive and not self.process.alive:
                 raise ProcessDied(self.process.host.name) from None
-            if process_state is not None:
-                process_state.run_signal_handlers()
+            if signal_state is not None:
+                signal_state.run_signal_handlers()
 
     def call_until_free(self, function: Callable[..., Any], /, *args: Any) -> Any:
         """Like ``call``, but retry for ``busy_seconds`` of virtual time while the database is locked.
 
-        Trusted connections need this, because SQLite's own wait would take real time.
+        Connections that use real files need this, because SQLite's own wait would take real time.
         """
-        for _ in range(int(self.busy_seconds / _BUSY_POLL_SECONDS)):
+        retries = int(self.busy_seconds / _BUSY_POLL_SECONDS)
+        for _ in range(retries):
             try:
                 return self.call(function, *args)
             except sqlite3.OperationalError as error:
@@ -222,12 +227,16 @@ class _Session:
         self.process.sockets.pop(self._handle, None)
 
     def cut(self, reset: bool = False, silent: bool = False) -> None:
-        """Close the connection, because its process ends.
+        """Close the connection without I/O. The process calls this when it ends.
 
-        If a thread is in SQLite, the locks last until it has unwound, at the same virtual time. It must
-        keep them, because its rollback changes the WAL index, which other processes use.
+        If one of its threads is inside SQLite, the connection is closed only after that thread has unwound,
+        at the same virtual time. The thread needs the file locks until then, because its rollback changes
+        the WAL index, which other processes use.
+
+        ``reset`` and ``silent`` are unused. The process passes them because it ends its sockets by the same
+        method.
         """
-        self._creator = None
+        self._creator = None  # turns off the check of the calling thread
         self.mutex.run_when_free(self._close_without_io)
 
     def _close_without_io(self) -> None:
@@ -242,8 +251,8 @@ class _Session:
         """Close the connection and its cursors. The caller holds the lock."""
         for cursor in list(self.cursors.values()):  # an unfinished statement would keep the files open
             _close_cursor(cursor)
-            # If the program has closed the connection first, that call fails. Initializing the cursor again
-            # still releases its statement, which SQLite would otherwise finalize after the run.
+            # A cursor cannot be closed if the program has already closed its connection. Initializing it
+            # again releases its statement even then, which SQLite would otherwise finalize after the run.
             with suppress(sqlite3.Error):
                 _RealCursor.__init__(cursor, cursor.connection)
         # The reference is weak, so the connection may have been collected already.
@@ -265,6 +274,14 @@ def _close_at_exit() -> None:
 _EXIT_HANDLER: Final = (_close_at_exit, _close_at_exit)
 
 
+def _register_exit_handler() -> None:
+    """Have the calling process close all of its connections when it exits normally."""
+    handlers = current_kernel().state().exit_handlers
+    if _EXIT_HANDLER not in handlers:
+        # The first entry runs last, after the program's own handlers, which may still use the connections.
+        handlers.insert(0, _EXIT_HANDLER)
+
+
 def _close_cursor(cursor: Any) -> None:
     with suppress(sqlite3.Error):
         _RealCursor.close(cursor)
@@ -275,12 +292,16 @@ def _session_of(subject: Any) -> _Session | None:
     return subject._tercet_session if _is_simulated() else None
 
 
-def _system_call(real: Any, *, checks_caller: bool = True) -> Any:
-    """Wrap a method of the C module, so that in a simulation it is a system call and holds the lock.
+def _as_system_call(real: Any, *, checks_caller: bool = True) -> Any:
+    """Return a wrapper for the method ``real`` of a connection, cursor or blob.
 
-    With ``checks_caller``, the wrapper rejects threads and processes that may not use the connection.
+    In a simulation, the wrapper is a system call, at which the caller can be preempted or killed, and it
+    holds the connection's lock. Outside a simulation, it only calls ``real``.
+
+    Args:
+        checks_caller: The wrapper rejects threads and processes that may not use the connection.
     """
-    is_repeatable = real.__name__ in _REPEATABLE
+    can_be_retried = real.__name__ in _RETRIED_METHODS
 
     @wraps(real)
     def method(self: Any, /, *args: Any, **options: Any) -> Any:
@@ -290,35 +311,40 @@ def _system_call(real: Any, *, checks_caller: bool = True) -> Any:
         process = system_call()
         if checks_caller:
             session.check_caller(process)
-        # Only a trusted connection has ``busy_seconds``. It retries here while the database is locked.
-        call = session.call_until_free if is_repeatable and session.busy_seconds else session.call
-        # The call log lists the program's calls in the report of a failed test.
+        # ``busy_seconds`` is set if SQLite cannot wait for a locked database itself, so that we must retry.
+        if can_be_retried and session.busy_seconds:
+            call = session.call_until_free
+        else:
+            call = session.call
+        # The call log lists the program's calls in the report of a failed test. Other runs have none.
         log = current_kernel().call_log
-        if log is not None:
-            perform = partial(call, real, self, *args, **options)
-            return log.sql_call(real.__name__, (self, *args), perform)
-        return call(real, self, *args, **options)
+        if log is None:
+            return call(real, self, *args, **options)
+        perform = partial(call, real, self, *args, **options)
+        return log.sql_call(real.__name__, (self, *args), perform)
 
     return method
 
 
-def _with_system_calls(real: type, names: str) -> Callable[[type], Any]:
-    """Return a class decorator that adds members of the class ``real`` as system calls.
+def _with_system_calls(real_class: type, names: str) -> Callable[[type], Any]:
+    """Return a class decorator that copies members of ``real_class``, each wrapped by ``_as_system_call``.
 
-    ``names`` has the names of methods and attributes, separated by spaces.
+    Args:
+        names: The names of the methods and attributes to copy, separated by spaces.
     """
 
-    def decorate(kind: type) -> type:
+    def decorate(mixin: type) -> type:
         for name in names.split():
-            member = vars(real).get(name)
+            member = vars(real_class).get(name)
             if member is None:  # this version of Python lacks it
                 continue
             if callable(member):
-                setattr(kind, name, _system_call(member))
-            else:  # an attribute, such as ``autocommit``; setting it can commit
-                setter = _system_call(member.__set__, checks_caller=False)
-                setattr(kind, name, property(member.__get__, setter, member.__delete__))
-        return kind
+                setattr(mixin, name, _as_system_call(member))
+            else:
+                # Setting an attribute such as ``autocommit`` can commit, so its setter is a system call.
+                setter = _as_system_call(member.__set__, checks_caller=False)
+                setattr(mixin, name, property(member.__get__, setter, member.__delete__))
+        return mixin
 
     return decorate
 
@@ -355,7 +381,7 @@ class _CursorMethods:
 
 def _blob_method(name: str) -> Any:
     """Return a method of ``_Blob`` that calls the real blob's method as a system call."""
-    return _system_call(lambda self, *args: getattr(self._blob, name)(*args))
+    return _as_system_call(lambda self, *args: getattr(self._blob, name)(*args))
 
 
 class _Blob:
@@ -397,7 +423,14 @@ class _Blob:
 
 
 def _split_uri(name: bytes, is_uri: bool, library: ctypes.CDLL | None) -> tuple[str, str]:
-    """Return the quoted path and the query of a database name, which is a file name or a URI."""
+    """Return the path and the query of the URI for a database, whose ``name`` is a file name or a URI.
+
+    The path is percent-encoded. A plain file name has an empty query.
+
+    Args:
+        is_uri: The program has passed ``uri=True`` to ``connect``.
+        library: The SQLite library, or None if its symbols are hidden.
+    """
     if name.startswith(b"file:"):
         # A library that is compiled with USE_URI accepts URIs even without ``uri=True``.
         if is_uri or (library is not None and library.sqlite3_compileoption_used(b"USE_URI")):
@@ -409,15 +442,18 @@ def _split_uri(name: bytes, is_uri: bool, library: ctypes.CDLL | None) -> tuple[
 
 
 def _locate(database: Any, is_uri: bool, process: Process) -> tuple[str, _Mutex]:
-    """Return the URI with which the real SQLite opens a database, and the lock of the connection.
+    """Translate the program's name of a database into the URI that the real SQLite must open.
 
-    The URI selects the simulated VFS if there is one. ``database`` and ``is_uri`` are the program's arguments
-    of ``connect``.
+    Args:
+        database: The program's first argument of ``connect``.
+        is_uri: The program has passed ``uri=True``.
+        process: The process that opens the database.
+
+    Returns:
+        The URI, and the simulated lock that the new connection must hold while it calls SQLite.
     """
     name = os.fsencode(database)
-    # This is None if the interpreter does not let the VFS be registered.
-    library = sqlite_vfs.load_library()
-    mutex = _Mutex()
+    library = sqlite_vfs.load_library()  # None if the interpreter does not let the VFS be registered
     if b"\0" in name:
         raise ValueError("embedded null byte")
     path, query = _split_uri(name, is_uri, library)
@@ -425,21 +461,56 @@ def _locate(database: Any, is_uri: bool, process: Process) -> tuple[str, _Mutex]
     if parameters.get("vfs", "unix") != "unix":
         refuse(f"SQLite's VFS {parameters['vfs']!r}", "only the default VFS is simulated")
     is_in_memory = unquote(path) in ("", ":memory:") or parameters.get("mode") == "memory"
-    # Connections can share an in-memory database by name. All simulated processes are in one real process, so
-    # the name gets a prefix that is unique to the simulated one. Such connections share a real mutex, so they
-    # must share the simulated lock too.
+
     if is_in_memory and path and parameters.get("cache") == "shared":
+        # Connections can share such a database by its name. All simulated processes are in one real process,
+        # so the name gets a prefix that is unique to the simulated one.
         cache = _SharedCache.by_process.setdefault(process, _SharedCache())
         path = cache.prefix + path
         query = f"{query}&mode=memory"
+        # These connections share a real mutex, so they must share the simulated lock too.
         mutex = cache.mutex
+    else:
+        mutex = _Mutex()
+
     if library is not None:
         sqlite_vfs.activate(library)
         return f"file:{path}?{query}&vfs={sqlite_vfs.NAME}", mutex
-    if not is_in_memory:  # without the VFS, the database is in a real file
+    # Without the simulated VFS, a real temporary file holds the database.
+    if not is_in_memory:
         simulated_path = unquote(path, errors="surrogateescape")
         path = quote(sqlite_trusted.real_file(simulated_path))
     return f"file:{path}?{query}", mutex
+
+
+def _are_arguments_malformed(args: tuple[Any, ...], options: dict[str, Any]) -> bool:
+    """Return whether ``connect`` has too many arguments, or has one both by position and by name."""
+    if len(args) > len(_PARAMETERS):
+        return True
+    return any(name in options for name in _PARAMETERS[: len(args)])
+
+
+def _restrict_to_own_file(connection: Any) -> None:
+    """Keep a connection that uses a real file from writing other files, and from taking real time."""
+    # The file is temporary, so it need not be synced. The pragma fails if a transaction is already open,
+    # which is harmless.
+    with suppress(sqlite3.OperationalError):
+        _RealCursor(connection).execute("PRAGMA synchronous = OFF")
+    _RealConnection.set_authorizer(connection, sqlite_trusted.authorize)
+
+
+def _after_backup_step(
+    progress: Callable[..., object] | None, retry_seconds: float, status: int, remaining: int, total: int
+) -> None:
+    """Call the program's ``progress`` function, and sleep in virtual time if a database was locked.
+
+    ``Connection.backup`` passes the last three arguments: SQLite's result code, and two counts of pages.
+    """
+    system_call()  # the caller can be preempted or killed between two steps
+    if progress is not None:
+        progress(status, remaining, total)
+    if status in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
+        sleep(retry_seconds)
 
 
 @_with_system_calls(
@@ -456,44 +527,41 @@ class _ConnectionMethods:
 
     __slots__ = ()
     _tercet_session: _Session | None = None
-    _close = _system_call(_RealConnection.close)
-    _exit = _system_call(_RealConnection.__exit__)
-    _cursor = _system_call(_RealConnection.cursor)
-    _open_blob = _system_call(_RealConnection.blobopen)
+    _close = _as_system_call(_RealConnection.close)
+    _exit = _as_system_call(_RealConnection.__exit__)
+    _cursor = _as_system_call(_RealConnection.cursor)
+    _open_blob = _as_system_call(_RealConnection.blobopen)
 
     def __init__(self, database: Any, *args: Any, **options: Any) -> None:
-        has_too_many_arguments = len(args) > len(_PARAMETERS)
-        repeats_argument = any(name in options for name in _PARAMETERS[: len(args)])
-        if not _is_simulated() or has_too_many_arguments or repeats_argument:
-            _RealConnection.__init__(self, database, *args, **options)  # in a simulation, it raises TypeError
+        """Open a database. In a simulation, it is on the caller's simulated disk, and gets a session."""
+        # For malformed arguments, the real constructor raises the usual ``TypeError``.
+        if not _is_simulated() or _are_arguments_malformed(args, options):
+            _RealConnection.__init__(self, database, *args, **options)
             return
         # Name all arguments, so that some can be replaced below.
         options |= dict(zip(_PARAMETERS, args, strict=False))
         process = system_call()
-        is_trusted = sqlite_vfs.load_library() is None
-        uri, mutex = _locate(database, options.get("uri", False), process)
-        session = _Session(self, process, mutex, options.get("check_same_thread", True))
-        # This bypasses the ``__setattr__`` of a subclass.
-        vars(self)["_tercet_session"] = session
+        # If the simulated VFS is unavailable, SQLite is trusted, and keeps the data in a real file.
+        uses_real_file = sqlite_vfs.load_library() is None
+        uri, mutex = _locate(database, is_uri=options.get("uri", False), process=process)
+        session = _Session(self, process, mutex, checks_thread=options.get("check_same_thread", True))
+        vars(self)["_tercet_session"] = session  # bypasses the ``__setattr__`` of a subclass
         options.update(uri=True, check_same_thread=False)  # the session checks the thread
-        if is_trusted:
+        if uses_real_file:
             current_kernel().trusted.add("SQLite")
+            # SQLite would wait for a locked database in real time. The session waits instead.
             session.busy_seconds = options.get("timeout", _DEFAULT_TIMEOUT)
-            options["timeout"] = 0  # the session waits instead, in virtual time
-        # Open the database. The simulator's guard refuses that call of the C module unless this module makes
-        # it. The call log, if there is one, records it for the report of a failed test.
-        perform = partial(session.call, _RealConnection.__init__, self, uri, **options)
-        if (log := current_kernel().call_log) is not None:
-            log.sql_call("connect", (self, database), perform)
+            options["timeout"] = 0
+
+        open_database = partial(session.call, _RealConnection.__init__, self, uri, **options)
+        # The call log lists the program's calls in the report of a failed test. Other runs have none.
+        log = current_kernel().call_log
+        if log is None:
+            open_database()
         else:
-            perform()
-        if is_trusted:
-            # The file is real but temporary, so syncing it would only waste real time. The pragma fails if a
-            # transaction is already open, which is harmless.
-            with suppress(sqlite3.OperationalError):
-                _RealCursor(self).execute("PRAGMA synchronous = OFF")
-            # Keep SQL statements from writing other real files, or from waiting in real time.
-            _RealConnection.set_authorizer(self, sqlite_trusted.authorize)
+            log.sql_call("connect", (self, database), open_database)
+        if uses_real_file:
+            _restrict_to_own_file(self)
 
     def cursor(self, factory: Any = _RealCursor) -> Any:
         if factory is _RealCursor and _session_of(self) is not None:
@@ -515,32 +583,29 @@ class _ConnectionMethods:
         return blob if session is None else _Blob(session, blob)
 
     def backup(self, target: Any, **options: Any) -> None:
-        """Copy the database. The real method would sleep in real time while a database is locked."""
+        """Copy the database to the connection ``target``. In a simulation, waits take virtual time."""
         session = _session_of(self)
         progress = options.get("progress")
-        target_session = _session_of(target) if isinstance(target, _ConnectionMethods) else None
-        is_progress_invalid = progress is not None and not callable(progress)  # the real method raises
+        is_progress_invalid = progress is not None and not callable(progress)
+        # For an invalid argument, the real method raises the usual ``TypeError``.
         if session is None or is_progress_invalid:
             _RealConnection.backup(self, target, **options)
             return
         retry_seconds = max(options.get("sleep", _DEFAULT_BACKUP_SLEEP), 0)
+        target_session = _session_of(target) if isinstance(target, _ConnectionMethods) else None
         process = system_call()
         session.check_caller(process)
         if target_session is None and isinstance(target, _RealConnection):
             refuse("a backup to an SQLite connection from before the run", "it could change a real file")
 
-        def between_steps(status: int, remaining: int, total: int) -> None:
-            system_call()
-            if progress is not None:
-                progress(status, remaining, total)
-            if status in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
-                sleep(retry_seconds)
-
-        # SQLite calls ``progress`` after each step, so the wait moves there, where it takes virtual time.
-        options.update(progress=between_steps, sleep=0)
-        copy_database = partial(session.call, _RealConnection.backup, self, target, **options)
-        outer_session = target_session or session  # hold the target's lock too
-        outer_session.call(copy_database)
+        # While a database is locked, the real method sleeps in real time between its steps. Turn that off,
+        # and sleep in the callback that follows each step instead.
+        options.update(sleep=0, progress=partial(_after_backup_step, progress, retry_seconds))
+        copy_under_own_lock = partial(session.call, _RealConnection.backup, self, target, **options)
+        # SQLite uses both connections, so hold the target's lock too. A target without a session is no
+        # connection at all, and the real method will reject it.
+        outer_session = target_session or session
+        outer_session.call(copy_under_own_lock)
 
     def close(self) -> None:
         _ConnectionMethods._close(self)
@@ -549,13 +614,15 @@ class _ConnectionMethods:
         if session is not None and not session.cursors:
             session.forget()
 
-    def __exit__(self, kind: Any, *error: Any) -> Any:
+    def __exit__(self, exception_type: Any, *details: Any) -> Any:
+        """Commit or roll back at the end of a ``with`` statement."""
         session = _session_of(self)
-        # The commit in the C module would not wait for a locked database, so a trusted session commits first.
-        if kind is None and session is not None and session.busy_seconds:
-            with suppress(sqlite3.Error):  # the C module tries again, rolls back and raises
+        # If the session has to wait for a locked database, because SQLite cannot, the commit inside the C
+        # module would fail at once. So first commit through our own method, which retries.
+        if exception_type is None and session is not None and session.busy_seconds:
+            with suppress(sqlite3.Error):  # the C module will try again, roll back and raise
                 _ConnectionMethods.commit(self)  # type: ignore[attr-defined]
-        return _ConnectionMethods._exit(self, kind, *error)
+        return _ConnectionMethods._exit(self, exception_type, *details)
 
 
 class _StandIn(ABCMeta):
@@ -616,5 +683,5 @@ def simulated_subclasses() -> Iterator[None]:
     try:
         yield
     finally:
-        for subclass in original_bases:
-            subclass.__bases__ = original_bases[subclass]
+        for subclass, original in original_bases.items():
+            subclass.__bases__ = original

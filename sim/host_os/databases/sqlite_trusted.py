@@ -14,7 +14,7 @@ import tempfile
 from functools import partial
 
 from ...engine.escape_guard import harness
-from ..fs.files import find_file, open_descriptor
+from ..fs.files import OpenFile, find_file, open_descriptor
 from ..kernel import current_kernel
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -23,37 +23,56 @@ __all__ = ["authorize", "real_file"]
 
 
 def real_file(path: str) -> str:
-    """Return the real file that holds the database at a simulated path. Create both if necessary."""
-    kernel = current_kernel()
+    """Return the path of the real file that holds the database at a simulated ``path``.
+
+    Both the simulated and the real file are created if they are missing.
+    """
+    file = _create_placeholder(path)
+    assert file.inode is not None
+    # ``harness`` suspends the simulator's guard against access to real files.
+    with harness():
+        # The name depends on the inode and not on the path, so the data follows a rename of the database.
+        real_path = os.path.join(_scratch_directory(), f"{file.process.host.index}-{file.inode.number}")
+        if not os.path.exists(real_path):
+            # The simulated file is empty, unless it shows a real database that existed before the run.
+            with open(real_path, "wb") as copy:
+                copy.write(file.inode.read(0, file.inode.size))
+    return real_path
+
+
+def _create_placeholder(path: str) -> OpenFile:
+    """Make sure that the database has a durable name on the simulated disk, and return its closed file."""
     try:
         descriptor = open_descriptor(path, os.O_RDWR | os.O_CREAT)
     except OSError as error:
         raise sqlite3.OperationalError("unable to open database file") from error
     file = find_file(descriptor)
-    kernel.close(descriptor)
-    assert file.inode is not None
+    current_kernel().close(descriptor)
     # Commits count as durable at once, so a power cut must not lose the database's name either.
     file.system.persist_path(file.node)
-    # ``harness`` suspends the simulator's guard against access to real files.
-    with harness():
-        if kernel.scratch is None:  # the run's temporary directory
-            kernel.scratch = tempfile.mkdtemp(prefix="tercet-sqlite-")
-            kernel.allow_real(os.path.realpath(kernel.scratch))
-            kernel.cleanups.append(partial(shutil.rmtree, kernel.scratch, ignore_errors=True))
-        # The name depends on the inode and not on the path, so the data follows a rename of the database.
-        real = os.path.join(kernel.scratch, f"{file.process.host.index}-{file.inode.number}")
-        if not os.path.exists(real):
-            # The simulated file is empty, unless it shows a real database that existed before the run.
-            with open(real, "wb") as copy:
-                copy.write(file.inode.read(0, file.inode.size))
-    return real
+    return file
+
+
+def _scratch_directory() -> str:
+    """Return the run's real temporary directory. The first call creates it, and must be in ``harness``."""
+    kernel = current_kernel()
+    if kernel.scratch is None:
+        kernel.scratch = tempfile.mkdtemp(prefix="tercet-sqlite-")
+        kernel.allow_real(os.path.realpath(kernel.scratch))  # SQLite's C code may use it
+        kernel.cleanups.append(partial(shutil.rmtree, kernel.scratch, ignore_errors=True))
+    return kernel.scratch
 
 
 def authorize(action: int, name: str | None, value: str | None, *_: object) -> int:
-    """Deny ``ATTACH`` and ``VACUUM INTO``, which would write real files, and ignore pragmas that wait.
+    """Decide whether SQLite may perform an action. This is a callback for sqlite3's ``set_authorizer``.
 
-    This is a callback for sqlite3's ``set_authorizer``. ``name`` is the file to attach or the pragma's name,
-    and ``value`` is the pragma's new value.
+    It denies ``ATTACH`` and ``VACUUM INTO``, which would write other real files. It ignores changes of the
+    two pragmas that would make SQLite wait in real time.
+
+    Args:
+        action: SQLite's code for the action.
+        name: The file to attach, or the name of the pragma.
+        value: The pragma's new value, or None if the statement only reads it.
     """
     # SQLite performs ``VACUUM INTO`` by attaching its target. Temporary and in-memory databases are allowed.
     if action == sqlite3.SQLITE_ATTACH and name not in ("", ":memory:"):

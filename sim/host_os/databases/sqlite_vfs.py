@@ -24,7 +24,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from ctypes import CFUNCTYPE, POINTER, c_char_p, c_int, c_int64, c_void_p
-from functools import cache
+from functools import cache, partial
 from itertools import count
 from typing import Any, Final, NamedTuple
 
@@ -111,14 +111,18 @@ pending: Final = _Pending()
 
 
 def _may_act_for(process: Process) -> bool:
-    """Return whether a callback runs on behalf of this process, and may make system calls.
+    """Return whether the running callback may make system calls on behalf of ``process``.
 
-    The garbage collector can close a connection on behalf of another process or of none, even after the run.
+    It may only if that process is alive and is the caller, and if no earlier callback has left an exception
+    in ``pending``. The caller can be another process or none, because the garbage collector can close a
+    connection at any time, even after the run.
     """
-    if pending.error is None and process.alive and Kernel.current is not None and is_guarded_thread():
-        # ``current_process`` raises this if the caller belongs to no process.
-        with suppress(ProcessDied):
-            return current_process() is process
+    if pending.error is not None or not process.alive:
+        return False
+    if Kernel.current is None or not is_guarded_thread():  # the caller is outside any simulation
+        return False
+    with suppress(ProcessDied):  # ``current_process`` raises this if the caller belongs to no process
+        return current_process() is process
     return False
 
 
@@ -134,6 +138,38 @@ def _sync_parent(path: str) -> None:
         current_kernel().close(descriptor)
 
 
+def _open_descriptor(path: str, flags: int, is_temporary: bool) -> tuple[int, int]:
+    """Open a simulated file as SQLite's Unix VFS does for the SQLITE_OPEN_* bits in ``flags``.
+
+    Return the descriptor, and the bits that have taken effect. Those differ from ``flags`` if the file could
+    be opened only for reading.
+    """
+    os_flags = os.O_RDWR if flags & _OPEN_READWRITE else os.O_RDONLY
+    if flags & _OPEN_CREATE:
+        os_flags |= os.O_CREAT
+    if flags & _OPEN_EXCLUSIVE and not is_temporary:
+        os_flags |= os.O_EXCL
+    try:
+        descriptor = files.open_descriptor(path, os_flags, _FILE_MODE)
+    except OSError as error:
+        if error.errno == errno.EISDIR or not flags & _OPEN_READWRITE:
+            raise
+        # The file may be write-protected, so retry for reading only.
+        flags &= ~(_OPEN_READWRITE | _OPEN_CREATE)
+        flags |= _OPEN_READONLY
+        descriptor = files.open_descriptor(path, os.O_RDONLY)
+    if flags & _OPEN_DELETEONCLOSE:
+        # Remove the name at once, and ignore a failure. The file lasts until it is closed.
+        with suppress(OSError):
+            files.remove(path)
+    return descriptor, flags
+
+
+def _is_opened_for_rollback(flags: int) -> bool:
+    """Return whether SQLite opens an existing journal for writing, which it does to roll that back."""
+    return bool(flags & _OPEN_MAIN_JOURNAL and flags & _OPEN_READWRITE and not flags & _OPEN_CREATE)
+
+
 class _Shared:
     """What all connections of a host to one file share."""
 
@@ -146,28 +182,26 @@ class _File:
     """An ``sqlite3_file``. Its public methods are the ``sqlite3_io_methods``; None means SQLITE_OK."""
 
     def __init__(self, vfs: _Vfs, address: int, descriptor: int, path: str, flags: int) -> None:
+        """Represent a file that ``_Vfs.open`` has just opened with the SQLITE_OPEN_* bits in ``flags``."""
         self._vfs = vfs
         self._address = address  # of the C structure, by which callbacks find this object
-        self._descriptor = descriptor
+        self._descriptor = descriptor  # of the simulated file
         self._path = path
-        self.process = current_process()  # that has opened it
-        self.node = files.find_file(descriptor).node
+        self.process = current_process()  # the process that has opened it
+        self.node = files.find_file(descriptor).node  # identifies the file, even after a rename
         is_journal = flags & (_OPEN_MAIN_JOURNAL | _OPEN_SUPER_JOURNAL | _OPEN_WAL)
+        is_rollback_journal = flags & _OPEN_MAIN_JOURNAL
+        may_be_new = flags & _OPEN_CREATE
         #: Whether the next sync also syncs the directory, as the first sync of a new journal does.
-        self._syncs_parent = bool(is_journal and flags & _OPEN_CREATE)
-        # Whether deleting this file would commit a transaction. That holds for a new rollback journal, until
-        # ``read`` sees that SQLite uses it for a rollback.
-        self._removal_commits = bool(flags & _OPEN_MAIN_JOURNAL and flags & _OPEN_CREATE)
-        self._level = _LOCK_NONE  # of its lock on the database
+        self._syncs_parent = bool(is_journal and may_be_new)
+        #: Whether deleting this file would commit a transaction. That holds for a new rollback journal, until
+        #: ``read`` sees that SQLite uses it for a rollback.
+        self._removal_commits = bool(is_rollback_journal and may_be_new)
+        self._level = _LOCK_NONE  # the level of its lock on the database; see ``lock``
         self._shm_locks: dict[int, int] = {}  # the flags of each slot of the WAL index that it has locked
         self._is_mapped = False  # it uses the WAL index
-        shared = vfs.shared.get(self.node)
-        # Join the other connections to this file. After a power cut, the threads of dead processes may not
-        # have closed their files yet. Their locks and WAL index must not survive, so start afresh then.
-        if shared is None or not any(file.process.alive for file in shared.files):
-            shared = vfs.shared[self.node] = _Shared()
-        self._shared = shared
-        shared.files.append(self)
+        self._shared = vfs.shared_state_of(self.node)  # what it shares with other connections to the file
+        self._shared.files.append(self)
 
     def _others(self) -> list[_File]:
         """Return the files of the other connections to the same database."""
@@ -177,24 +211,30 @@ class _File:
         """Close the file, which releases its locks."""
         del _open_files[self._address]
         self._shared.files.remove(self)
-        # After a power cut, the table may already have a newer entry for this file, which must stay.
+        # The last connection removes the shared state from the VFS's table. After a power cut, the table may
+        # already have that of newer connections, which must stay.
         if not self._shared.files and self._vfs.shared.get(self.node) is self._shared:
             del self._vfs.shared[self.node]
-        # SQLite closes a journal before it deletes it. This lets ``_Vfs.delete`` recognize the commit.
+        # SQLite commits by closing its journal and then deleting it. Remember the journal, so that
+        # ``_Vfs.delete`` can recognize that commit.
         if self._removal_commits:
             self._vfs.closed_journals[self.process.host.name, self._path] = self.node
         self._vfs.kernel.close(self._descriptor)
 
     def read(self, buffer: int, size: int, offset: int) -> int | None:
-        """Read ``size`` bytes at ``offset`` into the C buffer at the address ``buffer``."""
-        # SQLite reads a journal's header in order to roll back, so deleting it afterward is no commit.
+        """Read ``size`` bytes at ``offset`` into the C buffer at the address ``buffer``.
+
+        Return None for success, or else an SQLite result code.
+        """
+        # If this is a journal, SQLite reads its start only in order to roll a transaction back. Deleting the
+        # journal afterward then commits nothing.
         if offset == 0:
             self._removal_commits = False
         try:
             data = files.find_file(self._descriptor).read_at(size, offset)
         except OSError as error:
             # Since 3.34, the Unix VFS reports EIO with this code, which programs see as "database disk image
-            # is malformed". The caller turns any other error into SQLITE_IOERR_READ.
+            # is malformed". ``_callback`` turns any other error into SQLITE_IOERR_READ.
             if error.errno == errno.EIO and sqlite3.sqlite_version_info >= (3, 34):
                 return _IOERR_CORRUPTFS
             raise
@@ -227,16 +267,18 @@ class _File:
         result[0] = files.status(self._descriptor).st_size
 
     def lock(self, level: int) -> int | None:
-        """Raise the lock to ``level``, or return SQLITE_BUSY. See https://sqlite.org/lockingv3.html.
+        """Raise this connection's lock to ``level``. Return SQLITE_BUSY if another one's is in the way.
 
         The levels are, in increasing order: NONE, SHARED (reading), RESERVED (intending to write), PENDING
-        (waiting for readers to finish) and EXCLUSIVE (writing).
+        (waiting for readers to finish) and EXCLUSIVE (writing). See https://sqlite.org/lockingv3.html.
         """
         if level <= self._level:
             return None
         highest_other = max((file._level for file in self._others()), default=_LOCK_NONE)
-        # A reader can join a writer until that is about to commit. There is only one writer at a time.
-        conflicting_level = _LOCK_PENDING if level == _LOCK_SHARED else _LOCK_RESERVED
+        if level == _LOCK_SHARED:
+            conflicting_level = _LOCK_PENDING  # a reader can join a writer until that is about to commit
+        else:
+            conflicting_level = _LOCK_RESERVED  # there is only one writer at a time
         if highest_other >= conflicting_level:
             return _BUSY
         if level == _LOCK_EXCLUSIVE and highest_other != _LOCK_NONE:  # readers remain
@@ -253,7 +295,11 @@ class _File:
         result[0] = any(file._level >= _LOCK_RESERVED for file in self._shared.files)
 
     def file_control(self, operation: int, argument: int) -> int | None:
-        """Handle SQLITE_FCNTL_HAS_MOVED: store in ``argument`` whether the file was renamed or removed."""
+        """Handle one of SQLite's special requests. Only SQLITE_FCNTL_HAS_MOVED is supported.
+
+        That request asks whether the file has been renamed or removed since it was opened. The result is
+        stored in the C integer at the address ``argument``.
+        """
         # SQLITE_NOTFOUND tells SQLite that an operation is not supported, which it tolerates.
         if operation != _FCNTL_HAS_MOVED or not _may_act_for(self.process):
             return _NOTFOUND
@@ -271,27 +317,45 @@ class _File:
         return _IOCAP_POWERSAFE_OVERWRITE
 
     def shm_map(self, region: int, size: int, extends: int, result: Any) -> None:
-        """Store the address of a region of the WAL index in ``result``.
+        """Give SQLite the address of one region of the WAL index, the memory that connections share.
 
-        Each region has ``size`` bytes. A missing one is created if ``extends`` is set, and is otherwise NULL.
+        Args:
+            region: The number of the region, from 0.
+            size: The size of each region in bytes.
+            extends: Whether to create the region if it is missing.
+            result: Receives the address, or NULL if the region is missing.
         """
         regions = self._shared.regions
         self._is_mapped = True
         if extends and len(regions) <= region:
-            # The index itself is in memory. Its file is created only so that programs see it and it takes
-            # disk space. It needs no contents, because SQLite never trusts what an earlier process left in
-            # it.
-            descriptor = files.open_descriptor(f"{self._path}-shm", os.O_RDWR | os.O_CREAT, _FILE_MODE)
-            try:
-                files.find_file(descriptor).allocate(0, (region + 1) * size)
-            finally:
-                current_kernel().close(descriptor)
+            self._extend_index_file((region + 1) * size)
             while len(regions) <= region:
                 regions.append(ctypes.create_string_buffer(size))
         result[0] = ctypes.addressof(regions[region]) if region < len(regions) else None
 
+    def _extend_index_file(self, size: int) -> None:
+        """Make the file of the WAL index at least ``size`` bytes long, and create it if necessary.
+
+        The index itself is in memory. Its file exists only so that programs see it and it takes disk space.
+        It needs no contents, because SQLite never trusts what an earlier process has left in it.
+        """
+        descriptor = files.open_descriptor(f"{self._path}-shm", os.O_RDWR | os.O_CREAT, _FILE_MODE)
+        try:
+            files.find_file(descriptor).allocate(offset=0, length=size)
+        finally:
+            current_kernel().close(descriptor)
+
     def shm_lock(self, first: int, number: int, flags: int) -> int | None:
-        """Lock or unlock ``number`` slots of the WAL index, from ``first``. A conflict gives SQLITE_BUSY."""
+        """Lock or unlock a range of the WAL index's slots, which are numbered reader-writer locks.
+
+        Args:
+            first: The first slot.
+            number: How many slots to lock or unlock.
+            flags: Whether to unlock, to take a shared lock, or to take an exclusive one.
+
+        Returns:
+            None for success, or SQLITE_BUSY if a lock of another connection conflicts.
+        """
         slots = range(first, first + number)
         if flags & _SHM_UNLOCK:
             for slot in slots:
@@ -300,9 +364,10 @@ class _File:
         # Any caller may unlock, even a finalizer or a killed process. Only the live owner may lock.
         if not _may_act_for(self.process):
             return _IOERR
-        for file in self._others():
-            for slot, held_flags in file._shm_locks.items():
-                if slot in slots and (held_flags & _SHM_EXCLUSIVE or flags & _SHM_EXCLUSIVE):
+        wants_exclusive = flags & _SHM_EXCLUSIVE
+        for other in self._others():
+            for slot, held_flags in other._shm_locks.items():
+                if slot in slots and (wants_exclusive or held_flags & _SHM_EXCLUSIVE):
                     return _BUSY
         self._shm_locks.update(dict.fromkeys(slots, flags))
         return None
@@ -315,10 +380,12 @@ class _File:
         was_mapped = self._is_mapped
         self._is_mapped = False
         self._shm_locks.clear()
-        if was_mapped and not any(file._is_mapped for file in self._shared.files):
+        was_last_user = was_mapped and not any(file._is_mapped for file in self._shared.files)
+        if was_last_user:
             self._shared.regions.clear()
+            # A killed process or a finalizer must not change the disk, and leaves the file behind.
             if deletes and _may_act_for(self.process):
-                with suppress(OSError):
+                with suppress(OSError):  # like the Unix VFS, ignore a failure
                     files.remove(f"{self._path}-shm")
 
 
@@ -342,6 +409,16 @@ class _Vfs:
     def process(self) -> Process:
         return current_process()
 
+    def shared_state_of(self, node: Node) -> _Shared:
+        """Return what the connections to a file share, and create it for the first connection."""
+        shared = self.shared.get(node)
+        # After a power cut, the threads of dead processes may not have closed their files yet. Their locks
+        # and WAL index must not survive, so start afresh then.
+        if shared is None or not any(file.process.alive for file in shared.files):
+            shared = _Shared()
+            self.shared[node] = shared
+        return shared
+
     def _is_opening_shared_cache(self) -> bool:
         """Return whether SQLite is opening a database in shared-cache mode.
 
@@ -356,9 +433,13 @@ class _Vfs:
         return False
 
     def open(self, name: bytes | None, address: int, flags: int, flags_out: Any) -> None:
-        """Open a file, and initialize the ``sqlite3_file`` at ``address``. A temporary file has no name.
+        """Open a database, a journal or a temporary file on the simulated disk.
 
-        ``flags`` has SQLITE_OPEN_* bits. Unless ``flags_out`` is NULL, it receives those that took effect.
+        Args:
+            name: The path, or None for a temporary file.
+            address: The address of the ``sqlite3_file`` structure that SQLite has allocated for the file.
+            flags: The SQLITE_OPEN_* bits that SQLite requests.
+            flags_out: Unless it is NULL, it receives the bits that have taken effect.
         """
         if flags & _OPEN_MAIN_DB and self._is_opening_shared_cache():
             refuse("SQLite's shared-cache mode", "it is simulated only for in-memory databases; use WAL")
@@ -367,34 +448,17 @@ class _Vfs:
             path = f"/tmp/etilqs_{next(self._temporary_files)}"
         else:
             path = os.fsdecode(name)
-        os_flags = os.O_RDWR if flags & _OPEN_READWRITE else os.O_RDONLY
-        if flags & _OPEN_CREATE:
-            os_flags |= os.O_CREAT
-        if flags & _OPEN_EXCLUSIVE and name is not None:
-            os_flags |= os.O_EXCL
-        try:
-            descriptor = files.open_descriptor(path, os_flags, _FILE_MODE)
-        except OSError as error:
-            if error.errno == errno.EISDIR or not flags & _OPEN_READWRITE:
-                raise
-            # Like the Unix VFS, retry for reading only.
-            flags &= ~(_OPEN_READWRITE | _OPEN_CREATE)
-            flags |= _OPEN_READONLY
-            descriptor = files.open_descriptor(path, os.O_RDONLY)
-        if flags & _OPEN_DELETEONCLOSE:
-            # Like the Unix VFS, remove the name at once. The file lasts until it is closed.
-            with suppress(OSError):
-                files.remove(path)
+        descriptor, effective_flags = _open_descriptor(path, flags, is_temporary=name is None)
 
-        file = _File(self, address, descriptor, path, flags)
+        file = _File(self, address, descriptor, path, effective_flags)
         _open_files[address] = file
-        c_void_p.from_address(address).value = ctypes.addressof(_IO_METHODS)  # the field ``pMethods``
+        # The structure's first field, ``pMethods``, tells SQLite which callbacks to use for the file.
+        c_void_p.from_address(address).value = ctypes.addressof(_IO_METHODS)
         if flags_out:
-            flags_out[0] = flags
-        # SQLite opens an existing journal for writing in order to roll it back. If a commit had deleted this
-        # journal, then a power cut has brought it back, and the committed transaction is about to be lost.
-        is_hot_journal = flags & _OPEN_MAIN_JOURNAL and flags & _OPEN_READWRITE and not flags & _OPEN_CREATE
-        if is_hot_journal and file.node in self._committed_journals:
+            flags_out[0] = effective_flags
+        # If a commit had deleted this journal, then a power cut has brought it back, and the rollback is
+        # about to undo a committed transaction.
+        if _is_opened_for_rollback(effective_flags) and file.node in self._committed_journals:
             self._report_undone_commit(file, path)
 
     def _report_undone_commit(self, journal: _File, path: str) -> None:
@@ -405,12 +469,14 @@ class _Vfs:
             on_loss(_UNDONE_COMMIT.format(path))
 
     def delete(self, name: bytes, syncs_parent: int) -> int | None:
-        """Remove a file. If that is a commit and the directory is not synced, remember the journal.
+        """Remove a file, and sync its directory if ``syncs_parent`` is set. Return None or an error code.
 
-        A power cut can undo such a removal, and with it the commit. ``open`` reports that if it sees the
-        journal again.
+        SQLite commits a transaction by deleting its rollback journal. Unless the directory is synced, a power
+        cut can restore the journal, and SQLite then undoes the commit. So this method remembers such
+        journals, and ``open`` reports the loss if it meets one again.
         """
         path = os.fsdecode(name)
+        # This is None unless the file is a journal whose removal commits a transaction.
         journal = self.closed_journals.pop((self.process.host.name, path), None)
         try:
             files.remove(path)
@@ -427,9 +493,12 @@ class _Vfs:
         return None
 
     def access(self, name: bytes, kind: int, result: Any) -> None:
-        """Store in ``result`` whether a file exists, is readable, or is readable and writable."""
+        """Check whether a file exists, is readable, or is readable and writable, depending on ``kind``.
+
+        The result is stored in ``result[0]``.
+        """
         if kind == _ACCESS_EXISTS:
-            result[0] = False
+            result[0] = False  # remains if ``status`` fails
             with suppress(OSError):
                 size = files.status(os.fsdecode(name)).st_size
                 result[0] = size > 0  # the Unix VFS treats an empty file as missing
@@ -439,6 +508,7 @@ class _Vfs:
             result[0] = metadata.access(name, os.R_OK)
 
     def full_pathname(self, name: bytes, size: int, buffer: int) -> int | None:
+        """Store the absolute path of a file in the C buffer at the address ``buffer``, of ``size`` bytes."""
         path = os.path.realpath(name) + b"\0"
         if len(path) > size:
             return _CANTOPEN
@@ -471,45 +541,54 @@ def _c_function(function: Callable[..., int], *argument_types: Any) -> int | Non
 
 
 def _callback(method: Callable[..., int | None], error_code: int | None, *argument_types: Any) -> int | None:
-    """Return the address of a C function that calls a method of ``_Vfs`` or ``_File``.
+    """Wrap a method of ``_Vfs`` or ``_File`` as a C function for SQLite, and return that function's address.
 
-    The C function returns an SQLite result code, and never raises. ``argument_types`` has the C types of its
-    arguments after the first, which is the address of the VFS or of a file.
+    The C function returns an SQLite result code, and never raises.
 
-    ``error_code`` is returned if the method raises. It is also returned, without calling the method, if the
-    caller may not make system calls, as after a kill. Pass ``_ALWAYS_RUNS`` instead for a method that must
-    run for every caller, such as one that releases a lock.
+    Args:
+        error_code: The result if the method raises. It is also the result, without a call of the method, if
+            the caller may not make system calls, as after a kill. Pass ``_ALWAYS_RUNS`` instead for a method
+            that must run for every caller, such as one that releases a lock.
+        argument_types: The C types of the arguments after the first, which is the address of the VFS or of a
+            file.
     """
-    # Keep a reference to the function, because Python may clear this module's globals when it exits.
+    # Python may clear this module's globals when it exits, so ``call`` needs these as local variables then.
     is_finalizing = sys.is_finalizing
+    always_runs = error_code is _ALWAYS_RUNS
+    result_at_exit = _OK if always_runs else error_code
+    result_of_failure = _IOERR if always_runs else error_code
 
-    def call(address: int, *args: Any) -> int:
-        # The interpreter is exiting and closes a leftover connection. Do no I/O, and use no global name: 0 is
-        # SQLITE_OK.
-        if is_finalizing():
-            return error_code or 0
+    def call(address: int, *args: Any) -> Any:
+        if is_finalizing():  # the interpreter is closing a leftover connection, and must do no I/O
+            return result_at_exit
         try:
             if method is _Vfs.open:
-                # Clear the new file's ``pMethods``, or SQLite would close the file after a failure.
+                # Clear the new file's ``pMethods``, or SQLite would close the file after a failure. This is
+                # needed even if the method is not called.
                 file_address = args[1]
                 c_void_p.from_address(file_address).value = None
-            target = _open_files.get(address) or _Vfs.current  # the address is that of a file or of the VFS
-            if target is not None and (error_code is _ALWAYS_RUNS or _may_act_for(target.process)):
-                return method(target, *args) or _OK
+            instance = _open_files.get(address) or _Vfs.current  # the address is that of a file or of the VFS
+            if instance is not None and (always_runs or _may_act_for(instance.process)):
+                result = method(instance, *args)
+                return _OK if result is None else result
         except OSError:
             # An I/O error of the simulated disk is an ordinary failure, for which SQLite needs only the code.
             pass
         except BaseException as error:  # such as ``ProcessDied``, when a fault kills the caller
-            # Keep the first exception, but only if a caller will raise it. In a finalizer, none will.
+            # Store the first exception, which ``_Session.call`` raises once SQLite has returned. A finalizer
+            # of the C module does not go through that method, so there the exception is dropped.
             if pending.is_expected and pending.error is None:
                 pending.error = error
-        return error_code or _IOERR
+        return result_of_failure
 
     return _c_function(call, *argument_types)
 
 
 def _randomness(vfs: int, size: int, buffer: int) -> int:
-    """Seed SQLite's generator. No other thread may run meanwhile, because SQLite holds a global mutex."""
+    """Fill the C buffer at the address ``buffer`` with ``size`` bytes, which seed SQLite's random generator.
+
+    This must not let another thread run, because SQLite holds a global mutex during the call.
+    """
     current = _Vfs.current
     if current is None:  # the run has ended since another real thread made this call
         seed = os.urandom(size)
@@ -590,15 +669,22 @@ _c_objects += [_IO_METHODS, _C_VFS]
 def load_library() -> ctypes.CDLL | None:
     """Return the library that ``sqlite3`` uses, or None if the interpreter hides its symbols."""
     try:
-        library = ctypes.CDLL(getattr(_sqlite3, "__file__", None))  # None: the executable
+        # A built-in module has no file. ``CDLL(None)`` then opens the executable, which contains it.
+        library = ctypes.CDLL(getattr(_sqlite3, "__file__", None))
         # Both return pointers, which ctypes would truncate to C ints. A hidden symbol raises here.
-        library.sqlite3_vfs_find.restype = library.sqlite3_mutex_alloc.restype = c_void_p
+        library.sqlite3_vfs_find.restype = c_void_p
+        library.sqlite3_mutex_alloc.restype = c_void_p
     except (AttributeError, OSError, TypeError):
         return None
     # Borrow the default VFS's functions for loading extensions, which are real shared libraries.
-    default = _CVfs.from_address(library.sqlite3_vfs_find(None))
+    default = _default_vfs(library)
     _C_VFS.dynamic_loading = default.dynamic_loading
     return library
+
+
+def _default_vfs(library: ctypes.CDLL) -> _CVfs:
+    """Return SQLite's default VFS, which is the first of its linked list of VFSs."""
+    return _CVfs.from_address(library.sqlite3_vfs_find(None))
 
 
 class _Assignment(NamedTuple):
@@ -610,15 +696,16 @@ class _Assignment(NamedTuple):
 
 
 def _isolating_assignments(library: ctypes.CDLL) -> list[_Assignment]:
-    """Return the changes that keep the real VFSs from affecting a run."""
-    default = _CVfs.from_address(library.sqlite3_vfs_find(None))
+    """Return the changes to SQLite's own VFSs that keep real files and real randomness out of a run."""
+    default = _default_vfs(library)
     # SQLite seeds its random generator from the default VFS, so that must use the run's seed too.
     assignments = [_Assignment(default, "randomness", _C_VFS.randomness)]
-    # ``ATTACH 'file:name?vfs=unix'`` would open a real file, so the real VFSs lose their names. Other
-    # threads still get the default one. "memdb" has no files, and ``deserialize`` needs it.
-    address = ctypes.addressof(default)  # the head of a linked list
+    # ``ATTACH 'file:name?vfs=unix'`` would open a real file. So walk the linked list of VFSs, and hide their
+    # names. Threads outside the simulation still get the default one, which they need not name.
+    address = ctypes.addressof(default)
     while address:
         vfs = _CVfs.from_address(address)
+        # The VFS "memdb" stays available, because it has no files and ``deserialize`` needs it.
         if ctypes.string_at(vfs.name) != b"memdb":
             assignments.append(_Assignment(vfs, "name", ctypes.addressof(_HIDDEN_NAME)))
         address = vfs.next
@@ -626,7 +713,7 @@ def _isolating_assignments(library: ctypes.CDLL) -> list[_Assignment]:
 
 
 def activate(library: ctypes.CDLL) -> None:
-    """Make the VFS available until the end of the current run, if it is not yet.
+    """Register the simulated VFS with SQLite until the end of the current run. Later calls do nothing.
 
     This also changes fields of SQLite's real VFSs, so that they cannot affect the run. The end of the run
     restores them.
@@ -637,19 +724,21 @@ def activate(library: ctypes.CDLL) -> None:
     _Vfs.current = _Vfs(kernel, library)
     changes = _isolating_assignments(library)
     originals = [_Assignment(vfs, field, getattr(vfs, field)) for vfs, field, _ in changes]
+    _assign_and_reseed(library, changes)
+    make_default = 0  # simulated connections select the VFS by its name
+    library.sqlite3_vfs_register(ctypes.byref(_C_VFS), make_default)
+    kernel.cleanups.append(partial(_deactivate, library, originals))
 
-    def apply(assignments: list[_Assignment]) -> None:
-        for vfs, field, value in assignments:
-            setattr(vfs, field, value)
-        # The real process has one random generator. This makes it take a new seed from the default VFS.
-        library.sqlite3_randomness(0, None)
 
-    def deactivate() -> None:
-        library.sqlite3_vfs_unregister(ctypes.byref(_C_VFS))
-        apply(originals)
-        _Vfs.current = None
+def _deactivate(library: ctypes.CDLL, originals: list[_Assignment]) -> None:
+    """Undo ``activate``. ``originals`` has the earlier values of the fields of the real VFSs."""
+    library.sqlite3_vfs_unregister(ctypes.byref(_C_VFS))
+    _assign_and_reseed(library, originals)
+    _Vfs.current = None
 
-    apply(changes)
-    # The 0 means that it does not become the default. Simulated connections select it by name.
-    library.sqlite3_vfs_register(ctypes.byref(_C_VFS), 0)
-    kernel.cleanups.append(deactivate)
+
+def _assign_and_reseed(library: ctypes.CDLL, assignments: list[_Assignment]) -> None:
+    """Set fields of the real VFSs, and make SQLite's random generator take a new seed from the default."""
+    for vfs, field, value in assignments:
+        setattr(vfs, field, value)
+    library.sqlite3_randomness(0, None)  # a request for no bytes resets the generator

@@ -26,7 +26,7 @@ from typing import Any, Final, NoReturn
 from ...engine.escape_guard import refuse
 from ..kernel import current_kernel, current_process, disk_error, os_error, report_io, system_call
 from ..nodes import Directory, Node
-from .file_system import FileSystem
+from .file_system import ROOT_UID, Edit, FileSystem
 from .metadata import look_up, status
 from .paths import (
     PATH_MAX,
@@ -71,8 +71,8 @@ _RMDIR_ERRORS: Final = {"": errno.EBUSY, ".": errno.EINVAL, "..": errno.ENOTEMPT
 def use_disk(system: FileSystem, *, allocates: bool = False) -> None:
     """Count a disk operation, and let a fault that is due at this operation crash the host or fail the call.
 
-    Raise ``OSError`` if a fault fails it. The error is EIO, or can be ENOSPC if the operation ``allocates``
-    blocks.
+    Args:
+        allocates: The operation needs new blocks, so it can fail with ENOSPC. All other failures are EIO.
     """
     current_process().disk_operation()
     problem = system.disk.random_error()
@@ -119,20 +119,24 @@ def _existing(place: Place) -> Node:
 
 
 def _require_removable(system: FileSystem, place: Place, node: Node, *, as_directory: bool) -> None:
-    """Raise ``OSError`` unless the caller may remove the entry, and the node has the expected type."""
+    """Raise ``OSError`` unless the caller may remove ``node`` from its ``place``.
+
+    Args:
+        as_directory: The node must be a directory, as for ``rmdir``. Otherwise it must not be one.
+    """
     require(system, place.directory, os.W_OK | os.X_OK)
-    mode, owner, _, _ = place.directory.attributes
-    # In a sticky directory such as /tmp, only root (user 0), the directory's owner and the node's owner may
-    # remove an entry. Real files are exempt from permission checks.
-    is_sticky = mode & stat.S_ISVTX
-    if is_sticky and node.real is None and system.uid not in (0, owner, node.attributes.uid):
+    # In a sticky directory such as /tmp, only root, the directory's owner and the node's owner may remove an
+    # entry. Files of the real machine are exempt from permission checks.
+    is_sticky = place.directory.attributes.mode & stat.S_ISVTX
+    allowed_users = (ROOT_UID, place.directory.attributes.uid, node.attributes.uid)
+    if is_sticky and node.real is None and system.uid not in allowed_users:
         raise os_error(errno.EPERM)
     if isinstance(node, Directory) != as_directory:
         raise os_error(errno.ENOTDIR if as_directory else errno.EISDIR)
 
 
-def _require_own(node: Node) -> None:
-    """Raise ``OSError`` (EROFS) if the node is real, and not the host's own."""
+def _require_simulated(node: Node) -> None:
+    """Raise ``OSError`` (EROFS) if the node shows a file of the real machine, whose name cannot change."""
     if node.real is not None:
         raise OSError(errno.EROFS, "Real files are read-only in a simulation")
 
@@ -142,7 +146,7 @@ def _require_empty(node: Node) -> None:
     if isinstance(node, Directory):
         if node.entries or node.names():
             raise os_error(errno.ENOTEMPTY)
-        _require_own(node)
+        _require_simulated(node)
 
 
 def mkdir(path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
@@ -155,7 +159,7 @@ def mkdir(path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
         report_io("write", "mkdir", place.path)
     permissions = mode & 0o1777 & ~current_kernel().state().umask  # Linux ignores the set-ID bits
     node = system.create(place.directory, stat.S_IFDIR | permissions)
-    system.set_entries((place.directory, place.name, node))
+    system.set_entries(Edit(place.directory, place.name, node))
 
 
 def mknod(path: Any, mode: int = 0o600, device: int = 0, *, dir_fd: int | None = None) -> None:
@@ -174,19 +178,20 @@ def _add_node(system: FileSystem, path: str, mode: int, dir_fd: int | None = Non
     place = _free_place(system, path, dir_fd)
     report_io("write", "mknod", place.path)
     node = system.create(place.directory, mode & ~current_kernel().state().umask)
-    system.set_entries((place.directory, place.name, node))
+    system.set_entries(Edit(place.directory, place.name, node))
     return node
 
 
 def socket_name(path: str, *, creates: bool) -> str:
-    """Return what identifies a Unix socket on its host, within a system call that has begun.
+    """Return the name by which the simulated network knows the Unix socket at ``path`` on the caller's host.
 
-    ``bind`` creates the socket's file. The file outlives the socket, so a restarted server must remove it.
+    That name is the inode number of the socket's file, so all paths to the file reach the same socket. The
+    caller must have begun a system call.
 
-    The result is the inode number of that file, so all paths to it reach the same socket. ``creates`` is true
-    for ``bind``; otherwise the file must exist.
+    Args:
+        creates: Create the file, as ``bind`` does. Otherwise it must exist, as for ``connect``.
     """
-    # A name in Linux's abstract namespace has no file.
+    # A path that starts with a null byte is in Linux's abstract namespace, and has no file.
     if not path or path[0] == "\0":
         return path
     if len(os.fsencode(path)) > _SOCKET_PATH_MAX:
@@ -199,7 +204,7 @@ def socket_name(path: str, *, creates: bool) -> str:
             node = find_node(path)
             # Connecting to a socket needs write permission on its file.
             require(system, node, os.W_OK)
-    except FileExistsError:
+    except FileExistsError:  # for example, a restarted server has not removed the file of its old socket
         raise os_error(errno.EADDRINUSE) from None
     return str(node.number)
 
@@ -224,7 +229,7 @@ def symlink(src: Any, dst: Any, target_is_directory: bool = False, *, dir_fd: in
     node = system.create(place.directory, stat.S_IFLNK | 0o777)
     # The contents of a link's node are its target.
     node.fill(target)
-    system.set_entries((place.directory, place.name, node))
+    system.set_entries(Edit(place.directory, place.name, node))
 
 
 def link(
@@ -236,21 +241,22 @@ def link(
     follow_symlinks: bool = True,
 ) -> None:
     """Stand in for ``os.link``."""
-    old = parse(src)
-    new = parse(dst)
+    old_text = parse(src)
+    new_text = parse(dst)
+    # Without descriptors, older versions of Python call link(2), which never follows a symbolic link.
     if sys.version_info < (3, 14) and src_dir_fd is None and dst_dir_fd is None:
-        follow_symlinks = False  # Python then calls link(2), which never follows
+        follow_symlinks = False
     with naming(src, dst):
         system = begin_disk_call()
-        node = find_node(old, src_dir_fd, follow_symlinks)
-        place = _free_place(system, new, dst_dir_fd)
+        node = find_node(old_text, src_dir_fd, follow_symlinks)
+        place = _free_place(system, new_text, dst_dir_fd)
         if isinstance(node, Directory):
             raise os_error(errno.EPERM)
-        # A real file counts as being on another device, and hard links cannot cross devices.
+        # A file of the real machine counts as being on another device, and hard links cannot cross devices.
         if node.real is not None:
             raise os_error(errno.EXDEV)
         report_io("write", "link", f"{node.path} to {place.path}")
-    system.set_entries((place.directory, place.name, node))
+    system.set_entries(Edit(place.directory, place.name, node))
 
 
 def remove(path: Any, *, dir_fd: int | None = None) -> None:
@@ -264,9 +270,9 @@ def remove(path: Any, *, dir_fd: int | None = None) -> None:
         if place.has_slash or not place.is_entry:
             raise os_error(errno.EISDIR if isinstance(node, Directory) else errno.ENOTDIR)
         _require_removable(system, place, node, as_directory=False)
-        _require_own(node)
+        _require_simulated(node)
         report_io("write", "unlink", place.path)
-    system.set_entries((place.directory, place.name, None))
+    system.set_entries(Edit(place.directory, place.name, node=None))
 
 
 def rmdir(path: Any, *, dir_fd: int | None = None) -> None:
@@ -282,7 +288,7 @@ def rmdir(path: Any, *, dir_fd: int | None = None) -> None:
         _require_removable(system, place, node, as_directory=True)
         _require_empty(node)
         report_io("write", "rmdir", place.path)
-    system.set_entries((place.directory, place.name, None))
+    system.set_entries(Edit(place.directory, place.name, node=None))
 
 
 def rename(src: Any, dst: Any, *, src_dir_fd: int | None = None, dst_dir_fd: int | None = None) -> None:
@@ -298,34 +304,49 @@ def rename(src: Any, dst: Any, *, src_dir_fd: int | None = None, dst_dir_fd: int
             raise os_error(errno.EBUSY)
         node = _existing(old)
         replaced = new.get()
-        is_directory = isinstance(node, Directory)
-
-        # Check that the new path can name this node.
-        if not new.directory.links:  # the directory has been removed
-            raise os_error(errno.ENOENT)
-        if not is_directory and (old.has_slash or new.has_slash):
-            raise os_error(errno.ENOTDIR)
-        if new.directory.is_within(node):  # a directory would move into itself
-            raise os_error(errno.EINVAL)
-        # The directory to replace contains the source, so it is not empty.
-        if replaced is not None and old.directory.is_within(replaced):
-            raise os_error(errno.ENOTEMPTY)
-        if replaced is node:  # both paths are names of one file
+        _require_valid_move(old, new, node, replaced)
+        if replaced is node:  # both paths are names of one file, so there is nothing to do
             return
-
-        # Check that the caller may make the change.
-        _require_removable(system, old, node, as_directory=is_directory)
-        require_creatable(system, new)
-        if replaced is not None:
-            _require_removable(system, new, replaced, as_directory=is_directory)
-        if is_directory and old.directory is not new.directory:
-            require(system, node, os.W_OK)  # its entry ".." changes
-        if replaced is not None:
-            _require_empty(replaced)
-        _require_own(node)
+        _require_permitted_move(system, old, new, node, replaced)
         report_io("write", "rename", f"{old.path} to {new.path}")
     # One atomic change removes the old name and sets the new one.
-    system.set_entries((old.directory, old.name, None), (new.directory, new.name, node))
+    system.set_entries(Edit(old.directory, old.name, node=None), Edit(new.directory, new.name, node))
+
+
+def _require_valid_move(old: Place, new: Place, node: Node, replaced: Node | None) -> None:
+    """Raise ``OSError`` if the paths do not allow ``node`` to move from ``old`` to ``new``.
+
+    ``replaced`` is the node that is at ``new`` so far, or None.
+    """
+    if not new.directory.links:  # the directory has been removed
+        raise os_error(errno.ENOENT)
+    # Only the path of a directory may end with a slash.
+    if not isinstance(node, Directory) and (old.has_slash or new.has_slash):
+        raise os_error(errno.ENOTDIR)
+    if new.directory.is_within(node):  # a directory would move into itself
+        raise os_error(errno.EINVAL)
+    # The directory to replace contains the source, so it is not empty.
+    if replaced is not None and old.directory.is_within(replaced):
+        raise os_error(errno.ENOTEMPTY)
+
+
+def _require_permitted_move(
+    system: FileSystem, old: Place, new: Place, node: Node, replaced: Node | None
+) -> None:
+    """Raise ``OSError`` unless the caller may move ``node`` from ``old`` to ``new``.
+
+    ``replaced`` is the node that is at ``new`` so far, or None. The order of the checks is that of Linux.
+    """
+    is_directory = isinstance(node, Directory)
+    _require_removable(system, old, node, as_directory=is_directory)
+    require_creatable(system, new)
+    if replaced is not None:  # a directory can only replace a directory, and a file only a file
+        _require_removable(system, new, replaced, as_directory=is_directory)
+    if is_directory and old.directory is not new.directory:
+        require(system, node, os.W_OK)  # its entry ".." changes
+    if replaced is not None:
+        _require_empty(replaced)
+    _require_simulated(node)
 
 
 def readlink(path: Any, *, dir_fd: int | None = None) -> Any:
@@ -361,12 +382,15 @@ def getcwd() -> str:
 
 
 def _list(path: Any) -> tuple[Directory, list[Any]]:
-    """Return a directory and the names in it, which are bytes if ``path`` is."""
-    wanted = os.F_OK if isinstance(path, int) else os.R_OK  # ``open`` has checked a descriptor
+    """Read the directory at a path or descriptor. Return it and its names, which are bytes if ``path`` is."""
+    if isinstance(path, int):
+        wanted = os.F_OK  # no permission, because it was checked when the descriptor was opened
+    else:
+        wanted = os.R_OK
     directory = _directory(path, wanted)
     system = current_file_system()
     system.note_access(directory)
-    with naming(path):
+    with naming(path):  # listing a directory of the real machine can fail
         names = system.listing(directory)
     if isinstance(path, bytes):
         return directory, [os.fsencode(name) for name in names]

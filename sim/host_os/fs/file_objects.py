@@ -65,6 +65,12 @@ _O_CLOEXEC: Final = getattr(os, "O_CLOEXEC", 0)
 _ADVICE_MAX: Final = 5  # POSIX_FADV_NOREUSE
 _READ_ALL_BYTES: Final = 1 << 30  # the size of each read in ``readall``
 _C_INT_LIMIT: Final = 1 << 31
+#: The special values of the argument ``buffering`` of ``open``.
+_UNBUFFERED: Final = 0
+_LINE_BUFFERED: Final = 1
+_NO_LINE_BUFFERING: Final = (
+    "line buffering (buffering=1) isn't supported in binary mode, the default buffer size will be used"
+)
 #: The import system reads and writes its own files with ``_io.FileIO``.
 _IMPORTERS: Final = ("importlib._bootstrap", "_frozen_importlib", "zipimport")
 #: The functions with which it writes bytecode. ``py_compile`` and programs call them too.
@@ -76,30 +82,34 @@ _real_open = open
 
 
 def is_importer(frame: FrameType) -> bool:
-    """Return whether a frame belongs to the import system, and does not write a file for another caller."""
+    """Return whether ``frame`` is the import system working on its own files, which are on the real disk.
+
+    The import system's functions that write bytecode are also called by ``py_compile`` and by programs. For
+    those functions, the result is that for their caller.
+    """
     if not str(frame.f_globals.get("__name__")).startswith(_IMPORTERS):
         return False
-    if frame.f_code.co_name in _IMPORT_WRITERS:  # it depends on the function's caller
+    if frame.f_code.co_name in _IMPORT_WRITERS:
         return frame.f_back is not None and is_importer(frame.f_back)
     return True
 
 
 def _unless_real(method: Any) -> Any:
-    """Decorate a method of ``FileIO``, so that a real file uses the inherited method instead.
+    """Decorate a method of ``FileIO``, so that it runs only for a simulated file.
 
-    For a simulated file, the calls of the ``_RECORDED`` methods also go to the run's call log, if it has one.
-
-    The call log lists the program's calls in the report of a failed test.
+    For a real file, the wrapper calls the method of the standard ``FileIO`` instead. It also adds the calls
+    of the ``_RECORDED`` methods to the call log, which lists a program's calls in a failure report.
     """
     inherited = getattr(_RealFileIO, method.__name__)
-    real = inherited if callable(inherited) else inherited.__get__  # a method or a property
+    # If the inherited member is a property, then its getter is the function to call.
+    real = inherited if callable(inherited) else inherited.__get__
 
     @wraps(method)
     def choose(self: FileIO, *args: Any, **options: Any) -> Any:
         state = self._simulated
-        if state is None:
+        if state is None:  # the file is real
             return real(self, *args, **options)
-        log = state.kernel.call_log
+        log = state.kernel.call_log  # None, except in the run that a report shows
         if log is not None and method.__name__ in _RECORDED and state.is_in_own_run():
             perform = partial(method, self, *args, **options)
             # The log calls ``perform``, records the call, and returns its result.
@@ -113,15 +123,16 @@ class _State:
     """The fields of a simulated ``FileIO``. They are kept apart from the attributes of its subclasses."""
 
     def __init__(self, descriptor: int, mode: str, closefd: bool, block_size: int) -> None:
-        self.kernel: Kernel = current_kernel()  # of the run that opened the file
-        self.process: Process = current_process()  # that opened the file
+        """Describe a file that the caller has just opened. ``mode`` is binary, such as "rb" or "wb+"."""
+        self.kernel: Kernel = current_kernel()  # identifies the run that opened the file
+        self.process: Process = current_process()  # the process that opened the file
         self.descriptor = descriptor  # -1 once the file is closed
         self.closefd = closefd  # closing the file closes the descriptor
         self.block_size = block_size  # ``st_blksize``
         self.readable = "r" in mode or "+" in mode
         self.writable = "r" not in mode or "+" in mode
         self.mode = "rb+" if mode == "wb+" else mode  # as CPython reports it
-        self.description = self.kernel.find(descriptor)
+        self.description = self.kernel.find(descriptor)  # the kernel's open file, pipe or socket
         self.seekable = isinstance(self.description, OpenFile)  # it is no pipe or socket
 
     def is_in_own_run(self) -> bool:
@@ -137,33 +148,20 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
     _simulated: Any = None  # the ``_State``, or None for a real file
 
     def __init__(self, file: Any, mode: str = "r", closefd: bool = True, opener: Any = None) -> None:
+        """Open a path or wrap a descriptor, and decide whether this object is real or simulated."""
         # The file is real outside a run, in a thread that is not part of the run, and for Python's imports.
-        is_simulated = Kernel.current is not None and is_guarded_thread()
-        if not is_simulated or is_importer(sys._getframe(1)):
+        is_in_simulation = Kernel.current is not None and is_guarded_thread()
+        if not is_in_simulation or is_importer(sys._getframe(1)):
             self._simulated = None
             _RealFileIO.__init__(self, file, mode, closefd, opener)
             return
         if not self.closed:  # ``__init__`` is called a second time
             FileIO.close(self)
-        # Check the mode with the errors of CPython, and translate it to the flags of ``os.open``.
-        if not isinstance(mode, str):
-            raise TypeError(f"FileIO() argument 'mode' must be str, not {type(mode).__name__}")
-        if set(mode) - set("rwaxb+"):
-            raise ValueError(f"invalid mode: {mode}")
-        letters = [letter for letter in mode if letter in _MODE_FLAGS]
-        if len(letters) != 1 or mode.count("+") > 1:
-            raise ValueError("Must have exactly one of create/read/write/append mode and at most one plus")
-        letter = letters[0]
-        if "+" in mode:
-            access = os.O_RDWR
-        elif letter == "r":
-            access = os.O_RDONLY
-        else:
-            access = os.O_WRONLY
 
-        is_descriptor = hasattr(file, "__index__")
-        target = _open_target(file, _MODE_FLAGS[letter] | access, closefd, opener)
-        if isinstance(target, str) or target < FIRST_DESCRIPTOR:  # a real path or descriptor
+        flags, binary_mode = _parse_raw_mode(mode)
+        target = _open_target(file, flags, closefd, opener)
+        # A program can also read the files of the real machine, and use its standard streams.
+        if isinstance(target, str) or target < FIRST_DESCRIPTOR:
             self._simulated = None
             # ``harness`` suspends the simulator's guard against access to real files.
             with harness():
@@ -174,19 +172,20 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
         file_status = status(target)
         if stat.S_ISDIR(file_status.st_mode):
             # Close the descriptor only if it was opened above. Otherwise it belongs to the caller.
-            if not is_descriptor:
+            if not _is_descriptor(file):
                 current_kernel().close(target)
             raise os_error(errno.EISDIR, file)
-        self.name = file  # before the file is open, because a subclass can make the assignment fail
-        binary_mode = f"{letter}b+" if "+" in mode else f"{letter}b"
+        # A subclass can make this assignment fail, and the object must not count as open then.
+        self.name = file
         self._simulated = _State(target, binary_mode, bool(closefd), file_status.st_blksize)
         if "a" in mode and self._simulated.seekable:
             find_file(target).seek(0, os.SEEK_END)
 
     def _open_state(self, needs: str | None = None) -> Any:
-        """Return the state. Raise if the file is closed, or not open for "reading" or "writing".
+        """Return the ``_State`` of this simulated file, after checking that it is open.
 
-        ``needs`` is one of these two words, or None if any open file will do.
+        Args:
+            needs: "reading" or "writing" if the file must be open for that, or None if any mode will do.
         """
         state = self._simulated
         if state.descriptor < 0:
@@ -198,13 +197,16 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
         return state
 
     def _own_state(self, needs: str | None = None) -> Any:
-        """Like ``_open_state``, for a call that only the process which opened the file may make."""
+        """Like ``_open_state``, but also fail the run if the file belongs to another simulated process."""
         state = self._open_state(needs)
         state.description.check_owner()
         return state
 
     def _live_descriptor(self, needs: str | None = None) -> int:
-        """Like ``_own_state``, but return the descriptor. Raise EBADF outside the run that opened it."""
+        """Make the checks of ``_own_state``, and return the file's descriptor.
+
+        Raise EBADF if the file has outlived the run that opened it.
+        """
         state = self._own_state(needs)
         if not state.is_in_own_run():
             raise os_error(errno.EBADF)
@@ -276,7 +278,7 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
 
     @_unless_real
     def truncate(self, size: int | None = None, /) -> int:
-        file = find_file(self._live_descriptor("writing"))
+        file = find_file(self._live_descriptor(needs="writing"))
         size = file.offset if size is None else index(size)
         file.truncate(size)
         return size
@@ -284,7 +286,7 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
     @_unless_real
     def read(self, size: int | None = -1, /) -> Any:
         size = -1 if size is None else index(size)
-        descriptor = self._live_descriptor("reading")
+        descriptor = self._live_descriptor(needs="reading")
         if size < 0:
             return FileIO.readall(self)
         # A raw file returns None if it is non-blocking and has no data.
@@ -308,7 +310,7 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
     def readinto(self, buffer: Any, /) -> int | None:
         # A raw file returns None if it is non-blocking and has no data.
         with descriptors.writable_view(buffer) as view, suppress(BlockingIOError):
-            data = descriptors.read(self._live_descriptor("reading"), len(view))
+            data = descriptors.read(self._live_descriptor(needs="reading"), len(view))
             view[: len(data)] = data
             return len(data)
         return None
@@ -317,29 +319,32 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
     def write(self, data: Any, /) -> int | None:
         """Write ``data``, and return the number of bytes written, or None if a non-blocking file is full."""
         size = memoryview(data).nbytes
-        state = self._own_state("writing")
-        # A file can outlive its run or process, as that of a log handler does. The data is then discarded.
+        state = self._own_state(needs="writing")
+        # A file can outlive its run or its process, as that of a log handler does. In both cases, discard the
+        # data and pretend that it was written.
         if not state.is_in_own_run():
             return size
         if not state.process.alive:
-            system_call()  # raises if the caller itself is dead
+            system_call()  # raises ``ProcessDied`` if the caller is that dead process
             return size
+
+        # The call log lists the program's calls in the report of a failed test. Other runs have none.
         log = state.kernel.call_log
         with suppress(BlockingIOError):
-            # The call log lists the program's calls in the report of a failed test.
             if log is None:
                 written = descriptors.write(state.descriptor, data)
             else:
                 perform = partial(descriptors.write, state.descriptor, data)
                 written = int(log.file_call("write", (state.descriptor, data), perform))
-            # A fault that this write has triggered may kill the process here, before the program continues.
+            # ``end_call`` returns its argument, unless the write has triggered a fault that kills the caller.
             return end_call(written)
-        return None
+        return None  # the write would have blocked
 
     @_unless_real
     def close(self) -> None:
+        """Flush the file and close it. It is closed even if the flush fails."""
         state = self._simulated
-        if state.descriptor < 0:
+        if state.descriptor < 0:  # it is closed already
             return
         try:
             io.RawIOBase.close(self)  # calls the ``flush`` of a subclass
@@ -366,54 +371,101 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
         # The descriptor belongs to other code, so this object does not leak it.
         if not state.closefd:
             return
-        # CPython is about to flush and close the file, in whichever simulated process happened to trigger the
-        # collection. This flag turns off the check that only the file's owner uses it.
+        # This call is also our only notice that CPython is about to flush and close the file, in whichever
+        # simulated process has triggered the collection. So turn off the check that only its owner uses it.
         state.description.is_finalizing = True
         # Warn only if the program is at fault: not if its process was killed or its run is over.
         if state.descriptor >= 0 and state.process.alive and state.is_in_own_run():
             warnings.warn(f"unclosed file {source!r}", ResourceWarning, stacklevel=3, source=source)
 
 
+def _is_descriptor(file: Any) -> bool:
+    """Return whether the first argument of ``open`` is an integer, and not a path."""
+    return hasattr(file, "__index__")
+
+
+def _parse_raw_mode(mode: Any) -> tuple[int, str]:
+    """Check the mode of a ``FileIO``, with the errors of CPython.
+
+    Return the flags for ``os.open``, and the mode in its normal form, such as "rb" or "wb+".
+    """
+    if not isinstance(mode, str):
+        raise TypeError(f"FileIO() argument 'mode' must be str, not {type(mode).__name__}")
+    if set(mode) - set("rwaxb+"):
+        raise ValueError(f"invalid mode: {mode}")
+    letters = [letter for letter in mode if letter in _MODE_FLAGS]
+    if len(letters) != 1 or mode.count("+") > 1:
+        raise ValueError("Must have exactly one of create/read/write/append mode and at most one plus")
+    letter = letters[0]
+    if "+" in mode:
+        return _MODE_FLAGS[letter] | os.O_RDWR, f"{letter}b+"
+    access = os.O_RDONLY if letter == "r" else os.O_WRONLY
+    return _MODE_FLAGS[letter] | access, f"{letter}b"
+
+
 def _open_target(file: Any, flags: int, closefd: bool, opener: Any) -> int | str:
-    """Return the descriptor for the arguments of ``FileIO``, or the path of a real file to read."""
-    if hasattr(file, "__index__"):
-        descriptor = index(file)
-        # CPython treats a number that is too large for a descriptor as a path, and fails with this error.
-        if not -_C_INT_LIMIT <= descriptor < _C_INT_LIMIT:
-            raise TypeError("expected str, bytes or os.PathLike object, not int")
-        if descriptor < 0:
-            raise ValueError("negative file descriptor")
+    """Open the file that the arguments of ``FileIO`` name, with the ``flags`` of ``os.open``.
+
+    Return its descriptor, which is usually a simulated one. If the program only reads a file of the real
+    machine, open nothing and return that file's real path instead.
+    """
+    if _is_descriptor(file):
+        descriptor = _checked_descriptor(file)
     else:
         if "\0" in os.fsdecode(file):
             raise ValueError("embedded null byte")
         if not closefd:
             raise ValueError("Cannot use closefd=False with file name")
         if opener is None:
-            # Reading a real file is no disk operation: libraries cache it, so only the first run makes it.
-            if flags == os.O_RDONLY:
-                real_path = real_file(file)
-                if real_path is not None:
-                    return real_path
-            return open_descriptor(file, flags | _O_CLOEXEC, 0o666)
-        descriptor = opener(file, flags | _O_CLOEXEC)
-        if not isinstance(descriptor, int):
-            raise TypeError("expected integer from opener")
-        if descriptor < 0:
-            raise ValueError(f"opener returned {descriptor}")
-    # Of the real descriptors, a program may write only to standard output and error.
+            return _open_path(file, flags)
+        descriptor = _call_opener(opener, file, flags)
+    # The program has chosen this descriptor. Of the real ones, it may write only to the standard streams.
     if descriptor < FIRST_DESCRIPTOR and flags != os.O_RDONLY:
         descriptors.require_standard_stream("open", descriptor)
     return descriptor
 
 
+def _checked_descriptor(file: Any) -> int:
+    """Return an integer argument of ``FileIO`` as a descriptor, or raise the error of CPython."""
+    descriptor = index(file)
+    # CPython treats a number that is too large for a descriptor as a path, and fails with this error.
+    if not -_C_INT_LIMIT <= descriptor < _C_INT_LIMIT:
+        raise TypeError("expected str, bytes or os.PathLike object, not int")
+    if descriptor < 0:
+        raise ValueError("negative file descriptor")
+    return descriptor
+
+
+def _open_path(path: Any, flags: int) -> int | str:
+    """Return a new simulated descriptor for a path, or the real path of a real file that is only read."""
+    # Reading a real file must not count as a disk operation. Libraries cache such files, so only the first
+    # run would read one, and runs would differ.
+    if flags == os.O_RDONLY:
+        real_path = real_file(path)
+        if real_path is not None:
+            return real_path
+    return open_descriptor(path, flags | _O_CLOEXEC, mode=0o666)
+
+
+def _call_opener(opener: Any, path: Any, flags: int) -> int:
+    """Return the descriptor from a program's own ``opener``, which is checked as in CPython."""
+    descriptor = opener(path, flags | _O_CLOEXEC)
+    if not isinstance(descriptor, int):
+        raise TypeError("expected integer from opener")
+    if descriptor < 0:
+        raise ValueError(f"opener returned {descriptor}")
+    return descriptor
+
+
 def adopt_subclasses() -> Callable[[], None]:
-    """Make the existing subclasses of ``io``'s classes inherit from the stand-ins instead.
+    """Make the existing subclasses of ``io.FileIO`` and the buffered classes inherit from our stand-ins.
 
-    Return a function that restores their bases.
+    A subclass that a library has defined before the run would otherwise bypass the simulation.
 
-    A class that was defined before the run, such as a library's subclass of ``io.FileIO``, would otherwise
-    bypass the simulation.
+    Returns:
+        A function that gives the subclasses their original bases back.
     """
+    # Each stand-in by the class that it replaces, which is its base class.
     stand_ins: dict[Any, type] = {kind.__base__: kind for kind in (FileIO, *BUFFER_CLASSES.values())}
     original_bases: dict[type, tuple[type, ...]] = {}
     for real_class, stand_in in stand_ins.items():
@@ -449,7 +501,33 @@ def open_file(
     # The checks, their order and their messages are CPython's.
     if not isinstance(mode, str):
         raise TypeError(f"open() argument 'mode' must be str, not {type(mode).__name__}")
-    for name, value in text_options.items():
+    _check_text_options(mode, text_options)
+    buffering = index(buffering)
+    _check_mode_letters(mode)
+    is_binary = "b" in mode
+    if is_binary and buffering == _LINE_BUFFERED:
+        warnings.warn(_NO_LINE_BUFFERING, RuntimeWarning, stacklevel=3)
+
+    if not _is_descriptor(file):
+        file = os.fspath(file)
+    # Open the raw file, and wrap it in a buffer and a text layer as the mode requires.
+    raw = FileIO(file, mode.replace("t", ""), closefd, opener)
+    try:
+        if buffering == _UNBUFFERED:
+            if not is_binary:
+                raise ValueError("can't have unbuffered text I/O")
+            return raw
+        # Only a number above 1 is a size. A negative one and line buffering get the default size.
+        size = buffering if buffering > 1 else _default_buffer_size(raw._blksize)
+        return add_layers(raw, mode, size, line_buffering=buffering == _LINE_BUFFERED, **text_options)
+    except BaseException:
+        raw.close()
+        raise
+
+
+def _check_text_options(mode: str, options: dict[str, Any]) -> None:
+    """Check the arguments ``encoding``, ``errors`` and ``newline`` of ``open``, which are given by name."""
+    for name, value in options.items():
         if value is None:
             continue
         if not isinstance(value, str):
@@ -457,7 +535,10 @@ def open_file(
         if "b" in mode:
             article = "a" if name == "newline" else "an"
             raise ValueError(f"binary mode doesn't take {article} {name} argument")
-    buffering = index(buffering)
+
+
+def _check_mode_letters(mode: str) -> None:
+    """Raise ``ValueError`` if the mode of ``open`` has unknown, repeated or contradictory letters."""
     letters = set(mode)
     if not letters.issubset("rwaxbt+") or len(letters) < len(mode):
         raise ValueError(f"invalid mode: {mode!r}")
@@ -465,28 +546,6 @@ def open_file(
         raise ValueError("can't have text and binary mode at once")
     if len(letters.intersection(_MODE_FLAGS)) > 1:
         raise ValueError("must have exactly one of create/read/write/append mode")
-    if "b" in mode and buffering == 1:
-        message = (
-            "line buffering (buffering=1) isn't supported in binary mode,"
-            " the default buffer size will be used"
-        )
-        warnings.warn(message, RuntimeWarning, stacklevel=3)
-
-    if not hasattr(file, "__index__"):
-        file = os.fspath(file)
-    # Open the raw file, and wrap it in a buffer and a text layer as the mode requires.
-    raw = FileIO(file, mode.replace("t", ""), closefd, opener)
-    try:
-        if buffering == 0 and "b" not in mode:
-            raise ValueError("can't have unbuffered text I/O")
-        if buffering == 0:
-            return raw
-        # A negative value asks for the default size, and so does 1, which means line buffering.
-        size = buffering if buffering > 1 else _default_buffer_size(raw._blksize)
-        return add_layers(raw, mode, size, line_buffering=buffering == 1, **text_options)
-    except BaseException:
-        raw.close()
-        raise
 
 
 def _default_buffer_size(block_size: int) -> int:

@@ -34,7 +34,7 @@ from ..durations import Durations
 from ..nodes import Attributes, Directory, Node
 from .procfs import ProcDirectory
 
-__all__ = ["HOME", "FileSystem", "SavedFiles"]
+__all__ = ["HOME", "ROOT_UID", "Edit", "FileSystem", "SavedFiles"]
 
 #: The working directory in which each process starts.
 HOME: Final = "/data"
@@ -44,6 +44,19 @@ _FIRST_NUMBER: Final = 1 << 40  # above the inode numbers of real files
 _TICKS_NS: Final = (1, 1_000_000, 4_000_000, 10_000_000)
 _DAY_NS: Final = 86_400 * SECOND
 _DEVICE: Final = 1  # ``st_dev`` of the host's own files
+ROOT_UID: Final = 0
+#: The inode numbers of the nodes that every host has.
+_ROOT_NUMBER: Final = 2
+_NULL_NUMBER: Final = 3
+_SHARED_MEMORY_NUMBER: Final = 4
+
+
+class Edit(NamedTuple):
+    """A change of one entry of a directory."""
+
+    directory: Directory
+    name: str
+    node: Node | None  # what the name refers to afterward; None removes the name
 
 
 class _Seen(NamedTuple):
@@ -84,24 +97,27 @@ class FileSystem:
         self._tick = self.rng.choice(_TICKS_NS)  # the resolution of timestamps, in ns
         self._order = self.rng.choice(("hash", "hash", "oldest", "newest"))  # of the names in a listing
         self._salt = self.rng.randbytes(8)  # for the order "hash"
-        self._durations = durations  # they advance the clock
+        self._durations = durations  # has the time that calls have taken, which timestamps include
         self._open_nodes = open_nodes
         self._number = _FIRST_NUMBER  # the latest inode number
         self._used = 0  # the bytes in the host's own files that have a name
         #: ``/``. It shows the real root directory, except for the names that are mounted here.
-        self.root = Directory(2, _DEVICE, Attributes(stat.S_IFDIR | 0o755, 0, 0), _EARLIEST_NS)
+        self.root = Directory(_ROOT_NUMBER, _DEVICE, _owned_by_root(stat.S_IFDIR | 0o755), _EARLIEST_NS)
         self.root.real = "/"
-        self.root.links = 2
+        self.root.links = 2  # its entries "." and ".."
         # These directories start empty or simulated, so that programs do not see those of the real machine.
-        self.home = self._mount(HOME[1:])
+        self.home = self._mount(HOME.removeprefix("/"))
         self.devices = self._mount("dev")
         self._mount("proc", ProcDirectory)
         self._mount("sys")
         #: ``/dev/null``
-        self.null = Node(3, _DEVICE, Attributes(stat.S_IFCHR | 0o666, 0, 0), _EARLIEST_NS)
+        self.null = Node(_NULL_NUMBER, _DEVICE, _owned_by_root(stat.S_IFCHR | 0o666), _EARLIEST_NS)
         #: ``/dev/shm``, which a power cut empties.
-        self._shared_memory = Directory(4, _DEVICE, Attributes(stat.S_IFDIR | 0o1777, 0, 0), _EARLIEST_NS)
+        self._shared_memory = Directory(
+            _SHARED_MEMORY_NUMBER, _DEVICE, _owned_by_root(stat.S_IFDIR | 0o1777), _EARLIEST_NS
+        )
         self._mount_devices()
+        # The disk now passes its power cuts on to this object, and later calls find it there.
         self.disk.mounted = self
 
     def _mount_devices(self) -> None:
@@ -118,15 +134,15 @@ class FileSystem:
 
     def save(self) -> SavedFiles:
         """Return a copy of the files as programs see them now."""
-        return SavedFiles(self.root.durable_copy({}), self._number, self._used)
+        return SavedFiles(self.root.durable_copy(copies={}), self._number, self._used)
 
     def restore(self, saved: SavedFiles) -> None:
-        """Give a new file system a durable copy of these files."""
-        self.root = saved.root.durable_copy({})
+        """Replace the contents of this new file system with a copy of ``saved``, in which all is durable."""
+        self.root = saved.root.durable_copy(copies={})
         self._number = saved.last_number
         self._used = saved.used
         # The attributes still refer to directories of the old tree, so look them up in the new one.
-        self.home = self._directory(HOME[1:])
+        self.home = self._directory(HOME.removeprefix("/"))
         self.devices = self._directory("dev")
         self._mount_devices()
 
@@ -136,16 +152,16 @@ class FileSystem:
         return node if isinstance(node, Directory) else self._mount(name)
 
     def now(self) -> int:
-        """Return the time for a timestamp, in ns.
+        """Return the wall time in ns for a file's timestamp.
 
-        A tick begins whenever a process starts. A real start takes longer than a tick, so the files of
-        successive processes never have the same timestamp.
-
-        As on Linux, timestamps have a coarse resolution: the time is rounded down to the start of a *tick*.
+        As on Linux, timestamps are coarse: the time is rounded down to the start of a *tick* of the clock.
         """
         now = self.machine.clock.wall_ns() + self._durations.elapsed_ns
-        started_at = self._durations.started_at.get(self.machine.name, 0)
-        return now - (now - started_at) % self._tick
+        # Ticks are counted from the latest start of a process on this host. A real start takes longer than a
+        # tick, so the files of successive processes must never have the same timestamp.
+        process_started_at = self._durations.started_at.get(self.machine.name, 0)
+        time_within_tick = (now - process_started_at) % self._tick
+        return now - time_within_tick
 
     def note_access(self, node: Node) -> None:
         """Update the access time of a node that is being read, as the mount option ``relatime`` does."""
@@ -185,49 +201,63 @@ class FileSystem:
         node.name = f"#{node.number}"
         return node
 
-    def set_entries(self, *edits: tuple[Directory, str, Node | None]) -> None:
-        """Change directory entries atomically, and record the change in the journal.
+    def set_entries(self, *edits: Edit) -> None:
+        """Change directory entries atomically, and record that in the journal, which makes it durable later.
 
-        Args:
-            edits: Each has a directory, a name in it, and the name's new node, or None to remove the name. A
-                rename has two edits: the removal of the old name, and then the new name.
+        A rename has two edits: first the removal of the old name, and then the new name.
         """
         now = self.now()
-        # In a rename, this node loses its old name in the first edit, but is not removed.
-        _, _, moved = edits[-1]
-        touched: list[Node] = []
+        # In a rename, the first edit takes the old name from this node, but the node is not removed.
+        renamed_node = edits[-1].node
+        # The journal persists changes in order if they have a key in common, such as the same entry.
+        ordering_keys: list[object] = [(edit.directory, edit.name) for edit in edits]
+        touched: list[Node] = []  # the nodes whose metadata changes
         removed_directory = None
-        # Changes that have a key in common become durable in order.
-        keys: list[object] = [(directory, name) for directory, name, _ in edits]
         for directory, name, new in edits:
-            touched.append(directory)
             directory.modified = now
-            old = directory.entries.pop(name, None)
+            touched.append(directory)
+            old = self._remove_entry(directory, name)
             if old is not None:
                 touched.append(old)
-                self._count_name(directory, old, -1)
-                if isinstance(old, Directory) and old is not moved:
+                if isinstance(old, Directory) and old is not renamed_node:
                     removed_directory = old
             if new is not None:
                 touched.append(new)
                 if isinstance(new, Directory) and new.parent is not directory:
                     # All moves of directories share this key. If a power cut reordered them, two directories
                     # could end up inside each other.
-                    keys.append("a directory moves")
-                directory.entries[name] = new
-                new.parent = directory
-                new.name = name
-                self._count_name(directory, new, 1)
-        directories = [directory for directory, _, _ in edits]
-        # An fsync of any of these directories persists the change. The removal of a directory persists only
-        # together with the earlier changes that emptied it.
-        stamp = self.journal.record(partial(_persist, edits), directories, keys, removed_directory)
+                    ordering_keys.append("a directory moves")
+                self._add_entry(directory, name, new)
+
+        stamp = self.journal.record(
+            partial(_persist, edits),
+            owners=[edit.directory for edit in edits],  # an fsync of any of these persists the change
+            keys=ordering_keys,
+            emptied=removed_directory,  # its removal cannot persist without the changes that emptied it
+        )
         for node in touched:
             node.changed = now
-            node.logged = stamp
+            node.logged = stamp  # tells an fsync of the node how much of the journal it must persist
+
+    def _remove_entry(self, directory: Directory, name: str) -> Node | None:
+        """Remove a name from a directory, and return the node that had it, or None."""
+        node = directory.entries.pop(name, None)
+        if node is not None:
+            self._count_name(directory, node, step=-1)
+        return node
+
+    def _add_entry(self, directory: Directory, name: str, node: Node) -> None:
+        """Give a node an unused name in a directory."""
+        directory.entries[name] = node
+        node.parent = directory
+        node.name = name
+        self._count_name(directory, node, step=1)
 
     def _count_name(self, directory: Directory, node: Node, step: int) -> None:
-        """Update the link counts and the used space after ``node`` has gained (1) or lost (-1) a name."""
+        """Update the link counts and the used space after ``node`` has gained or lost a name.
+
+        ``step`` is 1 for a new name in ``directory``, and -1 for a removed one.
+        """
         if isinstance(node, Directory):
             directory.links += step  # the node's entry ".."
             node.links += 2 * step  # its name and its entry "."
@@ -243,7 +273,8 @@ class FileSystem:
         node.attributes = attributes
         node.changed = self.now()
         persist = partial(setattr, node, "durable_attributes", attributes)
-        node.logged = self.journal.record(persist, [node], [node])
+        # An fsync of the node persists the change, and its changes of attributes persist in order.
+        node.logged = self.journal.record(persist, owners=[node], keys=[node])
 
     def copy_up(self, node: Node) -> None:
         """Make a real file the host's own, so that it can be changed."""
@@ -259,22 +290,22 @@ class FileSystem:
         self._modified(node, size)
 
     def resize(self, node: Node, new_size: int) -> None:
-        """Truncate or extend a file."""
+        """Truncate or extend a file. Like a write, the change is not durable yet."""
         contents = node.contents
-        size = node.contents.size
-        # Shrinking a file frees blocks, which an ordered journal records. So the truncation becomes durable
-        # with any later change in the journal, even if the file itself is never synced.
-        if new_size < size and self.journal.is_ordered:
-            # The truncation will be the next operation on ``contents``, hence the 1.
-            persist_truncation = partial(contents.commit, contents.written + 1)
+        old_size = contents.size
+        # ``contents`` numbers its writes and size changes, and ``written`` is the number of the latest one.
+        operation_number = contents.written + 1
+        if new_size < old_size and self.journal.is_ordered:
+            # Shrinking a file frees blocks, which a journal like that of ext4 records. So the truncation
+            # becomes durable with any later change in the journal, even if the file itself is never synced.
+            persist_truncation = partial(contents.commit, operation_number)
             stamp = self.journal.record(persist_truncation)
         else:
-            stamp = self.journal.next_stamp()
-        if new_size != size:
+            stamp = self.journal.next_stamp()  # only gives the change its place in the order of all changes
+        if new_size != old_size:
             contents.resize(new_size, stamp)
-            # A failed fsync must not undo this change of the size; see ``fail_sync``.
-            node.resized = contents.written
-        self._modified(node, size)
+            node.resized = contents.written  # keeps ``fail_sync`` from undoing the change of the size
+        self._modified(node, old_size)
 
     def _modified(self, node: Node, old_size: int) -> None:
         """Update the timestamps and the used space after a change of a file's contents."""
@@ -289,22 +320,21 @@ class FileSystem:
     def begin_sync(self, node: Node | None) -> Callable[[], None]:
         """Begin an fsync of ``node``, or of all nodes with None, and return the function that completes it.
 
-        That function persists only the changes that were made before this call.
+        The caller waits for the disk before it calls that function, and other threads can make more changes
+        meanwhile. The function persists only those that were made before this call.
         """
+        # Note the changes of names and attributes that the sync covers.
         if node is None:
-            nodes = [child for _, _, _, child in self.root.walk()]
+            synced_nodes = [child for _, _, _, child in self.root.walk()]
+            journal_changes = self.journal.up_to(self.journal.stamp)
         else:
-            nodes = [node]
-        # Note now what there is to persist: the writes to each file, and the changes in the journal. Other
-        # threads can make more of both while the caller waits for the disk.
-        write_counts = [(synced.contents, synced.contents.written) for synced in nodes]
-        if node is None:
-            changes = self.journal.up_to(self.journal.stamp)
-        else:
-            changes = self.journal.needed_by(node, node.logged)
+            synced_nodes = [node]
+            journal_changes = self.journal.needed_by(node, node.logged)
+        # Note how many writes each file has received so far.
+        write_counts = [(synced.contents, synced.contents.written) for synced in synced_nodes]
 
         def complete() -> None:
-            self.journal.commit(changes)
+            self.journal.commit(journal_changes)
             for contents, write_count in write_counts:
                 contents.commit(write_count)
 
@@ -317,30 +347,37 @@ class FileSystem:
             self.journal.commit(self.journal.needed_by(node, node.logged))
 
     def fail_sync(self, node: Node) -> None:
-        """Handle a failed fsync. No later fsync writes what this one lost."""
+        """Apply the damage of a failed fsync of ``node``: some or all of its unsynced writes are lost.
+
+        As on Linux, no later fsync persists those writes.
+        """
         contents = node.contents
-        size = node.contents.size
-        # On ext4 and XFS, only data is lost: the journal is still committed, and the lost data stays in the
-        # page cache. In the other model the cache may revert too, as on Btrfs.
-        if self.journal.is_ordered:
+        old_size = contents.size
+        # An ordered journal models ext4 and XFS. There, only data is lost: the changes of names and
+        # attributes still become durable, and programs can still read the lost data from the page cache.
+        is_like_ext4 = self.journal.is_ordered
+        if is_like_ext4:
             self.journal.commit(self.journal.up_to(node.logged))
-        # Lose some or all of the unsynced writes that followed the last truncation.
         contents.fail_sync(
-            contents.written, self.rng, may_revert=not self.journal.is_ordered, kept=node.resized
+            contents.written,  # the sync covered all writes so far
+            self.rng,
+            may_revert=not is_like_ext4,  # as on Btrfs, the page cache may lose the data too
+            kept=node.resized,  # nothing up to the latest truncation or extension is lost
         )
-        # If the cache has reverted, the file may have become shorter.
+        # If the page cache has lost the data, the file may have become shorter.
         if node.links:
-            self._used += contents.size - size
+            self._used += contents.size - old_size
 
     def power_cut(self, mode: str) -> list[str]:
-        """Lose changes that are not durable, and describe them. ``mode`` is that of ``SimDisk.power_cut``.
+        """Lose changes that are not durable, and return a line of text for each loss.
 
-        ``mode`` selects how much survives, such as nothing ("lose"), everything ("keep") or a random part
-        ("prefix", "scatter"). The result has a line of text for each loss.
+        Args:
+            mode: How much of those changes survives: nothing ("lose"), everything ("keep"), or a random part
+                ("prefix", "scatter" or "tear"); see ``SimDisk.power_cut``.
         """
         before = self._snapshot()
-        # First decide which changes of names and attributes survive. The result is the stamp of the first
-        # lost one, or None.
+        # First decide which changes of names and attributes survive. The result is the sequence number of
+        # the first lost one, or None.
         first_lost = self.journal.power_cut(mode, self.rng)
         # /dev/shm is in memory, so even its synced files are lost.
         self._shared_memory.durable.clear()
@@ -360,17 +397,19 @@ class FileSystem:
         self.root.entries = dict(self.root.durable)
         self.root.attributes = self.root.durable_attributes
         visited: dict[Node, None] = {}  # an ordered set
+        # The walk yields a directory before it reads that directory's entries, so it sees the restored ones.
         for _, directory, name, node in self.root.walk():
             node.parent = directory
             node.name = name
             if isinstance(node, Directory):
-                node.entries = dict(node.durable)  # the walk descends into these
-                # Real directories keep their counts, which include subdirectories that have no node yet.
+                node.entries = dict(node.durable)
+                # A directory of the real machine keeps its link count, which includes subdirectories that
+                # no program has looked up, and that the walk therefore misses.
                 if node.real is None:
                     node.links = 2  # its name and its entry "."
                 if directory.real is None:
                     directory.links += 1  # the node's entry ".."
-            elif node in visited:  # a hard link
+            elif node in visited:  # this is a further name of a file
                 node.links += 1
             else:
                 node.links = 1
@@ -378,19 +417,22 @@ class FileSystem:
         return list(visited)
 
     def _lose_writes(self, node: Node, mode: str, first_lost: int | None) -> None:
-        """Apply a power cut to a file's contents.
+        """Apply a power cut to a file's contents, which loses some or all of its unsynced writes.
 
-        ``first_lost`` is the stamp of the first change that the journal has lost, or None.
+        Args:
+            mode: How much survives, as for ``power_cut``.
+            first_lost: The sequence number of the first change of names or attributes that the power cut has
+                lost, or None if it has lost none. Writes have numbers from the same sequence.
         """
-        # The file's last change of size or names is in the lost part of the journal. An ordered journal then
-        # cannot have persisted anything newer, so discard the writes from that stamp on.
+        # A journal like that of ext4 persists its changes in order. If it has lost the file's latest change
+        # of size, names or attributes, then the writes from the first lost change on are lost too.
         if self.journal.is_ordered and first_lost is not None and node.logged >= first_lost:
-            # The argument is the last stamp to keep.
-            node.contents.roll_back_after(first_lost - 1)
-        # Each file is written back at its own time, so this one may lose more than the others.
+            last_kept = first_lost - 1
+            node.contents.roll_back_after(last_kept)
+        # Each file is written back at its own time, so this one may lose more than ``mode`` says.
         file_mode = node.contents.own_cut_mode(mode, self.rng)
-        outcome = node.contents.power_cut(file_mode, self.rng)
-        if outcome == "tear":
+        applied_mode = node.contents.power_cut(file_mode, self.rng)
+        if applied_mode == "tear":  # only some sectors of the last write have survived
             self.machine.count("disk.torn")
 
     def _snapshot(self) -> dict[str, _Seen]:
@@ -401,7 +443,11 @@ class FileSystem:
         }
 
 
-def _persist(edits: Iterable[tuple[Directory, str, Node | None]]) -> None:
+def _owned_by_root(mode: int) -> Attributes:
+    return Attributes(mode, uid=ROOT_UID, gid=0)
+
+
+def _persist(edits: Iterable[Edit]) -> None:
     """Make the edits of ``set_entries`` durable."""
     for directory, name, node in edits:
         directory.durable.pop(name, None)
@@ -410,52 +456,63 @@ def _persist(edits: Iterable[tuple[Directory, str, Node | None]]) -> None:
 
 
 def _describe_losses(before: dict[str, _Seen], after: dict[str, _Seen]) -> Iterator[str]:
-    """Yield a line for each difference between the snapshots from before and after a power cut."""
+    """Yield a line for each difference between two snapshots, by path, from before and after a power cut."""
+    # A file can have several names. These have one of them for each node.
     old_paths = {seen.node: path for path, seen in before.items()}
     new_paths = {seen.node: path for path, seen in after.items()}
 
-    def describe_entry(path: str) -> Iterator[str]:
-        """Yield a line if the power cut has removed this path, restored it, or given it another node."""
+    for path in sorted(before.keys() | after.keys()):
         old = before.get(path)
         new = after.get(path)
-        if new is None:
-            assert old is not None
-            restored_path = new_paths.get(old.node)
-            # If the node now has a name that did not exist before the cut, a rename was undone.
-            if restored_path is not None and restored_path not in before:
-                yield f"loses the renaming of {restored_path} to {path}: the directory was not synced"
-            elif isinstance(old.node, Directory):
-                yield f"loses the directory {path} with all its contents: its entry was not synced"
-            else:
-                yield f"loses {path}: its directory entry was not synced"
-        elif old is None:
-            # If the node has lost another name in the cut, the line for that name reports the rename.
-            is_described_as_renaming = new.node in old_paths and old_paths[new.node] not in after
-            if not is_described_as_renaming:
-                yield f"has {path} again: its removal or renaming was not synced"
-        elif old.node is not new.node:
-            yield f"has an older {path} again: its directory entry was not synced"
 
-    for path in sorted(before.keys() | after.keys()):
+        # Describe what has happened to the name. If a whole directory is lost or restored, the line about it
+        # covers its entries.
         parent, _, _ = path.rpartition("/")
-        # If a directory is lost or restored, the line about it covers its entries.
-        if not parent or (parent in before and parent in after):
-            yield from describe_entry(path)
-        new = after.get(path)
-        # A file with several names is described under one of them.
+        is_in_root = not parent
+        if is_in_root or (parent in before and parent in after):
+            if new is None:
+                assert old is not None
+                yield _describe_lost_name(path, old.node, new_paths.get(old.node), before)
+            elif old is None:
+                # If the node has lost another name, the line for that name reports the undone rename.
+                has_lost_other_name = new.node in old_paths and old_paths[new.node] not in after
+                if not has_lost_other_name:
+                    yield f"has {path} again: its removal or renaming was not synced"
+            elif old.node is not new.node:
+                yield f"has an older {path} again: its directory entry was not synced"
+
+        # Describe what has happened to the file itself, under only one of its names.
         if new is not None and new_paths[new.node] == path and new.node in old_paths:
-            old = before[old_paths[new.node]]
-            yield from _describe_changes(path, old, new)
+            same_node_before = before[old_paths[new.node]]
+            yield from _describe_changes(path, same_node_before, new)
+
+
+def _describe_lost_name(path: str, node: Node, remaining_path: str | None, before: dict[str, _Seen]) -> str:
+    """Return the line for a power cut that has removed the name ``path`` of ``node``.
+
+    Args:
+        remaining_path: A path that the node has after the power cut, or None if it has none.
+        before: The snapshot from before the power cut, by path.
+    """
+    # If the node now has a name that did not exist before the power cut, a rename was undone.
+    if remaining_path is not None and remaining_path not in before:
+        return f"loses the renaming of {remaining_path} to {path}: the directory was not synced"
+    if isinstance(node, Directory):
+        return f"loses the directory {path} with all its contents: its entry was not synced"
+    return f"loses {path}: its directory entry was not synced"
 
 
 def _describe_changes(path: str, old: _Seen, new: _Seen) -> Iterator[str]:
-    """Yield a line for the lost attributes of a file, and one for its lost data.
-
-    ``data`` can be shorter than the file, whose rest is then zeros. So the comparisons ignore final zeros.
-    """
+    """Yield a line if a power cut has undone changes of a file's attributes, and one if it has lost data."""
     if old.attributes != new.attributes:
         yield f"loses a change of the mode, owner or extended attributes of {path}: not synced"
-    if new.size < old.size and old.data[: new.size].rstrip(b"\0") == new.data.rstrip(b"\0"):
+    has_only_lost_its_end = new.size < old.size and _is_same_data(old.data[: new.size], new.data)
+    if has_only_lost_its_end:
         yield f"loses the last {old.size - new.size} of {old.size} bytes of {path}: not synced"
-    elif new.size != old.size or old.data.rstrip(b"\0") != new.data.rstrip(b"\0"):
+    elif new.size != old.size or not _is_same_data(old.data, new.data):
         yield f"loses writes to {path}, which has {new.size} bytes and had {old.size}: not synced"
+
+
+def _is_same_data(first: bytearray, second: bytearray) -> bool:
+    """Compare the stored bytes of two files. Zeros at the end of a file may or may not be stored."""
+    return first.rstrip(b"\0") == second.rstrip(b"\0")

@@ -35,7 +35,7 @@ from ..kernel import (
 )
 from ..nodes import Directory, Node
 from .directories import begin_disk_call, remove, require_creatable, use_disk
-from .file_system import FileSystem
+from .file_system import Edit, FileSystem
 from .metadata import drop_privileges, status
 from .paths import (
     NodeDescription,
@@ -94,6 +94,10 @@ class _FailedWrite(NamedTuple):
     at: int
     repeats_left: int = _FAILED_REPEATS
 
+    def is_repeated_by(self, data: bytes, now: int) -> bool:
+        """Return whether a write of ``data`` at the time ``now`` is a repetition that must fail too."""
+        return self.repeats_left > 0 and self.at == now and self.data == data
+
 
 class OpenFile(NodeDescription):
     """An open file or directory. ``inode`` has the contents of a file, and is None for a directory."""
@@ -114,9 +118,11 @@ class OpenFile(NodeDescription):
         return self.node.path
 
     def _contents(self, forbidden_mode: int) -> Inode:
-        """Return the file's contents for a read or write. Raise EBADF if its access mode is the given one.
+        """Return the file's contents for a read or a write, after checking that it is open for that.
 
-        A reader passes ``os.O_WRONLY``, and a writer ``os.O_RDONLY``. ``O_PATH`` allows neither.
+        Args:
+            forbidden_mode: The access mode that rules the operation out: ``os.O_WRONLY`` for a read, and
+                ``os.O_RDONLY`` for a write. A file that was opened with ``O_PATH`` allows neither.
         """
         if self.flags & _ACCESS_MODE == forbidden_mode or self.flags & _O_PATH:
             raise os_error(errno.EBADF)
@@ -132,8 +138,8 @@ class OpenFile(NodeDescription):
         disk = self.system.disk
         # A fault can fail the read or crash the host here.
         use_disk(self.system)
-        # The read takes simulated time, unless the file is real. Libraries cache real files, so only the
-        # first run in an interpreter would read one, and the clocks of runs would differ.
+        # The read takes simulated time, unless the file is one of the real machine. Libraries cache those, so
+        # only the first run in an interpreter would read one, and the clocks of runs would differ.
         if self.node.real is None:
             current_kernel().durations.add_call()
         data = inode.read(offset, size)
@@ -154,12 +160,17 @@ class OpenFile(NodeDescription):
         return count
 
     def _write(self, data: bytes, offset: int) -> tuple[int, int]:
-        """Write to the page cache, and return the actual offset and the number of bytes written."""
+        """Write to the page cache, which a power cut can still lose.
+
+        Returns:
+            The offset at which the data was written, which with ``O_APPEND`` is the old end of the file, and
+            the number of bytes written, which a fault or a full disk can reduce.
+        """
         if offset < 0:
             raise os_error(errno.EINVAL)
         inode = self._contents(forbidden_mode=os.O_RDONLY)
         system = self.system
-        if not data or self.node is system.null:
+        if not data or self.node is system.null:  # /dev/null discards everything
             return offset, len(data)
         # A fault can fail the write here, or shorten it.
         data = self._begin_write(data)
@@ -172,22 +183,32 @@ class OpenFile(NodeDescription):
             refuse(f"write({self.path!r})", f"holes of more than {_MAX_HOLE >> 20} MiB are not simulated")
         if system.disk.capacity is not None:
             data = self._fit_to_disk(data, offset, system.disk.capacity)
-        drop_privileges(system, self.node)
+        drop_privileges(system, self.node)  # a write clears the set-user-ID and set-group-ID bits
 
-        # Linux checks for SIGKILL before it copies each page, so even a kill can tear a write. A write that
-        # spans pages therefore has a second crash point, at a random page boundary.
-        boundaries = range(_PAGE - offset % _PAGE, len(data), _PAGE)
-        copied = 0
-        if boundaries:
-            copied = system.rng.choice(boundaries)
-            system.write(self.node, offset, data[:copied])
-            rest = f"{self.path} (the part after {copied:,} of {len(data):,} bytes)"
-            report_io("write", "write", rest, faults=())  # after some bytes, a write returns their number
-        system.write(self.node, offset + copied, data[copied:])
+        spans_pages = offset % _PAGE + len(data) > _PAGE
+        if spans_pages:
+            self._write_in_two_parts(data, offset)
+        else:
+            system.write(self.node, offset, data)
         # Add the write to the run's digest, the hash by which two runs are checked to be identical.
         fingerprint = (offset << 16) ^ crc32(data)
         system.disk.engine.note(_NOTE_WRITE, system.machine.index, fingerprint)
         return offset, len(data)
+
+    def _write_in_two_parts(self, data: bytes, offset: int) -> None:
+        """Write data that spans several pages, and let a fault kill the process at a random page boundary.
+
+        Linux checks for SIGKILL before it copies each page, so even a kill can tear such a write.
+        """
+        system = self.system
+        bytes_in_first_page = _PAGE - offset % _PAGE
+        page_boundaries = range(bytes_in_first_page, len(data), _PAGE)
+        split = system.rng.choice(page_boundaries)
+        system.write(self.node, offset, data[:split])
+        # A fault may kill the process here, but not fail the call: Linux would return the bytes so far.
+        second_part = f"{self.path} (the part after {split:,} of {len(data):,} bytes)"
+        report_io("write", "write", second_part, faults=())
+        system.write(self.node, offset + split, data[split:])
 
     def _fit_to_disk(self, data: bytes, offset: int, capacity: int) -> bytes:
         """Return the part of ``data`` to write on a disk of limited capacity, or raise ENOSPC."""
@@ -208,29 +229,34 @@ class OpenFile(NodeDescription):
         return data
 
     def _begin_write(self, data: bytes) -> bytes:
-        """Pass the crash point before a write, and return the part of ``data`` that faults let through.
+        """Let faults act on a write that is about to happen, and return the part of ``data`` to write.
 
-        Raise ``OSError`` in three cases: a fault fails this write; a fault has made the previous write short;
-        or this write immediately repeats one that a fault has failed.
+        Raises:
+            OSError: A fault fails this write; or a fault has made the previous write short; or this write
+                immediately repeats one that a fault has failed.
+            ProcessDied: A fault has killed the caller.
         """
         now = self.system.disk.engine.now
-        failed = self._failed_write
+        previous_failure = self._failed_write
         self._failed_write = None
         try:
-            is_short = report_io("write", "write", self.path, faults_of_write(len(data)))
+            is_short = report_io("write", "write", self.path, faults=faults_of_write(len(data)))
             # A short write means that the disk has filled up, so the attempt to write the rest fails.
             if self._was_cut_short:
                 raise disk_error(errno.ENOSPC)
-            use_disk(self.system, allocates=True)
+            use_disk(self.system, allocates=True)  # can fail at random
         except OSError as error:
             # Remember the failure, in order to recognize a repetition of this write.
             self._was_cut_short = False
-            self._failed_write = _FailedWrite(bytes(data), error.errno or errno.EIO, now)
+            self._failed_write = _FailedWrite(bytes(data), code=error.errno or errno.EIO, at=now)
             raise
-        # Closing a file after a failed flush repeats the write immediately. The repetition must fail too.
-        if failed is not None and failed.repeats_left and failed.at == now and failed.data == data:
-            self._failed_write = failed._replace(repeats_left=failed.repeats_left - 1)
-            raise disk_error(failed.code)
+
+        # When a flush has failed, closing the file immediately repeats the write. A real disk would fail
+        # again, so the repetition must not succeed here either.
+        if previous_failure is not None and previous_failure.is_repeated_by(data, now):
+            self._failed_write = previous_failure._replace(repeats_left=previous_failure.repeats_left - 1)
+            raise disk_error(previous_failure.code)
+
         self._was_cut_short = is_short
         if is_short:
             count = self.system.rng.randrange(1, len(data))
@@ -251,23 +277,29 @@ class OpenFile(NodeDescription):
         return count
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        """Move the offset as ``os.lseek`` does. A file has no holes, which Linux allows."""
+        """Move the file's position as ``os.lseek`` does, and return the new position."""
         offset = operator.index(offset)
         size = self.node.contents.size
         if self.flags & _O_PATH:
             raise os_error(errno.EBADF)
-        # SEEK_DATA and SEEK_HOLE look for the next data or hole from an offset within the file. Without
-        # holes, the next data is at that offset, and the next hole is the end of the file.
+        # SEEK_DATA and SEEK_HOLE look for the next data or hole from an offset within the file.
         if whence in (_SEEK_DATA, _SEEK_HOLE) and not 0 <= offset < size:
             raise os_error(errno.ENXIO)
-        if not 0 <= whence <= _SEEK_HOLE:
+        if not os.SEEK_SET <= whence <= _SEEK_HOLE:
             raise os_error(errno.EINVAL)
-        # For SEEK_SET, SEEK_CUR, SEEK_END, SEEK_DATA and SEEK_HOLE:
-        position_by_whence = (offset, self.offset + offset, size + offset, offset, size)
+        # Linux allows a file system to report no holes. The next data is then at the offset itself, and the
+        # next hole is at the end of the file.
+        position_by_whence = (
+            offset,  # SEEK_SET
+            self.offset + offset,  # SEEK_CUR
+            size + offset,  # SEEK_END
+            offset,  # SEEK_DATA
+            size,  # SEEK_HOLE
+        )
         position = position_by_whence[whence]
         if not 0 <= position <= _MAX_SIZE:
             raise os_error(errno.EINVAL)
-        self.offset = 0 if self.node is self.system.null else position
+        self.offset = 0 if self.node is self.system.null else position  # /dev/null always stays at 0
         return self.offset
 
     def truncate(self, size: int) -> None:
@@ -278,14 +310,14 @@ class OpenFile(NodeDescription):
         is_writable = self.flags & _ACCESS_MODE != os.O_RDONLY
         if size < 0 or self.node.kind != stat.S_IFREG or not is_writable:
             raise os_error(errno.EINVAL)
-        _resize(self.system, self.node, size, "truncate")
+        _resize(self.system, self.node, size, call="truncate")
 
     def allocate(self, offset: int, length: int) -> None:
         """Extend the file as ``os.posix_fallocate`` does."""
         if offset < 0 or length <= 0:
             raise os_error(errno.EINVAL)
         inode = self._contents(forbidden_mode=os.O_RDONLY)
-        _resize(self.system, self.node, max(offset + length, inode.size), "fallocate")
+        _resize(self.system, self.node, max(offset + length, inode.size), call="fallocate")
 
     def sync(self) -> None:
         """Make the file's contents, or the directory's entries, durable, within a call that has begun."""
@@ -294,9 +326,9 @@ class OpenFile(NodeDescription):
         if self.node is self.system.null:
             raise os_error(errno.EINVAL)
         try:
-            report_io("sync", "fsync", self.path)
+            report_io("sync", "fsync", self.path)  # lets a fault kill the process or fail the call
         except OSError as problem:
-            # A fault fails this sync. It still takes time and loses data, so ``_sync`` raises the error.
+            # A failed sync still takes time, and loses data. ``_sync`` does both, and then raises the error.
             _sync(self.system, self.node, problem)
         else:
             _sync(self.system, self.node)
@@ -325,35 +357,40 @@ def _resize(system: FileSystem, node: Node, size: int, call: str) -> None:
 
 
 def _sync(system: FileSystem, node: Node | None, problem: OSError | None = None) -> None:
-    """Sync one node, or all with None. A thread waits for the disk, but a Trio task cannot.
+    """Wait for the disk, and then make the earlier changes of ``node`` durable, or of all nodes with None.
 
-    ``problem`` is the error with which a fault has already failed this sync, or None. A failed sync drops
-    unsynced writes for good, as on Linux, and raises ``OSError``.
+    Args:
+        problem: The error with which a fault has already decided to fail this sync, or None.
+
+    Raises:
+        OSError: The sync has failed. As on Linux, it has then lost unsynced writes for good.
+        ProcessDied: A fault has killed the caller.
     """
     process = current_process()
     thread = current_kernel().thread
     disk = system.disk
-    # Count the operation. A crash that is scheduled for it happens here.
-    process.disk_operation()
-    if node is not None and problem is None:  # ``os.sync`` reports no errors
+    process.disk_operation()  # counts the operation; a crash that is scheduled for it happens here
+    # The disk can also fail a sync at random, except for ``os.sync``, which cannot report errors.
+    if node is not None and problem is None:
         problem = disk.random_error()
-    # Note which changes the sync covers, and wait for the disk. Only ``complete`` makes them durable.
-    complete = system.begin_sync(node)
-    delay = disk.start_sync()
-    if thread is not None:
+
+    make_durable = system.begin_sync(node)  # covers only the changes so far, and not those during the wait
+    delay_ns = disk.start_sync()
+    if thread is not None:  # a Trio task cannot block, and skips the wait
         never_ready = bool  # ``bool()`` is False, so the thread sleeps for the whole delay
-        thread.call(until, never_ready, delay / SECOND, ())
-    # A crash can also be scheduled for the end of the wait, when nothing is durable yet. ``check`` raises if
-    # the process has died.
+        no_queues = ()
+        thread.call(until, never_ready, delay_ns / SECOND, no_queues)
+    # A crash can also be scheduled for the end of the wait, when nothing is durable yet.
     system.machine.reached("sync")
-    process.check()
+    process.check()  # raises if the process has died
+
+    # On both paths, ``end_call`` lets a fault that this sync has triggered kill the caller before it returns.
     if node is not None and problem is not None:
         system.fail_sync(node)
-        # A fault that this call has triggered may kill the process before it sees the result.
         end_call(None)
         raise disk_error(problem.errno or errno.EIO)
     if not disk.lying:  # a fault can make the disk acknowledge a sync without performing it
-        complete()
+        make_durable()
     # Add the sync to the run's digest, the hash by which two runs are checked to be identical.
     disk.engine.note(_NOTE_SYNC, system.machine.index, system.journal.stamp)
     end_call(None)
@@ -376,9 +413,10 @@ def open_descriptor(path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | N
         refuse(f"open({text!r})", "O_DIRECT is not simulated")
     if text in _STANDARD_STREAMS:
         streams = current_kernel().state().standard_streams
-        # A process that runs a command line has simulated standard streams. Other processes have none.
+        # A process that runs a command line has simulated standard streams, and opening one duplicates it.
         if streams:
-            return descriptors.dup(streams[_STANDARD_STREAMS.index(text)])
+            stream_number = _STANDARD_STREAMS.index(text)
+            return descriptors.dup(streams[stream_number])
     if flags & _O_PATH:  # Linux then ignores the other flags
         flags &= _O_PATH | _O_DIRECTORY | _O_NOFOLLOW
     with naming(path):
@@ -389,7 +427,7 @@ def open_descriptor(path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | N
 
 
 def _open(system: FileSystem, path: str, flags: int, mode: int, dir_fd: int | None) -> Node:
-    """Find or create the node for ``open``, with the checks of Linux in their order.
+    """Find or create the node for ``os.open``, with the checks of Linux in their order.
 
     ``mode`` has the permissions of a new file.
     """
@@ -399,51 +437,72 @@ def _open(system: FileSystem, path: str, flags: int, mode: int, dir_fd: int | No
         raise os_error(errno.EINVAL)
     resolver = Resolver(system)
     place = resolver.place(path, dir_fd)
-    # In /dev, only the null device and the directory shm are simulated.
     if place.directory is system.devices:
-        if place.name == "tty":  # a program has no controlling terminal
-            raise os_error(errno.ENXIO)
-        if place.is_entry and place.name not in ("null", "shm"):
-            refuse(f"open({path!r})", "devices are not simulated")
+        _require_simulated_device(path, place)
 
-    if flags & os.O_CREAT:
-        place = _follow_to_create(resolver, place, flags)
-        node = place.get()
-        if node is None:
-            require_creatable(system, place)
-            report_io("write", "create", place.path)
-            node = system.create(place.directory, stat.S_IFREG | mode)
-            system.set_entries((place.directory, place.name, node))
-            return node
-        if flags & os.O_EXCL:
-            raise os_error(errno.EEXIST)
-        if isinstance(node, Directory):
-            raise os_error(errno.EISDIR)
-    else:
-        node = resolver.node(place, follow=not flags & _O_NOFOLLOW)
+    if not flags & os.O_CREAT:
+        existing = resolver.node(place, follow=not flags & _O_NOFOLLOW)
+        return _open_existing(system, existing, flags, mode)
 
-    # The node exists.
+    place = _follow_to_create(resolver, place, flags)
+    node = place.get()
+    if node is None:
+        return _create_file(system, place, mode)
+    if flags & os.O_EXCL:
+        raise os_error(errno.EEXIST)
+    if isinstance(node, Directory):
+        raise os_error(errno.EISDIR)
+    return _open_existing(system, node, flags, mode)
+
+
+def _require_simulated_device(path: str, place: Place) -> None:
+    """Reject the opening of an entry of ``/dev``, except for the null device and the directory ``shm``."""
+    if place.name == "tty":  # a program has no controlling terminal
+        raise os_error(errno.ENXIO)
+    if place.is_entry and place.name not in ("null", "shm"):
+        refuse(f"open({path!r})", "devices are not simulated")
+
+
+def _create_file(system: FileSystem, place: Place, permissions: int) -> Node:
+    """Create an empty regular file under a name that is not in use."""
+    require_creatable(system, place)
+    report_io("write", "create", place.path)
+    node = system.create(place.directory, stat.S_IFREG | permissions)
+    system.set_entries(Edit(place.directory, place.name, node))
+    return node
+
+
+def _open_existing(system: FileSystem, node: Node, flags: int, permissions: int) -> Node:
+    """Check that an existing node can be opened with these flags, and apply ``O_TRUNC``.
+
+    Return the node. With ``O_TMPFILE``, the node is a directory, and the result is instead a new file in it
+    that has no name and has these ``permissions``.
+    """
     if flags & _O_DIRECTORY and not isinstance(node, Directory):
         raise os_error(errno.ENOTDIR)
-    if flags & _O_TMPFILE and isinstance(node, Directory):  # create a file without a name in it
+    if flags & _O_TMPFILE and isinstance(node, Directory):
         require(system, node, os.W_OK | os.X_OK)
-        return system.create(node, stat.S_IFREG | mode)
+        return system.create(node, stat.S_IFREG | permissions)
     if flags & _O_PATH:  # it gives no access to the contents, so it needs no permission
         return node
+
     wanted = _PERMISSIONS[flags & _ACCESS_MODE]
     if flags & os.O_TRUNC:
         wanted |= os.W_OK
-    # Check the node's type and permissions, and load the contents of a real file.
     _check_and_load(system, node, wanted)
     if flags & os.O_TRUNC and node.kind == stat.S_IFREG:
         report_io("write", "truncate", node.path)
         drop_privileges(system, node)
-        system.resize(node, 0)
+        system.resize(node, new_size=0)
     return node
 
 
 def _follow_to_create(resolver: Resolver, place: Place, flags: int) -> Place:
-    """Follow symbolic links to the place at which ``O_CREAT`` finds or creates its file."""
+    """Return the directory and the name at which ``O_CREAT`` finds or creates its file.
+
+    That is ``place`` itself, unless a symbolic link is there. Linux then follows the link, even if its target
+    does not exist yet.
+    """
     # The loop also ends at "/", "." and "..", which are existing directories.
     while place.is_entry:
         if place.has_slash:
@@ -452,12 +511,15 @@ def _follow_to_create(resolver: Resolver, place: Place, flags: int) -> Place:
         # With O_EXCL or O_NOFOLLOW, a link is not followed, and ``open`` then fails on the link itself.
         if node is None or node.kind != stat.S_IFLNK or flags & (os.O_EXCL | _O_NOFOLLOW):
             break
-        place = resolver.through(place, node)
+        place = resolver.follow_link(place, node)
     return place
 
 
 def _check_and_load(system: FileSystem, node: Node, wanted: int) -> None:
-    """Check that an existing node can be opened with the ``wanted`` permissions, and load a real file."""
+    """Check that an existing node can be opened with the ``wanted`` permissions, such as ``os.W_OK``.
+
+    If the node shows a file of the real machine, also read that file's contents into it.
+    """
     # Path resolution stops at a link only with O_NOFOLLOW, for which Linux reports ELOOP.
     if node.kind == stat.S_IFLNK:
         raise os_error(errno.ELOOP)
@@ -488,7 +550,7 @@ def sync_all() -> None:
     """Stand in for ``os.sync``."""
     system_call()
     report_io("sync", "sync", "/")
-    _sync(current_file_system(), None)
+    _sync(current_file_system(), node=None)
 
 
 def truncate(path: Any, length: int) -> None:
@@ -512,4 +574,4 @@ def truncate(path: Any, length: int) -> None:
         _check_and_load(system, node, os.W_OK)
         if node is system.null:
             raise os_error(errno.EINVAL)
-        _resize(system, node, length, "truncate")
+        _resize(system, node, length, call="truncate")

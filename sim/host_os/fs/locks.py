@@ -83,19 +83,21 @@ class _Table:
         """
         kept = []
         for old in self.held.get(new.owner, ()):
-            touches = old.start <= new.end and new.start <= old.end
-            if touches and old.kind == new.kind:
+            overlaps_or_adjoins = old.start <= new.end and new.start <= old.end
+            if overlaps_or_adjoins and old.kind == new.kind:
+                # The new lock grows to cover the old one, which is not kept.
                 new = new._replace(start=min(old.start, new.start), end=max(old.end, new.end))
                 continue
-            # Keep the parts of the old lock that lie outside the new range.
+            # Keep the parts of the old lock that lie outside the new range. Either part may be empty.
             before = old._replace(end=min(old.end, new.start))
             after = old._replace(start=max(old.start, new.end))
             kept += [part for part in (before, after) if part.start < part.end]
         if new.kind != _UNLOCK:
             kept.append(new)
-        self.held[new.owner] = sorted(kept, key=lambda lock: lock.start)
-        if not kept:
-            del self.held[new.owner]
+        if kept:
+            self.held[new.owner] = sorted(kept, key=lambda lock: lock.start)
+        else:
+            self.held.pop(new.owner, None)
         self.changed.fire()
 
     def release(self, owner: Process | Description) -> None:
@@ -124,43 +126,57 @@ class _Locks:
                 continue
             # Closing any descriptor of a file ends the process's POSIX locks on it.
             table.release(process)
-            if not file.references:  # that was the last descriptor
+            # The ``flock`` and OFD locks of an open file description end with its last descriptor.
+            if not file.references:
                 table.release(file)
 
     def acquire(self, call: str, table: _Table, wanted: _Lock, waits: bool) -> None:
-        """Take or release a lock. Raise ``OSError`` (EAGAIN or EDEADLK), which leaves the locks unchanged.
+        """Take the ``wanted`` lock, or unlock its range if its kind is ``_UNLOCK``.
 
-        If another owner's lock conflicts with ``wanted``, wait for it if ``waits`` is set. ``call`` names the
-        program's function for error messages.
+        Args:
+            call: The name of the function that the program has called, for error messages.
+            table: The locks on the file.
+            waits: Wait while another owner holds a conflicting lock, instead of raising EAGAIN.
+
+        Raises:
+            OSError: There is a conflict (EAGAIN), or waiting would be a deadlock (EDEADLK). No lock changes.
         """
-        while wanted.kind != _UNLOCK:
-            blocker = table.conflict(wanted)
-            if blocker is None:
-                break
-            if not waits:
-                raise os_error(errno.EAGAIN)
-            if self._would_deadlock(wanted.owner, blocker.owner):
-                raise os_error(errno.EDEADLK)
-            # While the request is listed, the deadlock checks of other processes can see it.
-            self._waiting.append((table, wanted))
-            try:
-                # Wait until this blocker is gone. The loop then checks again, because there may be another.
-                block(call, lambda: table.conflict(wanted) != blocker, None, table.changed)  # noqa: B023
-            finally:
-                self._waiting.remove((table, wanted))
+        if wanted.kind != _UNLOCK:
+            # After one conflicting lock has gone, there may be another.
+            while (blocker := table.conflict(wanted)) is not None:
+                if not waits:
+                    raise os_error(errno.EAGAIN)
+                if self._would_deadlock(wanted.owner, blocker.owner):
+                    raise os_error(errno.EDEADLK)
+                self._wait_for_release(call, table, wanted, blocker)
         _release_with_process(table, wanted.owner)
         table.put(wanted)
 
-    def _would_deadlock(self, owner: object, holder: object) -> bool:
-        """Return whether ``holder`` waits for ``owner``, even indirectly. Linux checks only POSIX locks."""
-        # Follow the chain of who waits for whom. Each step uses one waiting request, so their number bounds
-        # the loop even if other processes form a cycle.
-        for _ in self._waiting:
-            # The chain ends at a process that does not wait (None), or at a lock that is not a POSIX lock.
-            if not isinstance(holder, Process) or not isinstance(owner, Process):
-                break
+    def _wait_for_release(self, call: str, table: _Table, wanted: _Lock, blocker: _Lock) -> None:
+        """Block the calling thread until ``blocker`` is no longer the first obstacle to ``wanted``."""
+        # While the request is listed, the deadlock checks of other processes can see it.
+        self._waiting.append((table, wanted))
+        try:
+            no_timeout = None
+            block(call, lambda: table.conflict(wanted) != blocker, no_timeout, table.changed)
+        finally:
+            self._waiting.remove((table, wanted))
+
+    def _would_deadlock(self, requester: Process | Description, holder: Process | Description | None) -> bool:
+        """Return whether ``holder`` waits for ``requester``, directly or through other processes.
+
+        Like Linux, this considers only POSIX locks, which are those that a process owns.
+        """
+        if not isinstance(requester, Process):
+            return False
+        # Follow the chain from each holder to the one that it waits for. Each step uses one waiting request,
+        # so their number bounds the loop even if other processes form a cycle.
+        for _ in range(len(self._waiting)):
+            # The chain ends after a process that does not wait (None), or at a lock of another kind.
+            if not isinstance(holder, Process):
+                return False
             holder = self._blocker_of(holder)
-            if holder is owner:
+            if holder is requester:
                 return True
         return False
 
@@ -175,10 +191,14 @@ class _Locks:
 
 
 def _release_with_process(table: _Table, owner: Process | Description) -> None:
-    """Release an owner's locks when its process ends, or now if that has ended."""
+    """Arrange that an owner's locks in a table are released when its process ends.
+
+    If that process has already ended, release them now.
+    """
     process = owner if isinstance(owner, Process) else owner.process
     if process.alive:
-        # The callback checks again, because a child may have taken over the description by then.
+        # Call this function again at the end of the process. By then, a child may have inherited the open
+        # file description, and the locks must then last until the child ends. The key avoids duplicates.
         process.on_end.setdefault((table, owner), lambda: _release_with_process(table, owner))
     else:
         table.release(owner)
@@ -194,9 +214,10 @@ def _locks() -> _Locks:
 
 
 def flock(descriptor: Any, operation: int, /) -> None:
-    """Stand in for ``fcntl.flock``. As in Linux, a conversion that fails or waits gives up the old lock.
+    """Stand in for ``fcntl.flock``.
 
-    A conversion is a change between a shared and an exclusive lock.
+    As on Linux, a change between a shared and an exclusive lock is not atomic. The old lock is released
+    first, and stays released if the new one is unavailable.
     """
     if descriptors.number_of(descriptor) > _DESCRIPTOR_MAX:
         raise OverflowError("Python int too large to convert to C int")
@@ -206,14 +227,14 @@ def flock(descriptor: Any, operation: int, /) -> None:
         raise os_error(errno.EINVAL)
     table = _locks().table(file, is_flock=True)
     # The lock belongs to the open file description, and covers the whole file.
-    wanted = _Lock(file, kind, 0, _END)
-    # Requesting the lock that the description already holds changes nothing.
-    if table.held.get(file) != [wanted]:
+    wanted = _Lock(owner=file, kind=kind, start=0, end=_END)
+    if table.held.get(file) == [wanted]:  # it already holds exactly this lock
+        return
+    table.release(file)
+    _locks().acquire("fcntl.flock", table, wanted, waits=not operation & _LOCK_NB)
+    # Another thread may have closed the file during the wait. No later close would release the new lock.
+    if not file.references:
         table.release(file)
-        _locks().acquire("fcntl.flock", table, wanted, waits=not operation & _LOCK_NB)
-        # Another thread may have closed the file during the wait. No later close would release the new lock.
-        if not file.references:
-            table.release(file)
 
 
 def lockf(descriptor: Any, command: int, length: int = 0, start: int = 0, whence: int = 0, /) -> None:
@@ -234,36 +255,44 @@ def lockf(descriptor: Any, command: int, length: int = 0, start: int = 0, whence
 def control(descriptor: Any, command: int, argument: Any = 0, /) -> Any:
     """Stand in for ``fcntl.fcntl``. It passes the commands that are not about locks to ``descriptors``.
 
-    For a lock command, ``argument`` has the bytes of a ``struct flock``, and so has the result. The command
-    either sets a lock, or asks which lock would prevent that (F_GETLK).
+    A lock command either sets a lock, or asks which lock would prevent that (F_GETLK). Its ``argument`` and
+    its result are both the bytes of a ``struct flock``.
     """
+    # An OFD command works like its POSIX counterpart, but the open file description owns the lock.
     is_ofd = command in _OFD_COMMANDS
-    action = _OFD_COMMANDS.get(command, command)
-    if action not in (_GET, _SET, _SET_WAITING):
+    posix_command = _OFD_COMMANDS.get(command, command)
+    if posix_command not in (_GET, _SET, _SET_WAITING):
         return descriptors.control(descriptor, command, argument)
     file = descriptors.find(descriptor)
-    # Linux would take an integer as the address of the structure.
-    if isinstance(argument, int):
-        raise os_error(errno.EFAULT)
-    given = argument.encode() if isinstance(argument, str) else bytes(argument)
-    padded = given.ljust(_FLOCK_STRUCT.size, b"\0")
+    buffer = _as_buffer(argument)
+    padded = buffer.ljust(_FLOCK_STRUCT.size, b"\0")
     kind, whence, start, length, pid = _FLOCK_STRUCT.unpack_from(padded)
-    # Linux requires a PID of 0 in an OFD request, and F_GETLK must ask about a read or write lock.
-    if (is_ofd and pid) or (command == _GET and kind == _UNLOCK):
+    if is_ofd and pid != 0:  # Linux reserves this field in an OFD request
+        raise os_error(errno.EINVAL)
+    if command == _GET and kind == _UNLOCK:  # F_GETLK must ask about a read or write lock
         raise os_error(errno.EINVAL)
     owner = file if is_ofd else current_process()
     wanted = _request(file, owner, kind, whence, start, length)
-    if action != _GET:
-        _set_record_lock("fcntl.fcntl", file, wanted, waits=action == _SET_WAITING)
-        return given
+
+    if posix_command != _GET:
+        _set_record_lock("fcntl.fcntl", file, wanted, waits=posix_command == _SET_WAITING)
+        return buffer
+
     blocker = _locks().table(file, is_flock=False).conflict(wanted)
     if blocker is None:
         # F_GETLK reports "no conflict" by changing only the type to F_UNLCK.
         result = _FLOCK_STRUCT.pack(_UNLOCK, whence, start, length, pid)
     else:
         result = _pack_lock(blocker)
-    # The result overwrites the caller's buffer, whose length stays the same.
-    return result[: len(given)] + given[len(result) :]
+    # The result overwrites the start of the caller's buffer, whose length stays the same.
+    return result[: len(buffer)] + buffer[len(result) :]
+
+
+def _as_buffer(argument: Any) -> bytes:
+    """Return the bytes of the argument that a program has passed to ``fcntl`` with a lock command."""
+    if isinstance(argument, int):  # Linux would take it as the address of the structure
+        raise os_error(errno.EFAULT)
+    return argument.encode() if isinstance(argument, str) else bytes(argument)
 
 
 def _pack_lock(lock: _Lock) -> bytes:
@@ -274,37 +303,45 @@ def _pack_lock(lock: _Lock) -> bytes:
 
 
 def _request(file: Any, owner: Process | Description, kind: int, whence: int, start: int, size: int) -> _Lock:
-    """Return the lock that the fields of a ``struct flock`` describe. A negative size extends backward.
+    """Return the lock, with its absolute range of bytes, that the fields of a ``struct flock`` describe.
 
-    ``start`` is relative to the position that ``whence`` selects, as in ``lseek``. A size of 0 means up to
-    the end of the file, however much that grows.
+    Args:
+        whence: Whether ``start`` counts from the file's start, position or end, as in ``lseek``.
+        size: The number of bytes. If it is negative, the lock covers the bytes before ``start``. If it is 0,
+            the lock extends to the end of the file, however much that grows.
     """
     if kind not in (_READ, _WRITE, _UNLOCK) or whence not in (os.SEEK_SET, os.SEEK_CUR, os.SEEK_END):
         raise os_error(errno.EINVAL)
-    position = getattr(file, "offset", 0)  # pipes and sockets have neither a position nor a size
-    inode = getattr(file, "inode", None)
-    file_size = 0 if inode is None else inode.size
-    offset_by_whence = (0, position, file_size)
-    start += offset_by_whence[whence]
-    if start >= _END or start + size > _END:
+    position = _origin(file, whence) + start
+    if position >= _END or position + size > _END:
         raise os_error(errno.EOVERFLOW)
     if size == 0:
-        end = _END
+        lock = _Lock(owner, kind, start=position, end=_END)
     elif size > 0:
-        end = start + size
+        lock = _Lock(owner, kind, start=position, end=position + size)
     else:
-        end = start
-        start += size
-    if start < 0:
+        lock = _Lock(owner, kind, start=position + size, end=position)
+    if lock.start < 0:
         raise os_error(errno.EINVAL)
-    return _Lock(owner, kind, start, end)
+    return lock
+
+
+def _origin(file: Any, whence: int) -> int:
+    """Return the offset from which ``whence`` counts. A pipe or socket has neither a position nor a size."""
+    position = getattr(file, "offset", 0)
+    inode = getattr(file, "inode", None)
+    file_size = 0 if inode is None else inode.size
+    origin_by_whence: tuple[int, ...] = (0, position, file_size)  # for SEEK_SET, SEEK_CUR and SEEK_END
+    return origin_by_whence[whence]
 
 
 def _set_record_lock(call: str, file: Description, wanted: _Lock, waits: bool) -> None:
     """Take or release a POSIX or OFD lock. The file must be open for the access that the lock protects."""
-    mode = getattr(file, "flags", os.O_RDWR) & (os.O_WRONLY | os.O_RDWR)
+    access_mode = file.flags & (os.O_WRONLY | os.O_RDWR)
     # A read lock needs a file that is open for reading, and a write lock one that is open for writing.
-    if (wanted.kind, mode) in ((_READ, os.O_WRONLY), (_WRITE, os.O_RDONLY)):
+    if wanted.kind == _READ and access_mode == os.O_WRONLY:
+        raise os_error(errno.EBADF)
+    if wanted.kind == _WRITE and access_mode == os.O_RDONLY:
         raise os_error(errno.EBADF)
     table = _locks().table(file, is_flock=False)
     _locks().acquire(call, table, wanted, waits)

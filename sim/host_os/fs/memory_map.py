@@ -75,35 +75,41 @@ def _round_up(size: int, unit: int) -> int:
     return (size + unit - 1) // unit * unit
 
 
+def _open_unnamed_file() -> Any:
+    """Return an empty real file without a name. It is in memory if the platform supports that."""
+    with harness():
+        memfd_create = getattr(os, "memfd_create", None)
+        if memfd_create is None:
+            return tempfile.TemporaryFile(buffering=0)
+        return open(memfd_create("tercet-mmap"), "r+b", buffering=0)
+
+
 class _Mirror:
     """The real file behind the maps that one process has of one inode. It observes the inode."""
 
     def __init__(self, file: OpenFile, inode: Inode) -> None:
-        self._write = partial(file.system.write, file.node)  # writes to the inode at an offset
+        """Create a real file with the contents of ``inode``, which belongs to the simulated ``file``."""
+        #: Writes bytes to the simulated file at an offset.
+        self._write = partial(file.system.write, file.node)
         self.inode = inode
-        self.kernel = current_kernel()
+        self.kernel = current_kernel()  # identifies the run
         self.process = current_process()
         #: The span of each open map, by the map's ``id``.
         self.spans: dict[int, _Span] = {}
         #: The open maps, by their ``id``.
         self.maps: weakref.WeakValueDictionary[int, MemoryMap] = weakref.WeakValueDictionary()
-        with harness():
-            # Use a file in memory where the platform has that, and a temporary file elsewhere.
-            memfd_create = getattr(os, "memfd_create", None)
-            if memfd_create is not None:
-                self.file: Any = open(memfd_create("tercet-mmap"), "r+b", buffering=0)  # noqa: SIM115
-            else:
-                self.file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
+        self.file = _open_unnamed_file()  # the real file
         self.extent = 0  # the size of the real file; it never shrinks, or an access could raise SIGBUS
         self._is_collecting = False  # ``collect`` is writing to the inode, so ``changed`` must not copy back
         self.reload()
-        # From now on, the inode calls ``changed``, ``resized``, ``reload`` and ``flush``.
+
+        # Observe the inode. From now on, it calls ``changed``, ``resized``, ``reload`` and ``flush``.
         inode.mirrors += (self,)
         # The mirror must end with its process. Despite its name, ``sockets`` holds any such resource: when
         # the process ends, it calls ``cut`` of each entry.
         self._handle = self.process.next_handle()
         self.process.sockets[self._handle] = self
-        self.kernel.cleanups.append(self.file.close)
+        self.kernel.cleanups.append(self.file.close)  # in case the process outlasts the run
 
     def reload(self) -> None:
         """Copy the whole inode to the real file."""
@@ -119,13 +125,14 @@ class _Mirror:
             self._check_maps()
 
     def resized(self, size: int) -> None:
-        """Follow a change of the inode's size.
+        """Apply a change of the simulated file's size to the real file. The inode calls this.
 
-        The real file keeps its greatest size, because touching a mapped page beyond its end would kill the
-        interpreter with SIGBUS. Shrinking and extending it again turns the removed part into zeros.
+        The real file keeps its greatest size, ``extent``, because touching a mapped page beyond its end would
+        kill the interpreter with SIGBUS. So a truncation only turns the removed part into zeros.
         """
         if size < self.extent:
-            self.file.truncate(size)  # discards the rest; no other thread runs before the next line
+            # This discards the rest. No other thread can touch it before the size is restored below.
+            self.file.truncate(size)
         self.extent = max(self.extent, size)
         self.file.truncate(self.extent)
         self._check_maps()
@@ -138,31 +145,44 @@ class _Mirror:
             memory_map._extends_past_file = span.offset + span.length > end_of_last_page
 
     def collect(self, start: int, end: int) -> bool:
-        """Copy to the inode what maps have stored in a range of bytes. Return whether there was anything."""
+        """Find what the program has stored into its maps, and write that to the simulated file.
+
+        Only the file's bytes from ``start`` to ``end`` are searched. Return whether any had changed.
+        """
         # Reading the inode makes it call ``flush``, which would reenter this method.
         if self._is_collecting:
             return False
         has_changed = False
-        sector_start = start - start % SECTOR
         self._is_collecting = True
         try:
             for span in list(self.spans.values()):
-                if not span.is_shared:
+                if not span.is_shared:  # the stores into a private map never reach the file
                     continue
-                # Compare the part of the range that lies in both this map and the file. It is widened to
-                # whole disk sectors, and read in chunks.
-                stop = min(end, span.offset + span.length, self.inode.size)
-                sector_stop = _round_up(stop, SECTOR)
-                for offset in range(max(sector_start, span.offset), stop, _COMPARED_BYTES):
-                    size = min(_COMPARED_BYTES, sector_stop - offset, self.inode.size - offset)
-                    if self._copy_changed_sectors(offset, size):
-                        has_changed = True
+                if self._collect_from_span(span, start, end):
+                    has_changed = True
         finally:
             self._is_collecting = False
         return has_changed
 
+    def _collect_from_span(self, span: _Span, start: int, end: int) -> bool:
+        """Do the work of ``collect`` for the part of the range that lies in both one map and the file."""
+        file_size = self.inode.size
+        end = min(end, span.offset + span.length, file_size)
+        # Widen the range to whole disk sectors, but stay within the map's start and the file's end.
+        sectors_start = max(start - start % SECTOR, span.offset)
+        sectors_end = min(_round_up(end, SECTOR), file_size)
+        has_changed = False
+        for offset in range(sectors_start, end, _COMPARED_BYTES):
+            size = min(_COMPARED_BYTES, sectors_end - offset)
+            if self._copy_changed_sectors(offset, size):
+                has_changed = True
+        return has_changed
+
     def _copy_changed_sectors(self, offset: int, size: int) -> bool:
-        """Write to the inode the sectors in which the real file differs. Return whether there were any."""
+        """Compare ``size`` bytes at ``offset`` in the real and the simulated file, and update the latter.
+
+        Only the disk sectors that differ are written. Return whether there were any.
+        """
         self.file.seek(offset)
         new = self.file.read(size)
         old = self.inode.read(offset, size)
@@ -175,33 +195,35 @@ class _Mirror:
         return True
 
     def flush(self, start: int, end: int) -> None:
-        """Copy to the inode what a program has stored through a map's buffer, before the range is used.
+        """Bring a range of the simulated file up to date with the maps, before it is read or synced.
 
-        Such stores were no crash points, so the run's report lists them as trusted.
+        The methods of a map write to the simulated file at once. So this finds only what a program has stored
+        through the map's buffer, as with a ``memoryview``.
         """
         if self.collect(start, end):
+            # No fault could strike at those stores, so tell the user that the run may have missed a bug.
             self.kernel.trusted.add("stores through the buffer of an mmap")
 
-    def remove(self, key: int) -> None:
-        """Forget a map that was closed.
+    def remove(self, map_id: int) -> None:
+        """Forget the closed map with this ``id``, after copying its last stores to the simulated file.
 
-        ``key`` is the map's ``id``. Its last stores are copied to the inode, and the mirror ends with its
-        last map.
+        The mirror ends with its last map.
         """
-        # The mirror has already ended if its process has.
-        if self in self.inode.mirrors:
-            span = self.spans[key]
-            self.flush(span.offset, span.offset + span.length)
-            del self.spans[key]
-            self.maps.pop(key, None)
-            if not self.spans:
-                self.cut()
+        if self not in self.inode.mirrors:  # the mirror has already ended with its process
+            return
+        span = self.spans[map_id]
+        self.flush(span.offset, span.offset + span.length)
+        del self.spans[map_id]
+        self.maps.pop(map_id, None)
+        if not self.spans:
+            self.cut()
 
     def cut(self, reset: bool = False, silent: bool = False) -> None:
-        """End the mirror with its process. Stores by the ``finally`` blocks of a dead program are lost.
+        """End the mirror: copy the last stores to the simulated file, and stop observing that file.
 
-        ``reset`` and ``silent`` are unused. The process passes them because it ends its sockets by the same
-        method.
+        The process calls this when it ends. Later stores, by the ``finally`` blocks of a killed program, thus
+        never reach the file. ``reset`` and ``silent`` are unused. The process passes them because it ends its
+        sockets by the same method.
         """
         if self in self.inode.mirrors:
             self.flush(0, self.inode.size)
@@ -251,6 +273,14 @@ def _length_of_map(length: int, offset: int, file_size: int) -> int:
     return length or file_size - offset
 
 
+def _require_access(file: OpenFile, is_shared: bool) -> None:
+    """Raise EACCES unless the file is open for reading, and also for writing if stores will reach it."""
+    if file.flags & _ACCESS_MODE == os.O_WRONLY:
+        raise os_error(errno.EACCES)
+    if is_shared and not file.flags & os.O_RDWR:
+        raise os_error(errno.EACCES)
+
+
 class _MapType(type):
     """Makes maps from before the run instances of the stand-in."""
 
@@ -268,29 +298,29 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
     _offset: int  # at which the map starts in that file
 
     def __new__(cls, fileno: int, length: int, *args: Any, **options: Any) -> Any:
-        is_simulated = Kernel.current is not None and is_guarded_thread()
+        """Create a map. For a simulated file, that is a real map of the file's mirror."""
+        is_in_simulation = Kernel.current is not None and is_guarded_thread()
         arguments = dict(zip(("flags", "prot", "access", "offset"), args, strict=False)) | options
         is_shared = _is_shared_and_writable(arguments)
-        if not is_simulated:
+        if not is_in_simulation:
             return _RealMap.__new__(cls, fileno, length, *args, **options)
+
         if index(fileno) < FIRST_DESCRIPTOR:  # a real file, or -1 for an anonymous map
+            # Create the map even if it is rejected below, so that invalid arguments get their usual error.
             with harness():
-                real = _RealMap.__new__(cls, fileno, length, *args, **options)
-            # Stores into this map would change a real file.
-            if is_shared and fileno >= 0:
-                real.close()
+                real_map = _RealMap.__new__(cls, fileno, length, *args, **options)
+            if is_shared and fileno >= 0:  # stores into this map would change a real file
+                real_map.close()
                 refuse_real("mmap.mmap", fileno)
-            return real
+            return real_map
 
         # The descriptor is simulated. Make the checks of Linux, and then map the mirror instead of the file.
         file = find(fileno)
-        if not isinstance(file, OpenFile) or file.inode is None:
+        if not isinstance(file, OpenFile) or file.inode is None:  # a pipe, a socket or a directory
             raise os_error(errno.ENODEV if length else errno.EINVAL)
         offset = arguments.get("offset", 0)
         length = _length_of_map(length, offset, file.inode.size)
-        # Every map needs read access to the file, and a shared one needs write access too.
-        if file.flags & _ACCESS_MODE == os.O_WRONLY or (is_shared and not file.flags & os.O_RDWR):
-            raise os_error(errno.EACCES)
+        _require_access(file, is_shared)
         mirror = _mirror_of(file, file.inode, is_shared)
         with harness():
             self = _RealMap.__new__(cls, mirror.file.fileno(), length, *args, **options)
@@ -319,13 +349,19 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
         MemoryMap.close(self)
 
     def _begin_call(self) -> _Mirror | None:
-        """Begin a system call, and return the mirror. Return None if the map is not that of a live file."""
+        """Begin a system call on a map of a simulated file, and return the map's mirror.
+
+        Return None if the call does not concern the simulation, and the real method is enough.
+        """
         mirror = self._mirror
-        # A map can outlive its run, or be used by a thread that is not part of the simulation.
+        # The map may have no simulated file, may have outlived its run, or may be used by a thread that is
+        # not part of the simulation.
         if mirror is None or mirror.kernel is not Kernel.current or not is_guarded_thread():
             return None
         system_call()
-        if mirror not in mirror.inode.mirrors or self.closed:  # another thread can run in ``system_call``
+        # The mirror may have ended with its process. Another thread may also have closed the map just now,
+        # because ``system_call`` can preempt the caller.
+        if mirror not in mirror.inode.mirrors or self.closed:
             return None
         return mirror
 
@@ -335,7 +371,7 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
 
     def flush(self, offset: int = 0, size: int | None = None, /) -> None:
         """Sync the file of a shared map. The simulator syncs all of it, even if only a part is requested."""
-        # The real method checks the arguments.
+        # The real method only checks the arguments here, because it syncs the mirror and not the file.
         if size is None:
             _RealMap.flush(self, offset)
         else:
@@ -353,10 +389,11 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
 
     def resize(self, newsize: int, /) -> None:
         """Change the length of the map and the size of its file. If the latter fails, undo the former."""
-        if (mirror := self._begin_call()) is None:
+        mirror = self._begin_call()
+        if mirror is None:  # the map has no simulated file
             _RealMap.resize(self, newsize)
             return
-        # ``_remap`` overwrites the mirror with the inode, so first copy the map's stores to the inode.
+        # ``_remap`` reloads the mirror from the simulated file, so first save the map's stores to that file.
         mirror.flush(0, mirror.inode.size)
         old_length = len(self)
         self._remap(mirror, newsize)
@@ -367,7 +404,11 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
             raise
 
     def _remap(self, mirror: _Mirror, length: int) -> None:
-        """Change only the length of the map. CPython's method also truncates the mirror, so restore that."""
+        """Change the length of the map, but not the size of the simulated file.
+
+        The real method also resizes the mirror's real file, which can discard data. So that file gets its
+        size and contents back afterward, even if the method fails.
+        """
         try:
             _RealMap.resize(self, length)
         finally:
@@ -377,9 +418,16 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
 
 
 def _stored_range(memory_map: MemoryMap, name: str, args: tuple[Any, ...]) -> tuple[int, int]:
-    """Return the start and end of the bytes that the method ``name`` has just changed, given its ``args``."""
+    """Return the range of a map, as its start and end, that a call of one of its methods has just changed.
+
+    Args:
+        name: The method, which is ``__setitem__``, ``move``, ``write`` or ``write_byte``.
+        args: The arguments of that call.
+    """
     if name == "__setitem__":
-        positions = range(len(memory_map))[args[0]]  # resolves negative indexes and slices
+        index_or_slice = args[0]
+        # Indexing a ``range`` converts a negative index or a slice to actual positions.
+        positions = range(len(memory_map))[index_or_slice]
         if isinstance(positions, int):
             return positions, positions + 1
         if not positions:  # an empty slice changes nothing, so any short range will do
@@ -395,22 +443,27 @@ def _stored_range(memory_map: MemoryMap, name: str, args: tuple[Any, ...]) -> tu
 
 
 def _accessor(name: str) -> Any:
-    """Return the stand-in for a method that accesses a map. A store into a shared map is a system call."""
+    """Return a wrapper for the method ``name`` of ``mmap.mmap``, which reads or changes the mapped memory.
+
+    If the method stores into a shared map of a simulated file, the wrapper makes that a system call, and
+    copies the stored bytes to the file.
+    """
     inherited = getattr(_RealMap, name)
-    stores = name in _STORING_ACCESSORS
+    is_store = name in _STORING_ACCESSORS
 
     def method(self: MemoryMap, *args: Any) -> Any:
         mirror = None
-        if stores and self._is_shared:
+        if is_store and self._is_shared:
             mirror = self._begin_call()
         # A closed map is left to the real method, which raises ``ValueError``.
         if self._extends_past_file and not self.closed:
             refuse("mmap", "the file has become shorter than its map, so Linux can send SIGBUS")
-        if mirror is None:
+        if mirror is None:  # the call does not change a simulated file
             return inherited(self, *args)
-        # A fault can kill the process here, before the store. After it, copy the changed bytes to the inode.
+        # A fault can kill the process here, before the store.
         report_io("write", "mmap", self._file.path)
         result = inherited(self, *args)
+        # Copy the changed bytes to the simulated file, in which the map begins at ``_offset``.
         start, end = _stored_range(self, name, args)
         mirror.collect(self._offset + start, self._offset + end)
         return result

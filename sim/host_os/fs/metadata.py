@@ -19,7 +19,7 @@ from ...engine.engine import SECOND
 from ...engine.escape_guard import refuse
 from ..kernel import current_kernel, os_error, report_io, system_call
 from ..nodes import Attributes, Node
-from .file_system import FileSystem
+from .file_system import ROOT_UID, FileSystem
 from .paths import (
     NAME_MAX,
     PATH_MAX,
@@ -76,35 +76,48 @@ def look_up(path: Any, dir_fd: int | None = None, follow: bool = True) -> Node:
 
 def status(path: Any, *, dir_fd: int | None = None, follow_symlinks: bool = True) -> os.stat_result:
     """Stand in for ``os.stat``, ``os.fstat`` and ``os.lstat``."""
-    if isinstance(path, int) and not isinstance(current_kernel().find(path), NodeDescription):
-        # A pipe or socket is not in the file system, so a temporary node describes it.
+    is_pipe_or_socket = isinstance(path, int) and not isinstance(current_kernel().find(path), NodeDescription)
+    if is_pipe_or_socket:
         system_call()
-        system = current_file_system()
-        kind = current_kernel().find(path).file_type
-        permissions = 0o777 if kind == stat.S_IFSOCK else 0o600
-        attributes = Attributes(kind | permissions, system.uid, system.gid)
-        node = Node(number=path, device=0, attributes=attributes, now=system.now())
-        node.links = 1
+        node = _temporary_node(descriptor=path)
     else:
         with naming(path):
             node = look_up(path, dir_fd, follow_symlinks)
+    return _stat_result(node)
+
+
+def _temporary_node(descriptor: int) -> Node:
+    """Return a new node that describes a pipe or a socket, which has none in the file system."""
+    system = current_file_system()
+    kind = current_kernel().find(descriptor).file_type
+    permissions = 0o777 if kind == stat.S_IFSOCK else 0o600
+    attributes = Attributes(kind | permissions, system.uid, system.gid)
+    node = Node(number=descriptor, device=0, attributes=attributes, now=system.now())
+    node.links = 1
+    return node
+
+
+def _stat_result(node: Node) -> os.stat_result:
+    """Return the metadata of a node as ``os.stat`` does."""
     mode, uid, gid, _ = node.attributes
-    # As on ext4, a directory takes a block, and a short symbolic link is stored in its inode.
+    # As on ext4, a directory takes one block, and a symbolic link none, because it is stored in its inode.
     size = _BLOCK if node.kind == stat.S_IFDIR else node.contents.size
     blocks = 0 if node.kind == stat.S_IFLNK else (size + _BLOCK - 1) // _BLOCK
-    # ``stat_result`` is a tuple with times in whole seconds. It has these further fields only by name.
+    times_ns = {"st_atime": node.accessed, "st_mtime": node.modified, "st_ctime": node.changed}
+
+    # A ``stat_result`` is a tuple of ten fields, in which the times are whole seconds.
+    whole_seconds = [ns // SECOND for ns in times_ns.values()]
+    tuple_fields = (mode, node.number, node.device, node.links, uid, gid, size, *whole_seconds)
+    # Its further fields, including the exact times, are available only by name.
     named_fields: dict[str, float] = {
         "st_blksize": _BLOCK,
         "st_blocks": blocks * _BLOCK // _STAT_BLOCK,
-        "st_rdev": _NULL_DEVICE if node.kind == stat.S_IFCHR else 0,
+        "st_rdev": _NULL_DEVICE if node.kind == stat.S_IFCHR else 0,  # /dev/null is the only device
     }
-    times = {"st_atime": node.accessed, "st_mtime": node.modified, "st_ctime": node.changed}
-    for name, ns in times.items():
+    for name, ns in times_ns.items():
         named_fields[name] = ns // SECOND + (ns % SECOND) * 1e-9  # rounded as CPython does
         named_fields[f"{name}_ns"] = ns
-    seconds = [ns // SECOND for ns in times.values()]
-    fields = (mode, node.number, node.device, node.links, uid, gid, size, *seconds)
-    return os.stat_result(fields, named_fields)
+    return os.stat_result(tuple_fields, named_fields)
 
 
 def access(
@@ -127,9 +140,9 @@ def access(
 
 
 def space(path: Any) -> os.statvfs_result:
-    """Stand in for ``os.statvfs`` and ``os.fstatvfs``. A block has one byte.
+    """Stand in for ``os.statvfs`` and ``os.fstatvfs``.
 
-    With that block size, all counts of blocks are exact counts of bytes.
+    It reports a block size of one byte, so all counts of blocks are exact counts of bytes.
     """
     device = status(path).st_dev
     disk = current_file_system().disk
@@ -178,7 +191,7 @@ def _begin_change(path: Any, dir_fd: int | None, follow: bool) -> tuple[FileSyst
 
 def _is_owner(system: FileSystem, node: Node) -> bool:
     """Return whether the user has an owner's rights. Root has them, and so has any user for a real file."""
-    return system.uid in (0, node.attributes.uid) or node.real is not None
+    return system.uid in (ROOT_UID, node.attributes.uid) or node.real is not None
 
 
 def _change(system: FileSystem, node: Node, call: str, **fields: Any) -> None:
@@ -197,7 +210,7 @@ def _unprivileged(mode: int) -> int:
 
 def drop_privileges(system: FileSystem, node: Node) -> None:
     """Clear the set-user-ID and set-group-ID bits of a file that an ordinary user is about to change."""
-    if system.uid == 0:
+    if system.uid == ROOT_UID:
         return
     mode = _unprivileged(node.attributes.mode)
     if mode != node.attributes.mode:
@@ -231,7 +244,7 @@ def chown(path: Any, uid: int, gid: int, *, dir_fd: int | None = None, follow_sy
         mode, old_uid, old_gid, _ = node.attributes
         new_uid = _identifier(uid, old_uid)
         new_gid = _identifier(gid, old_gid)
-        if system.uid != 0 and (uid, gid) != (_UNCHANGED_ID, _UNCHANGED_ID):
+        if system.uid != ROOT_UID and (uid, gid) != (_UNCHANGED_ID, _UNCHANGED_ID):
             # Other users than root can only give their own files to one of their own groups.
             is_own_group = new_gid == old_gid or new_gid in system.groups
             if not _is_owner(system, node) or new_uid != old_uid or not is_own_group:
@@ -255,17 +268,20 @@ def set_times(
 ) -> None:
     """Stand in for ``os.utime``."""
     new_times = _parse_times(times, ns)
-    named_paths = [path] if sys.version_info >= (3, 13) else []  # earlier errors have no file name
-    with naming(*named_paths):
+    # Only since Python 3.13 do the errors of ``os.utime`` include the file name.
+    paths_in_errors = [path] if sys.version_info >= (3, 13) else []
+    with naming(*paths_in_errors):
         system, node = _begin_change(path, dir_fd, follow_symlinks)
-        if not _is_owner(system, node):  # another user can only set the current time
+        # Another user than the owner can only set the current time, and needs write permission for that.
+        if not _is_owner(system, node):
             if new_times is not None:
                 raise os_error(errno.EPERM)
             require(system, node, os.W_OK)
     report_io("write", "utime", node.path)
     node.changed = system.now()
-    if new_times is None:
-        node.accessed = node.modified = node.changed
+    if new_times is None:  # the caller asks for the current time
+        node.accessed = node.changed
+        node.modified = node.changed
     else:
         node.accessed, node.modified = new_times
 
@@ -292,21 +308,25 @@ def _require_pair(parameter: str, value: Any) -> tuple[Any, Any]:
 def _begin_xattr_call(
     path: Any, name: str, follow: bool, wanted: int
 ) -> tuple[FileSystem, Node, dict[str, bytes]]:
-    """Begin a call on the extended attribute ``name``, for which the caller needs the ``wanted`` permissions.
+    """Begin a system call on the extended attribute ``name`` of a file, and check that the call is allowed.
 
-    Return the file system, the node, and a copy of all its extended attributes. The file system has the
-    namespaces "user" and "trusted".
+    Args:
+        follow: Whether to follow a symbolic link at the end of ``path``.
+        wanted: ``os.R_OK`` to read the attribute, or ``os.W_OK`` to change it.
+
+    Returns:
+        The file system, the file's node, and a copy of all of its extended attributes by name.
     """
-    system, node = _begin_change(path, None, follow)
+    system, node = _begin_change(path, dir_fd=None, follow=follow)
     if not 0 < len(os.fsencode(name)) <= NAME_MAX:
         raise os_error(errno.ERANGE)
-    if not name.startswith(("user.", "trusted.")):
+    if not name.startswith(("user.", "trusted.")):  # the file system has only these two namespaces
         raise os_error(errno.ENOTSUP)
     # See xattr(7): only files and directories have "user" attributes, and only root sees "trusted" ones.
     if name.startswith("user."):
         is_available = node.kind in (stat.S_IFREG, stat.S_IFDIR)
     else:
-        is_available = system.uid == 0
+        is_available = system.uid == ROOT_UID
     if not is_available:
         # A change is forbidden, and to a reader the attribute appears to be missing.
         raise os_error(errno.EPERM if wanted == os.W_OK else _NO_ATTRIBUTE)

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 from ...world.world import SimMachine
 from ..kernel import Description, Kernel, current_kernel, current_process, machine_of, os_error
 from ..nodes import Directory, Node
-from .file_system import HOME, FileSystem
+from .file_system import HOME, ROOT_UID, FileSystem
 
 __all__ = [
     "NAME_MAX",
@@ -109,8 +109,9 @@ def parse(path: Any) -> str:
 def is_permitted(system: FileSystem, node: Node, wanted: int) -> bool:
     """Return whether the user has the ``wanted`` permissions, a sum of ``os.R_OK``, ``W_OK`` and ``X_OK``."""
     mode, uid, gid, _ = node.attributes
-    if system.uid == 0 or node.real is not None:
-        # Everything is permitted, except to execute a file that has no execute bit.
+    # Root may do everything, and so may any user with a file of the real machine, of which a host changes
+    # only its own copy. The one exception is to execute a file that has no execute bit.
+    if system.uid == ROOT_UID or node.real is not None:
         if wanted & os.X_OK and node.kind != stat.S_IFDIR:
             return bool(mode & _EXECUTE_BITS)
         return True
@@ -151,17 +152,18 @@ class Place(NamedTuple):
         return f"{self.directory.path.rstrip('/')}/{self.name}"
 
     def get(self) -> Node | None:
-        """Return the node at this place, or None."""
+        """Return the node at this place, or None. Raise ENAMETOOLONG if no entry can have the name."""
         directory = self.directory
-        if not self.is_entry:
+        if not self.is_entry:  # the name is "", "." or ".."
             if self.name == ".." and directory.parent is not None:
                 return directory.parent
-            return directory  # the root is its own parent
-        # Check the length of the name, unless the directory has been removed and so has no links: Linux then
-        # reports the name as missing. A name with few characters cannot be too long, and is not encoded.
-        if directory.links and len(self.name) > NAME_MAX // _CHARACTER_BYTES_MAX:
-            if len(os.fsencode(self.name)) > NAME_MAX:
-                raise os_error(errno.ENAMETOOLONG)
+            return directory  # this includes ".." in the root, which is its own parent
+        # The limit is in bytes. Encoding is slow, so skip it for a name with too few characters to matter.
+        may_be_too_long = len(self.name) > NAME_MAX // _CHARACTER_BYTES_MAX
+        # In a removed directory, Linux reports every name as missing, even one that is too long.
+        is_removed = not directory.links
+        if may_be_too_long and not is_removed and len(os.fsencode(self.name)) > NAME_MAX:
+            raise os_error(errno.ENAMETOOLONG)
         return directory.get(self.name)
 
 
@@ -203,7 +205,7 @@ class Resolver:
             require(self._system, directory, os.X_OK)
         return Place(directory, last, has_slash=path[-1] == "/")
 
-    def through(self, place: Place, link: Node) -> Place:
+    def follow_link(self, place: Place, link: Node) -> Place:
         """Return the place to which the symbolic link at ``place`` points."""
         self._links += 1
         if self._links > _MAX_LINKS:
@@ -216,7 +218,7 @@ class Resolver:
         node = place.get()
         # A trailing slash makes Linux follow the link even for a call such as ``lstat``.
         while node is not None and node.kind == stat.S_IFLNK and (follow or place.has_slash):
-            place = self.through(place, node)
+            place = self.follow_link(place, node)
             node = place.get()
         if node is None:
             raise os_error(errno.ENOENT)
@@ -245,20 +247,20 @@ def find_node(path: Any, dir_fd: int | None = None, follow: bool = True) -> Node
 
 
 def real_node(path: Any, dir_fd: int | None = None, follow: bool = True) -> Node | None:
-    """Return the node of a real file or directory, or None for any other path.
+    """Return the node at ``path`` if it shows a file or directory of the real machine.
 
-    Reading a real file does not count as a system call. Libraries cache such reads, so only the first run in
-    an interpreter would make the call, and runs would differ.
+    The result is None for the host's own files, for a missing file, and for a descriptor. This is no system
+    call, so callers can use it to read real files without affecting the run.
     """
     if isinstance(path, int):
         return None
     text = parse(path)
+    # Most paths are in the host's own directories, such as ``HOME``. Recognize those without a lookup.
     if text[:1] == "/":
-        is_in_simulated_directory = text.startswith(f"{HOME}/")
+        is_in_own_directory = text.startswith(f"{HOME}/")
     else:
-        is_in_simulated_directory = working_directory().real is None
-    # Most paths are in the host's own directories, such as ``HOME``, so they need no lookup here.
-    if is_in_simulated_directory and dir_fd is None:
+        is_in_own_directory = working_directory().real is None
+    if is_in_own_directory and dir_fd is None:
         return None
     try:
         node = find_node(text, dir_fd, follow)

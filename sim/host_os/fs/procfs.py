@@ -17,7 +17,7 @@ from tercet.net.common.portable import credentials
 
 from ...engine.engine import SECOND
 from ...world.host import Process
-from ..kernel import current_kernel, current_process, machine_of
+from ..kernel import ProcessState, current_kernel, current_process, machine_of
 from ..nodes import Attributes, Directory, Node
 
 __all__ = ["CPU_COUNT", "RESIDENT_KIB", "ProcDirectory"]
@@ -26,11 +26,17 @@ CPU_COUNT: Final = 4
 RESIDENT_KIB: Final = 65_536  # of each process
 _MEMORY_KIB: Final = 8 << 20  # of each host
 _PAGE_KIB: Final = 4
+_RESIDENT_PAGES: Final = RESIDENT_KIB // _PAGE_KIB
 _TICKS_PER_SECOND: Final = 100
 _BOOT_TIME: Final = 1_699_999_000  # in seconds since 1970, before every run
 _STAT_FIELDS: Final = 52
 _DEVICE: Final = 22
 _NAME_CHARACTERS: Final = 15  # Linux truncates the name of a process
+#: All entries belong to root, and are read-only.
+_DIRECTORY_ATTRIBUTES: Final = Attributes(stat.S_IFDIR | 0o555, uid=0, gid=0)
+_LINK_ATTRIBUTES: Final = Attributes(stat.S_IFLNK | 0o777, uid=0, gid=0)
+_FILE_ATTRIBUTES: Final = Attributes(stat.S_IFREG | 0o444, uid=0, gid=0)
+_INIT_PID: Final = 1
 
 
 class _Link(NamedTuple):
@@ -52,12 +58,12 @@ class ProcDirectory(Directory):
         # The inode number is derived from the path, so that each lookup gives the same one.
         number = crc32(f"{self.path}/{name}".encode())
         if isinstance(content, Mapping):
-            node: Node = ProcDirectory(number, _DEVICE, Attributes(stat.S_IFDIR | 0o555, 0, 0), self.changed)
+            node: Node = ProcDirectory(number, _DEVICE, _DIRECTORY_ATTRIBUTES, now=self.changed)
         elif isinstance(content, _Link):
-            node = Node(number, _DEVICE, Attributes(stat.S_IFLNK | 0o777, 0, 0), self.changed)
+            node = Node(number, _DEVICE, _LINK_ATTRIBUTES, now=self.changed)
             node.fill(os.fsencode(content.target))
         else:
-            node = Node(number, _DEVICE, Attributes(stat.S_IFREG | 0o444, 0, 0), self.changed)
+            node = Node(number, _DEVICE, _FILE_ATTRIBUTES, now=self.changed)
             node.fill(os.fsencode(content))
         node.parent = self
         node.name = name
@@ -72,7 +78,8 @@ class ProcDirectory(Directory):
         caller = current_process()
         processes = {str(process.pid): process for process in (*caller.host.children, caller)}
         if self.path == "/proc":
-            # An empty mapping only says that the entry is a directory. That generates its own entries.
+            # Each process has a directory. An empty mapping is enough here, because ``get`` turns it into
+            # another ``ProcDirectory``, which generates its own entries below.
             directories: dict[str, _Content] = {pid: {} for pid in processes}
             return {**_files_of_host(caller), "self": _Link(str(caller.pid)), **directories}
         if self.name in processes:
@@ -82,60 +89,92 @@ class ProcDirectory(Directory):
 
 def _files_of_host(caller: Process) -> dict[str, str]:
     """Return the text of each file directly in ``/proc``, by name."""
-    uptime = machine_of(caller).clock.wall_ns() / SECOND - _BOOT_TIME
-    idle_ticks = max(round(uptime * _TICKS_PER_SECOND), 0)
-    # The fourth number is the idle time. The first line has the sums over all CPUs.
-    cpu_lines = [f"cpu  0 0 0 {idle_ticks * CPU_COUNT} 0 0 0 0 0 0"]
-    cpu_lines += [f"cpu{number} 0 0 0 {idle_ticks} 0 0 0 0 0 0" for number in range(CPU_COUNT)]
-    memory = {"MemTotal": _MEMORY_KIB, "MemFree": _MEMORY_KIB // 2, "MemAvailable": _MEMORY_KIB // 2}
-    memory |= dict.fromkeys(("Buffers", "Cached", "Active", "Inactive", "Shmem", "SwapTotal", "SwapFree"), 0)
+    uptime_seconds = machine_of(caller).clock.wall_ns() / SECOND - _BOOT_TIME
+    process_count = len(caller.host.children) + 1
     return {
         "cpuinfo": "".join(f"processor\t: {number}\n\n" for number in range(CPU_COUNT)),
         # The three load averages, the running and total tasks, and the latest PID.
-        "loadavg": f"0.00 0.00 0.00 1/{len(caller.host.children) + 1} {caller.host.last_pid}\n",
-        "meminfo": "".join(f"{name}: {size} kB\n" for name, size in memory.items()),
-        "stat": "\n".join([*cpu_lines, "intr 0", "ctxt 0", f"btime {_BOOT_TIME}", "softirq 0\n"]),
+        "loadavg": f"0.00 0.00 0.00 1/{process_count} {caller.host.last_pid}\n",
+        "meminfo": _meminfo(),
+        "stat": _stat_of_host(uptime_seconds),
         # The seconds since the boot, and the idle seconds of all CPUs together.
-        "uptime": f"{uptime:.2f} {uptime * CPU_COUNT:.2f}\n",
+        "uptime": f"{uptime_seconds:.2f} {uptime_seconds * CPU_COUNT:.2f}\n",
     }
+
+
+def _meminfo() -> str:
+    """Return the text of ``/proc/meminfo`` for a host whose memory is half free."""
+    sizes = {"MemTotal": _MEMORY_KIB, "MemFree": _MEMORY_KIB // 2, "MemAvailable": _MEMORY_KIB // 2}
+    for name in ("Buffers", "Cached", "Active", "Inactive", "Shmem", "SwapTotal", "SwapFree"):
+        sizes[name] = 0
+    return "".join(f"{name}: {size} kB\n" for name, size in sizes.items())
+
+
+def _stat_of_host(uptime_seconds: float) -> str:
+    """Return the text of ``/proc/stat`` for a host whose CPUs have been idle since its boot."""
+    idle_ticks = max(round(uptime_seconds * _TICKS_PER_SECOND), 0)
+    # The fourth number is the idle time. The first line has the sums over all CPUs.
+    lines = [f"cpu  0 0 0 {idle_ticks * CPU_COUNT} 0 0 0 0 0 0"]
+    for number in range(CPU_COUNT):
+        lines.append(f"cpu{number} 0 0 0 {idle_ticks} 0 0 0 0 0 0")
+    lines += ["intr 0", "ctxt 0", f"btime {_BOOT_TIME}", "softirq 0"]
+    return "\n".join(lines) + "\n"
 
 
 def _files_of_process(process: Process) -> dict[str, str]:
     """Return the text of each file in ``/proc/PID``, by name."""
     state = current_kernel().state(process)
-    name = process.name[:_NAME_CHARACTERS]
-    # A process without a simulated parent appears as a child of init.
-    parent = 1 if state.parent is None else state.parent.pid
-    threads = max(len(state.threads), 1)
-    pages = RESIDENT_KIB // _PAGE_KIB
-    fields: dict[int, object] = {  # by their numbers in proc(5)
-        1: process.pid,
-        2: f"({name})",
-        3: "S",
-        4: parent,
-        5: state.group,
-        6: state.session,
-        20: threads,
-        22: process.number,  # the start time, by which psutil tells two processes with one PID apart
-        23: RESIDENT_KIB * 1024,
-        24: pages,
-    }
-    user, group, _ = credentials()
-    status = {
-        "Name": name,
-        "State": "S (sleeping)",
-        "Pid": process.pid,
-        "PPid": parent,
-        # The real, effective, saved and file system IDs are all the same.
-        "Uid": "\t".join([str(user)] * 4),
-        "Gid": "\t".join([str(group)] * 4),
-        "VmRSS": f"{RESIDENT_KIB} kB",
-        "Threads": threads,
-    }
+    # A process that runs a function, and not a command line, has no arguments.
+    arguments = state.arguments or [process.name]
+    pages = _RESIDENT_PAGES
     return {
-        "cmdline": "".join(f"{word}\0" for word in state.arguments or [process.name]),
-        "stat": " ".join(str(fields.get(number, 0)) for number in range(1, _STAT_FIELDS + 1)) + "\n",
+        "cmdline": "".join(f"{word}\0" for word in arguments),
+        "stat": _stat_of_process(process, state),
         # In pages: the total size, resident, shared, text, libraries, data and dirty.
         "statm": f"{pages} {pages} 0 0 0 {pages} 0\n",
-        "status": "".join(f"{key}:\t{value}\n" for key, value in status.items()),
+        "status": _status_of_process(process, state),
     }
+
+
+def _stat_of_process(process: Process, state: ProcessState) -> str:
+    """Return the text of ``/proc/PID/stat``, a single line of fields. Those that are not simulated are 0."""
+    fields: dict[int, object] = {  # by their numbers in proc(5)
+        1: process.pid,
+        2: f"({process.name[:_NAME_CHARACTERS]})",
+        3: "S",  # sleeping
+        4: _parent_pid(state),
+        5: state.group,
+        6: state.session,
+        20: _thread_count(state),
+        22: process.number,  # the start time, by which psutil tells two processes with one PID apart
+        23: RESIDENT_KIB * 1024,  # the virtual memory in bytes
+        24: _RESIDENT_PAGES,
+    }
+    return " ".join(str(fields.get(number, 0)) for number in range(1, _STAT_FIELDS + 1)) + "\n"
+
+
+def _status_of_process(process: Process, state: ProcessState) -> str:
+    """Return the text of ``/proc/PID/status``."""
+    uid, gid, _ = credentials()
+    status = {
+        "Name": process.name[:_NAME_CHARACTERS],
+        "State": "S (sleeping)",
+        "Pid": process.pid,
+        "PPid": _parent_pid(state),
+        # The real, effective, saved and file system IDs are all the same.
+        "Uid": f"{uid}\t{uid}\t{uid}\t{uid}",
+        "Gid": f"{gid}\t{gid}\t{gid}\t{gid}",
+        "VmRSS": f"{RESIDENT_KIB} kB",
+        "Threads": _thread_count(state),
+    }
+    return "".join(f"{key}:\t{value}\n" for key, value in status.items())
+
+
+def _parent_pid(state: ProcessState) -> int:
+    """Return the PID of a process's parent. One without a simulated parent appears as a child of init."""
+    return _INIT_PID if state.parent is None else state.parent.pid
+
+
+def _thread_count(state: ProcessState) -> int:
+    """Return the number of a process's threads. One that has only Trio tasks appears to have one thread."""
+    return max(len(state.threads), 1)

@@ -44,30 +44,37 @@ class Keepalive:
         """Send a probe if one is due, and set the next timer. Fail the connection after too many probes.
 
         Returns:
-            Whether a task was woken.
+            Whether a task was woken, which the engine needs to know of every timer's callback. Only the
+            failure of the connection can wake one.
         """
-        endpoint = self._endpoint
-        if self._is_stopped or endpoint.gone:
+        if self._is_stopped or self._endpoint.gone:
             return False
-        now = self._engine.now
-        # Both data and an acknowledged probe show that the peer is alive, and restart the idle time.
-        idle_since = max(self._acknowledged_at, endpoint.last_delivery)
-        if endpoint.is_retransmitting:  # the retransmissions have a timeout of their own
-            idle_since = now
-        due = idle_since + self._settings.idle_seconds * SECOND
+        due = self._idle_since() + self._settings.idle_seconds * SECOND
         # The connection has been active since this timer was set, so start over.
-        if now < due:
+        if self._engine.now < due:
             self._unanswered = 0
             self._engine.at(due, self._on_timer)
             return False
         if self._unanswered >= self._settings.probes:
-            return endpoint.fail(errno.ETIMEDOUT)
+            return self._endpoint.fail(errno.ETIMEDOUT)
+        self._probe()
+        return False
+
+    def _idle_since(self) -> int:
+        """Return the virtual time in ns since which the connection has been idle."""
+        # A connection is not idle while it retransmits data, and that has a timeout of its own.
+        if self._endpoint.is_retransmitting:
+            return self._engine.now
+        # Both data and an acknowledged probe show that the peer is alive.
+        return max(self._acknowledged_at, self._endpoint.last_delivery)
+
+    def _probe(self) -> None:
+        """Send a probe, and set the timer for the next one."""
         # The probe is not a simulated packet: the result says at once whether the peer would acknowledge it.
-        if endpoint.probe_peer():
-            self._acknowledged_at = now
+        if self._endpoint.probe_peer():
+            self._acknowledged_at = self._engine.now
             self._unanswered = 0
             self._engine.after(self._settings.idle_seconds * SECOND, self._on_timer)
         else:
             self._unanswered += 1
             self._engine.after(self._settings.interval_seconds * SECOND, self._on_timer)
-        return False

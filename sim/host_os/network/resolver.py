@@ -36,4 +36,5 @@ def _wait(seconds: float) -> None:
     """Block the calling thread for ``seconds`` of virtual time. A Trio task continues immediately."""
     # A Trio task that calls the blocking function shares its thread with the simulator, so it cannot wait.
     if seconds and current_kernel().thread is not None:
-        block("socket.getaddrinfo", bool, seconds)
+        never_ready = bool  # ``bool()`` is False, so the thread sleeps for the whole time
+        block("socket.getaddrinfo", never_ready, seconds)

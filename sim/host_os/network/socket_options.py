@@ -1,7 +1,6 @@
 """The socket options that a program may set. All others are refused.
 
-A ``transport`` is the kernel's side of a socket. Its ``path`` is None for IPv4, and not None for a Unix
-socket.
+A ``transport`` is the kernel's side of a socket.
 """
 
 from __future__ import annotations
@@ -95,7 +94,7 @@ def _has_level(transport: Transport, level: int) -> bool:
     """Return whether this kind of socket has the options of a protocol level."""
     if level == socket.SOL_SOCKET:
         return True
-    if transport.path is not None:  # a Unix socket
+    if transport.is_unix:
         return False
     if level == socket.IPPROTO_TCP:
         return transport.type == socket.SOCK_STREAM
@@ -103,7 +102,10 @@ def _has_level(transport: Transport, level: int) -> bool:
 
 
 def _name(call: str, transport: Transport, level: int, option: int) -> str:
-    """Return the name of an option, for the call "getsockopt" or "setsockopt".
+    """Return the name of an option, such as "SO_LINGER", after checking that the socket has it.
+
+    Args:
+        call: "getsockopt" or "setsockopt", whose errors differ.
 
     Raises:
         OSError: The socket has no such level. The errno is that of Linux.
@@ -111,7 +113,7 @@ def _name(call: str, transport: Transport, level: int, option: int) -> str:
     """
     if not _has_level(transport, level):
         # Linux reports ENOPROTOOPT only for ``setsockopt`` on an IP socket.
-        is_unsupported = transport.path is not None or call == "getsockopt"
+        is_unsupported = transport.is_unix or call == "getsockopt"
         raise os_error(errno.EOPNOTSUPP if is_unsupported else errno.ENOPROTOOPT)
     if (level, option) not in _NAMES:
         refuse(f"socket.{call}({level}, {option})", "this option is not simulated")
@@ -133,17 +135,23 @@ def _decode_value(name: str, value: Any) -> int | bytes:
     return int(_C_INT.unpack_from(raw)[0])
 
 
+def _effective_value(name: str, requested: Any) -> Any:
+    """Return the value that Linux stores when a program sets an option. Raise EINVAL for an invalid one."""
+    if name in _SWITCHES:
+        return 1 if requested else 0
+    if name in _BUFFER_BYTES_MIN:  # the size of the send or receive buffer
+        doubled = 2 * min(requested, _BUFFER_BYTES_MAX)  # Linux reserves half for itself; see socket(7)
+        return max(doubled, _BUFFER_BYTES_MIN[name])
+    if name in _KEEPALIVE_MAX and not 1 <= requested <= _KEEPALIVE_MAX[name]:
+        raise os_error(errno.EINVAL)
+    return requested
+
+
 def set_option(transport: Transport, level: int, option: int, value: Any) -> None:
     """Perform ``setsockopt``. ``value`` is an integer or a buffer."""
     name = _name("setsockopt", transport, level, option)
-    value = _decode_value(name, value)
-    if name in _SWITCHES:
-        value = int(bool(value))
-    elif name in _BUFFER_BYTES_MIN:  # Linux doubles the requested size; see socket(7)
-        value = max(2 * min(value, _BUFFER_BYTES_MAX), _BUFFER_BYTES_MIN[name])
-    elif name in _KEEPALIVE_MAX and not 1 <= value <= _KEEPALIVE_MAX[name]:
-        raise os_error(errno.EINVAL)
-    transport.options[level, option] = value
+    requested = _decode_value(name, value)
+    transport.options[level, option] = _effective_value(name, requested)
     if name == "SO_KEEPALIVE" or name in _KEEPALIVE_MAX:
         # The probes depend on several options together, so compute their settings anew after each change.
         transport.set_keepalive(_keepalive_settings(transport))
@@ -158,7 +166,7 @@ def _keepalive_settings(transport: Transport) -> KeepaliveSettings | None:
         if name == "TCP_KEEPALIVE":  # the name on macOS
             name = "TCP_KEEPIDLE"
         values[name] = value
-    if transport.path is not None or not values.get("SO_KEEPALIVE"):
+    if transport.is_unix or not values.get("SO_KEEPALIVE"):
         return None
     return KeepaliveSettings(values["TCP_KEEPIDLE"], values["TCP_KEEPINTVL"], values["TCP_KEEPCNT"])
 
@@ -174,9 +182,9 @@ def get_option(transport: Transport, level: int, option: int) -> int | bytes:
         if option == socket.SO_ACCEPTCONN:
             return int(transport.is_listening())
         if option == getattr(socket, "SO_DOMAIN", None):
-            return int(socket.AF_INET if transport.path is None else unix_family())
+            return int(unix_family() if transport.is_unix else socket.AF_INET)
         if option == getattr(socket, "SO_PROTOCOL", None):
-            if transport.path is not None:  # a Unix socket
+            if transport.is_unix:
                 return 0
             return socket.IPPROTO_TCP if transport.type == socket.SOCK_STREAM else socket.IPPROTO_UDP
     name = _name("getsockopt", transport, level, option)

@@ -1,7 +1,7 @@
 """Stand-ins for ``socket``: the socket class, with blocking calls and timeouts, and name resolution.
 
-A socket's ``Transport`` has a ``path`` of None for IPv4. For a Unix socket, ``path`` is its name, or "" while
-it has none. ``refuse`` raises ``Escape``, for something that the simulation does not model.
+A ``Transport`` is the kernel's side of a socket. ``refuse`` raises ``Escape``, for something that the
+simulation does not model.
 """
 
 from __future__ import annotations
@@ -92,21 +92,23 @@ class Socket(socket.socket):
         """Create a socket, or wrap the descriptor ``fileno``. As in CPython, -1 selects a default."""
         self._io_refs = 0  # for the base class: the number of open files from ``makefile``
         self._closed = False  # for the base class: ``close`` or ``detach`` has been called
-        self._process = system_call()  # that has created this object
-        self._kernel = current_kernel()  # of the run in which it was created
-        self._proto = max(proto, 0)
+        self._process = system_call()  # the simulated process that has created this object
+        self._kernel = current_kernel()  # identifies the run in which it was created
+        self._proto = max(proto, 0)  # the default is 0
+
         if fileno is None:
             fileno = self._kernel.add(_new_transport(family, type))
         elif index(fileno) < 0:
             raise ValueError("negative file descriptor")
-        # Simulated descriptors have very high numbers, so this one is real.
-        elif fileno < FIRST_DESCRIPTOR:
+        elif fileno < FIRST_DESCRIPTOR:  # it is a descriptor of the real process
             refuse_real("socket.socket", fileno)
         transport = self._kernel.find(fileno)
         if not isinstance(transport, Transport):
             raise os_error(errno.ENOTSOCK)
-        self._transport = transport  # what the descriptor referred to at the last call
+        #: The kernel's side of the socket. ``transport()`` looks it up again at each system call.
+        self._transport = transport
         self._fd = fileno
+
         has_nonblock_flag = type > 0 and type & _SOCK_NONBLOCK
         #: In seconds; 0 for a non-blocking socket, and None for no limit.
         self._timeout = 0.0 if has_nonblock_flag else socket.getdefaulttimeout()
@@ -117,7 +119,7 @@ class Socket(socket.socket):
         state = " [closed]" if self._closed else ""
         text = f"<socket.socket{state} fd={self._fd}, family={self.family:d}, type={self.type:d}"
         text += f", proto={self.proto}"
-        if self._fd >= 0 and self._transport.path is None:
+        if self._fd >= 0 and not self._transport.is_unix:
             # ``peer_address`` raises if the socket is not connected, and the text then lacks that part.
             with suppress(OSError):
                 host, port = self._transport.local_address()
@@ -170,15 +172,16 @@ class Socket(socket.socket):
             raise os_error(errno.EAGAIN)
         if self._timeout is None and not self._transport.blocking:  # O_NONBLOCK was set on the descriptor
             raise os_error(errno.EAGAIN)
+        # The wait also ends if another thread closes the socket, and ``transport`` then raises EBADF.
         if not block(call, lambda: self._fd < 0 or ready(), self._timeout, self._transport.changed):
             raise TimeoutError("timed out")
-        self.transport()  # raises if another thread has closed the socket
+        self.transport()
 
     # -- attributes and options -------------------------------------------------------------------
 
     @property
     def family(self) -> AddressFamily:
-        return AF_INET if self._transport.path is None else AddressFamily(_AF_UNIX)
+        return AddressFamily(_AF_UNIX) if self._transport.is_unix else AF_INET
 
     @property
     def type(self) -> SocketKind:
@@ -189,7 +192,8 @@ class Socket(socket.socket):
         return self._proto
 
     def fileno(self) -> int:
-        # Each run uses the same numbers, so that of an earlier run's socket would now refer to another one.
+        # Each run uses the same descriptors, so that of an earlier run's socket would now refer to another
+        # socket. ``check_owner`` fails the run in that case.
         if self._fd >= 0 and self._kernel is not Kernel.current:
             self._transport.check_owner()
         return self._fd
@@ -200,7 +204,7 @@ class Socket(socket.socket):
     timeout = property(gettimeout)
 
     def settimeout(self, value: float | None, /) -> None:
-        if value is not None and not value >= 0:
+        if value is not None and not value >= 0:  # this form also rejects NaN
             raise ValueError("Timeout value out of range")
         if value is not None and value > _TIMEOUT_SECONDS_MAX:
             raise OverflowError("timeout doesn't fit into C timeval")
@@ -232,11 +236,11 @@ class Socket(socket.socket):
 
     def getsockname(self) -> Any:
         transport = self.transport()
-        return transport.local_address() if transport.path is None else transport.path
+        return transport.path if transport.is_unix else transport.local_address()
 
     def getpeername(self) -> Any:
         address = self.transport().peer_address()
-        return address if self._transport.path is None else ""
+        return "" if self._transport.is_unix else address
 
     # -- connections ------------------------------------------------------------------------------
 
@@ -246,12 +250,14 @@ class Socket(socket.socket):
         try:
             transport.bind(self._parse(address, creates=True))
         except OSError as error:
-            # Linux would let these sockets share the port, so EADDRINUSE would be a false failure.
-            if error.errno == errno.EADDRINUSE and transport.options.get((SOL_SOCKET, _SO_REUSEPORT)):
+            # With SO_REUSEPORT, Linux could let the sockets share the port. The simulator cannot, and
+            # EADDRINUSE would look like a bug in the program.
+            reuses_port = transport.options.get((SOL_SOCKET, _SO_REUSEPORT))
+            if error.errno == errno.EADDRINUSE and reuses_port:
                 refuse("socket.bind", "sockets cannot share a port with SO_REUSEPORT")
             raise
-        if self._transport.path is not None:
-            # Remember the name of a Unix socket, for ``getsockname``.
+        if self._transport.is_unix:
+            # Remember the socket's name, for ``getsockname``.
             self._transport.path = _unix_name(address)
 
     def listen(self, backlog: int = 128, /) -> None:
@@ -279,8 +285,7 @@ class Socket(socket.socket):
         """Like ``connect``, but return the errno, or 0. A failed name lookup still raises."""
         try:
             self.connect(address)
-        # This is a subclass of ``OSError``, which the next clause would catch.
-        except socket.gaierror:
+        except socket.gaierror:  # a subclass of ``OSError``, which the next clause would catch
             raise
         except OSError as error:
             return error.errno or errno.EAGAIN  # a timeout has no errno
@@ -312,19 +317,11 @@ class Socket(socket.socket):
     def _parse(self, address: Any, *, creates: bool = False) -> Address:
         """Validate an address from the program, and return the host and the port that it stands for.
 
-        The simulated network represents the name of a Unix socket as a port of the loopback address.
-
         Args:
             creates: The address is for ``bind``, which creates the file of a Unix socket.
         """
-        if self._transport.path is not None:  # a Unix socket
-            if creates and self._transport.path:  # it is bound already
-                raise os_error(errno.EINVAL)
-            name = _unix_name(address)
-            if creates and not name:
-                refuse("socket.bind", "automatic names of Unix sockets are not simulated")
-            port = unix_port(socket_name(os.fsdecode(name), creates=creates))
-            return LOOPBACK, port
+        if self._transport.is_unix:
+            return self._parse_unix(address, creates)
         if not isinstance(address, tuple) or len(address) != 2:
             raise TypeError(f"AF_INET address must be a pair (host, port), not {address!r}")
         host, port = address
@@ -332,12 +329,24 @@ class Socket(socket.socket):
             raise OverflowError("port must be 0-65535")
         return os.fsdecode(host), port
 
+    def _parse_unix(self, address: Any, creates: bool) -> Address:
+        """Like ``_parse``, for a Unix socket. The simulated network represents its name as a local port."""
+        is_bound = bool(self._transport.path)
+        if creates and is_bound:
+            raise os_error(errno.EINVAL)
+        name = _unix_name(address)
+        if creates and not name:
+            refuse("socket.bind", "automatic names of Unix sockets are not simulated")
+        # All paths to the socket's file give the same name here, and thus the same port.
+        canonical_name = socket_name(os.fsdecode(name), creates=creates)
+        return LOOPBACK, unix_port(canonical_name)
+
     # -- data -------------------------------------------------------------------------------------
     # These methods call each other through ``Socket``, because a subclass such as ``SSLSocket`` overrides
     # them. The methods of a real socket are written in C, and never call those of a subclass either.
 
     def recvfrom(self, size: int, flags: int = 0, /) -> tuple[bytes, Any]:
-        """Wait for data, and return at most ``size`` bytes. The sender is None for a stream."""
+        """Wait for data, and return at most ``size`` bytes with their sender, which is None for a stream."""
         transport = self.transport()
         if index(size) < 0:
             raise ValueError("negative buffersize in recv")
@@ -345,19 +354,25 @@ class Socket(socket.socket):
         if not size and self.type == SOCK_STREAM:
             return b"", None
         if transport.is_listening():
-            raise os_error(errno.ENOTCONN if transport.path is None else errno.EINVAL)
+            raise os_error(errno.EINVAL if transport.is_unix else errno.ENOTCONN)
         self._wait("socket.recv", transport.readable, flags)
-        data, sender = transport.receive(size, bool(flags & _MSG_PEEK))
+        data, sender = transport.receive(size, peek=bool(flags & _MSG_PEEK))
         # MSG_WAITALL asks for exactly ``size`` bytes. It applies only on a blocking stream, and not together
         # with a flag such as MSG_PEEK or MSG_DONTWAIT. MSG_NOSIGNAL means nothing for a read.
         waits_for_all = (flags & ~_MSG_NOSIGNAL) == socket.MSG_WAITALL
         if waits_for_all and self._timeout is None and self.type == SOCK_STREAM:
-            while 0 < len(data) < size:
-                more = Socket.recv(self, size - len(data))
-                if not more:  # the stream has ended
-                    break
-                data += more
+            data = Socket._receive_rest(self, data, size)
         return data, sender
+
+    def _receive_rest(self, data: bytes, size: int) -> bytes:
+        """Extend the ``data`` of a first read to ``size`` bytes, or to the end of the stream."""
+        # If the first read has returned nothing, the stream has already ended.
+        while 0 < len(data) < size:
+            more = Socket.recv(self, size - len(data))
+            if not more:
+                break
+            data += more
+        return data
 
     def recv(self, size: int, flags: int = 0, /) -> bytes:
         if index(size) == 0:
@@ -393,7 +408,7 @@ class Socket(socket.socket):
     def recvmsg_into(
         self, buffers: Iterable[Any], ancbufsize: int = 0, flags: int = 0, /
     ) -> tuple[int, list[Any], int, Any]:
-        """Receive one message, and distribute its bytes over ``buffers``. There is no ancillary data."""
+        """Like ``recvmsg``, but distribute the data over ``buffers``, and return its size in its place."""
         message_flags = 0
         sender = None
 
@@ -412,7 +427,8 @@ class Socket(socket.socket):
         payload = bytes(memoryview(data))
         self._wait("socket.send", transport.writable, flags)
         sent = transport.write(payload)
-        # A socket with a timeout has a non-blocking descriptor, so it returns after a partial write too.
+        # Only a fully blocking call continues after a partial write. A socket with a timeout does not,
+        # because CPython gives it a non-blocking descriptor.
         while sent < len(payload) and self._timeout is None and not flags & _MSG_DONTWAIT:
             self._wait("socket.send", transport.writable)
             sent += transport.write(payload[sent:])
@@ -426,7 +442,9 @@ class Socket(socket.socket):
         start_ns = clock.monotonic_ns()
         sent = Socket.send(self, payload, flags)
         while sent < len(payload):
-            if timeout:  # it limits the whole call, and not each ``send``
+            # The timeout limits the whole call, whereas each ``send`` would start it anew. So wait here, with
+            # the remaining time, until ``send`` can proceed without waiting.
+            if timeout:
                 seconds_left = timeout - (clock.monotonic_ns() - start_ns) / 1e9
                 transport = self._transport
                 if not block("socket.send", transport.writable, seconds_left, transport.changed):
@@ -457,13 +475,16 @@ class Socket(socket.socket):
         return Socket.sendto(self, data, flags, address)
 
     def makefile(self, mode: str = "r", buffering: int | None = None, **options: Any) -> Any:
-        """Return a file for this socket, with buffers whose locks wait in virtual time."""
+        """Return a file object for this socket.
+
+        It has the simulator's buffer instead of the standard one, whose real lock would stop the whole
+        simulation if a second thread had to wait for it.
+        """
         if buffering == 0:
-            return super().makefile(mode, 0)  # type: ignore[call-overload]
-        # Take only the unbuffered binary file from the base class, and add the simulated buffer and the text
-        # layer to it.
+            return super().makefile(mode, buffering=0)  # type: ignore[call-overload]
+        # Take only the unbuffered binary file from the base class, and add the buffer and the text layer.
         binary_mode = mode.replace("b", "") + "b"
-        raw = super().makefile(binary_mode, 0)  # type: ignore[call-overload]
+        raw = super().makefile(binary_mode, buffering=0)  # type: ignore[call-overload]
         size = io.DEFAULT_BUFFER_SIZE if buffering is None or buffering < 0 else buffering
         return add_layers(raw, mode, size, is_duplex=True, **options)
 
@@ -488,6 +509,7 @@ def _c_int(value: int) -> int:
 
 def _new_transport(family: int, kind: int) -> Transport:
     """Return the kernel's side of a new socket. The arguments are those of ``socket.socket``."""
+    # As in CPython, -1 selects the default, which is a TCP socket. The mask removes flags from the type.
     kind = SOCK_STREAM if kind == -1 else kind & _TYPE_MASK
     if family not in (-1, AF_INET, _AF_UNIX):  # as on a kernel that was built without the family
         raise OSError(errno.EAFNOSUPPORT, "the simulated network supports only IPv4 and Unix sockets")
@@ -495,8 +517,7 @@ def _new_transport(family: int, kind: int) -> Transport:
     if kind != SOCK_STREAM and not is_udp:
         refuse("socket.socket", "the simulated network supports only TCP, UDP and Unix streams")
     transport = TcpTransport() if kind == SOCK_STREAM else UdpTransport()
-    # A new Unix socket has the empty name, and None marks an IPv4 socket.
-    transport.path = "" if family == _AF_UNIX else None
+    transport.is_unix = family == _AF_UNIX
     return transport
 
 
@@ -532,21 +553,24 @@ def getaddrinfo(host: Any, port: Any, family: int = 0, type: int = 0, proto: int
     """Stand in for ``socket.getaddrinfo``. The names of the simulated hosts resolve to IPv4 addresses."""
     must_be_numeric = flags & socket.AI_NUMERICHOST
     if not must_be_numeric:
-        wait_for_lookup(host)
+        wait_for_lookup(host)  # a fault can make the name server slow
     # Without a host, a server (AI_PASSIVE) gets the wildcard address, and a client the loopback address.
     if not host:
         host = ANY if flags & socket.AI_PASSIVE else LOOPBACK
     name = os.fsdecode(host)
     address = address_of(name)
-    # Hosts have no IPv6 addresses. A numeric address is recognized by resolving to itself.
-    if family not in (socket.AF_UNSPEC, AF_INET) or (must_be_numeric and address != name):
+    is_numeric = address == name  # only an IP address resolves to itself
+    accepts_ipv4 = family in (socket.AF_UNSPEC, AF_INET)  # hosts have no other addresses
+    if not accepts_ipv4 or (must_be_numeric and not is_numeric):
         raise socket.gaierror(socket.EAI_NONAME, f"lookup {name}: no such host")
-    port = _port_number(port)
+    port_number = _port_number(port)
 
+    # There is one result for TCP and one for UDP, unless ``type`` or ``proto`` is given and excludes it.
+    canonical_name = ""
     results = []
     for kind, protocol in _PROTOCOLS.items():
-        if type in (0, kind) and proto in (0, protocol):  # 0 accepts any
-            results.append((AF_INET, kind, protocol, "", (address, port)))
+        if type in (0, kind) and proto in (0, protocol):
+            results.append((AF_INET, kind, protocol, canonical_name, (address, port_number)))
     return results
 
 
@@ -580,15 +604,19 @@ def gethostbyaddr(address: str) -> tuple[str, list[str], list[str]]:
 
 
 async def getaddrinfo_on_loop(loop: Any, host: Any, port: Any, **options: int) -> Any:
-    """Stand in for ``loop.getaddrinfo``, which would start a thread pool only to resolve the name.
+    """Stand in for asyncio's ``loop.getaddrinfo``, and resolve the name without a thread where possible.
 
-    Without those threads, the search spends no runs on their order, and does not trace the program.
+    The real method always uses a thread pool. A program with several threads is slower to simulate, and the
+    search for failures would spend runs on the order of those threads.
     """
-    if loop._default_executor is not None:  # the lookup must queue behind the program's own jobs
+    # If the program already uses the pool, the lookup must queue behind its jobs, as it would in reality.
+    if loop._default_executor is not None:
         return await _getaddrinfo_in_executor(loop, host, port, **options)
     # The real lookup would yield to the loop, and take a varying time. Keep both effects.
     await asyncio.sleep(current_kernel().entropy.choice(_LOOKUP_SECONDS))
-    if lookup_seconds(host):  # a slow lookup occupies a thread, and must not block the loop
+    # If a fault has made the name server slow, the lookup needs a thread after all, or it would block the
+    # loop.
+    if lookup_seconds(host):
         return await _getaddrinfo_in_executor(loop, host, port, **options)
     return socket.getaddrinfo(host, port, **options)
 

@@ -61,19 +61,25 @@ class Session:
     """Stands in for the result of ``SSLContext._wrap_bio``, and checks the dates of the peer's chain."""
 
     def __init__(self, context: ssl.SSLContext, *args: Any, **options: Any) -> None:
-        # Turn off OpenSSL's own check of the dates for this session only.
-        # ``_Context`` is the C base class of ``SSLContext``. Its descriptor reads and writes the raw flags.
-        flags = _Context.verify_flags.__get__(context)
-        _Context.verify_flags.__set__(context, flags | _NO_CHECK_TIME)
+        """Create OpenSSL's session. The other arguments are those of ``SSLContext._wrap_bio``."""
+        # OpenSSL would check the certificates' dates on the real clock. Turn that off in the context, just
+        # for the moment at which the new session copies its flags. This uses the attribute of the C base
+        # class, which has the flags as a plain integer.
+        raw_flags = _Context.verify_flags
+        original_flags = raw_flags.__get__(context)
+        raw_flags.__set__(context, original_flags | _NO_CHECK_TIME)
         try:
-            openssl = _Context._wrap_bio(context, *args, **options)  # it copies the flags
+            openssl = _Context._wrap_bio(context, *args, **options)
         finally:
-            _Context.verify_flags.__set__(context, flags)
+            raw_flags.__set__(context, original_flags)
         self._openssl = openssl  # has all other methods and attributes
         self._clock = machine_of(current_process()).clock  # of the host that verifies
         self._has_shaken_hands = False  # the handshake is complete, and its chain was accepted
-        #: The peer has sent no certificate yet. A client can still do so after the handshake.
-        self._awaits_chain = context.verify_mode != ssl.CERT_NONE and not flags & _NO_CHECK_TIME
+        verifies_peer = context.verify_mode != ssl.CERT_NONE
+        ignores_dates = original_flags & _NO_CHECK_TIME  # the program itself has turned the check off
+        #: The dates of the peer's certificates have yet to be checked. A client can still send its
+        #: certificate after the handshake.
+        self._must_check_dates = verifies_peer and not ignores_dates
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._openssl, name)
@@ -104,9 +110,12 @@ class Session:
         return self._openssl.write(data)
 
     def _check_dates(self) -> None:
-        """Raise ``SSLCertVerificationError`` if a certificate of the peer is valid on neither clock."""
-        # The chain has been checked already, or the program has turned the check off.
-        if not self._awaits_chain:
+        """Raise ``SSLCertVerificationError`` if one of the peer's certificates is expired or not yet valid.
+
+        A certificate is accepted if it is valid either at the host's simulated time or at the real time. A
+        program creates its certificates at the former, and a test's fixture at the latter.
+        """
+        if not self._must_check_dates:
             return
         chain = self._openssl.get_verified_chain()
         # The peer has sent no certificate so far. ``read`` calls this again.
@@ -119,10 +128,11 @@ class Session:
             fields = certificate.get_info()
             begin = ssl.cert_time_to_seconds(fields["notBefore"])
             end = ssl.cert_time_to_seconds(fields["notAfter"])
-            if not (begin <= host_time <= end or begin <= real_time <= end):
+            is_valid = begin <= host_time <= end or begin <= real_time <= end
+            if not is_valid:
                 reason = _EXPIRED if end < real_time else _NOT_YET_VALID
                 raise _verification_error(reason.code, reason.message)
-        self._awaits_chain = False
+        self._must_check_dates = False
 
 
 def _verification_error(code: int, message: str) -> ssl.SSLCertVerificationError:
@@ -150,8 +160,8 @@ class BlockingSession:
         self._session = Session(context, self._incoming, self._outgoing, *args, **options)
         self._unsent = bytearray()  # produced bytes that the socket has not accepted yet
         self._header = b""  # the received part of the next record's header
-        self._missing = 0  # the bytes that the current record's body still lacks
-        self._interrupted_write: int | None = None  # the size of a write that the caller has to repeat
+        self._missing_body_bytes = 0  # the bytes that the current record's body still lacks
+        self._unfinished_write: int | None = None  # the size of a write that the caller has to repeat
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._session, name)
@@ -183,17 +193,20 @@ class BlockingSession:
     def write(self, data: Any) -> int:
         """Encrypt and send all of ``data``, and return its size.
 
-        If sending times out or would block, the data is already encrypted. As with OpenSSL, the caller must
-        then repeat the call with the same data, and that call only sends the rest.
+        If sending times out or would block, this raises although the data is already encrypted. As with
+        OpenSSL, the caller must then repeat the call with the same data, and that call only sends the rest.
         """
         call = self._begin("write")
-        if self._interrupted_write is None:
-            self._interrupted_write = self._perform(call, self._session.write, data)
-        elif memoryview(data).nbytes < self._interrupted_write:
-            raise ssl.SSLError(ssl.SSL_ERROR_SSL, "[SSL: BAD_LENGTH] bad length")
-        size = self._interrupted_write
+        if self._unfinished_write is None:
+            size: int = self._perform(call, self._session.write, data)
+        else:
+            # This is such a repetition. OpenSSL rejects it if it has less data than the first call.
+            size = self._unfinished_write
+            if memoryview(data).nbytes < size:
+                raise ssl.SSLError(ssl.SSL_ERROR_SSL, "[SSL: BAD_LENGTH] bad length")
+        self._unfinished_write = size  # stays set if ``_flush`` raises
         self._flush(call)
-        self._interrupted_write = None
+        self._unfinished_write = None
         return size
 
     def shutdown(self) -> Socket:
@@ -211,36 +224,47 @@ class BlockingSession:
         return _Call(sock, operation)
 
     def _perform(self, call: _Call, function: Callable[..., Any], *args: Any) -> Any:
-        """Call a function of OpenSSL, and exchange bytes with the peer until it has a result."""
-        transport = call.transport
+        """Call a function of the TLS session until it no longer needs bytes from the peer. Return its result.
 
-        # While waiting for the peer, keep sending: it may need the unsent bytes before it can answer.
-        def can_progress() -> bool:
-            return transport.readable() or (bool(self._unsent) and transport.writable())
-
+        Args:
+            call: The operation of the program that this is part of, with its socket and its timeout.
+        """
         while True:
             try:
                 return function(*args)
-            except ssl.SSLWantReadError:  # it needs more bytes from the peer
+            except ssl.SSLWantReadError:
                 pass
             except ssl.SSLError as error:
-                # If ``Session`` has rejected a date, OpenSSL has produced the end of a successful handshake.
-                # The peer must not receive that, so discard it.
-                if getattr(error, "verify_code", None) in (_EXPIRED.code, _NOT_YET_VALID.code):
-                    self._outgoing.read()
-                with suppress(OSError):  # send OpenSSL's alert, if possible
-                    self._send(transport)
+                self._send_alert(call.transport, error)
                 raise
-            # OpenSSL waits for the peer. Send what it has produced, give it more input, and call it again.
-            try:
-                self._send(transport)
-            except BrokenPipeError:
-                if not transport.readable():  # the peer may have sent an alert before it closed
-                    raise
-            if transport.readable():
-                self._receive(transport)
-            else:
-                call.wait(can_progress, ssl.SSL_ERROR_WANT_READ)
+            self._exchange(call)
+
+    def _exchange(self, call: _Call) -> None:
+        """Send what OpenSSL has produced. Then pass it received bytes, or wait until there may be some."""
+        transport = call.transport
+        try:
+            self._send(transport)
+        except BrokenPipeError:
+            if not transport.readable():  # the peer may have sent an alert before it closed
+                raise
+        if transport.readable():
+            self._receive(transport)
+            return
+
+        # Also wake up when more can be sent: the peer may need the unsent bytes before it can respond.
+        def can_progress() -> bool:
+            return transport.readable() or (bool(self._unsent) and transport.writable())
+
+        call.wait(can_progress, ssl.SSL_ERROR_WANT_READ)
+
+    def _send_alert(self, transport: Transport, error: ssl.SSLError) -> None:
+        """Try to send the alert with which OpenSSL notifies the peer of ``error``."""
+        # The dates of certificates are checked by ``Session``, after OpenSSL has produced the end of a
+        # successful handshake. If they are the cause, the peer must not receive those bytes, so discard them.
+        if getattr(error, "verify_code", None) in (_EXPIRED.code, _NOT_YET_VALID.code):
+            self._outgoing.read()
+        with suppress(OSError):  # the caller raises ``error``, which matters more
+            self._send(transport)
 
     def _send(self, transport: Transport) -> None:
         """Send as much as the socket accepts without waiting."""
@@ -262,8 +286,10 @@ class BlockingSession:
         Later bytes must stay in the socket. ``select`` has to report the next record, and after ``unwrap``
         the program reads the plain text that follows.
         """
-        if self._missing:  # the body of a record
-            size = self._missing
+        # A record has a header of a fixed size, and then a body. Read only the rest of the current part.
+        is_in_body = self._missing_body_bytes > 0
+        if is_in_body:
+            size = self._missing_body_bytes
         else:
             size = _HEADER_BYTES - len(self._header)
         data = transport.read(size)
@@ -273,12 +299,14 @@ class BlockingSession:
             return
         self._incoming.write(data)
         # Track the position within the record, to know how much the next call may read.
-        if self._missing:
-            self._missing -= len(data)
+        if is_in_body:
+            self._missing_body_bytes -= len(data)
             return
         self._header += data
         if len(self._header) == _HEADER_BYTES:
-            self._missing = int.from_bytes(self._header[-2:])  # the header ends with the body's length
+            self._missing_body_bytes = int.from_bytes(
+                self._header[-2:]
+            )  # the header ends with the body's length
             self._header = b""
 
 
@@ -294,7 +322,12 @@ class _Call:
         self._began = self._clock.monotonic_ns()  # on that clock
 
     def wait(self, ready: Callable[[], bool], code: int) -> None:
-        """Block until ``ready()``. A non-blocking socket raises the ``SSLError`` for ``code`` instead."""
+        """Block until ``ready()`` is true, or raise ``TimeoutError`` when the operation's time is up.
+
+        Args:
+            code: SSL_ERROR_WANT_READ or SSL_ERROR_WANT_WRITE. It selects the error that a non-blocking socket
+                raises instead of waiting.
+        """
         if self._timeout == 0:
             if code == ssl.SSL_ERROR_WANT_READ:
                 raise ssl.SSLWantReadError(code, "The operation did not complete (read)")
@@ -303,10 +336,11 @@ class _Call:
         # The timeout covers the whole operation, which can wait several times.
         if seconds_left is not None:
             seconds_left -= (self._clock.monotonic_ns() - self._began) / 1e9
+        # The wait also ends if another thread closes the socket, and ``transport`` then raises EBADF.
         call = f"SSLSocket.{self._operation}"
         if not block(call, lambda: self.socket.fileno() < 0 or ready(), seconds_left, self.transport.changed):
             raise TimeoutError(f"The {self._operation} operation timed out")
-        Socket.transport(self.socket)  # raises if another thread has closed it
+        Socket.transport(self.socket)
 
 
 # -- files ----------------------------------------------------------------------------------------
@@ -356,14 +390,19 @@ def load_dh_params(context: ssl.SSLContext, path: Any, /) -> None:
 def load_verify_locations(
     context: ssl.SSLContext, cafile: Any = None, capath: Any = None, cadata: Any = None
 ) -> None:
-    """Stand in for ``SSLContext.load_verify_locations``. A simulated ``capath`` is read immediately."""
-    # OpenSSL can search a real directory itself. It cannot see the simulated disk.
+    """Stand in for ``SSLContext.load_verify_locations``, so that it can load from the simulated disk.
+
+    OpenSSL can only read real files. It gets a temporary copy of a simulated ``cafile``, and the simulated
+    files in the directory ``capath`` are loaded one by one.
+    """
+    # If the directory exists on the real disk, OpenSSL can search it itself.
     real_directory = None if capath is None else real_node(capath)
     real_capath = None if real_directory is None else real_directory.real
     with _readable_by_openssl(cafile) as real_cafile:
-        # If a simulated directory is the only argument, OpenSSL would get none and raise ``TypeError``.
-        is_simulated_directory = capath is not None and real_directory is None
-        if not is_simulated_directory or real_cafile is not None or cadata is not None:
+        has_simulated_capath = capath is not None and real_directory is None
+        has_only_simulated_capath = has_simulated_capath and real_cafile is None and cadata is None
+        # In that case, the real method would get no argument at all, and raise ``TypeError``.
+        if not has_only_simulated_capath:
             _Context.load_verify_locations(context, real_cafile, real_capath, cadata)
     # Even a real directory can have further files that a program has written to the simulated disk.
     if capath is not None and os.path.isdir(capath):
@@ -388,7 +427,7 @@ def set_default_verify_paths(context: ssl.SSLContext) -> None:
     _Context.set_default_verify_paths(context)
     file = os.environ.get("SSL_CERT_FILE")
     directory = os.environ.get("SSL_CERT_DIR")
-    with suppress(OSError):  # as in OpenSSL
+    with suppress(OSError):
         if file and real_file(file) is None:
             load_verify_locations(context, cafile=file)
     with suppress(OSError):

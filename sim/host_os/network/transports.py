@@ -31,13 +31,13 @@ __all__ = ["Address", "Channel", "TcpTransport", "Transport", "UdpTransport", "c
 Address: TypeAlias = tuple[str, int]
 
 #: The SO_LINGER values, on Unix and on Windows, that make ``close`` reset the connection.
-_ABORT: Final = (struct.pack("ii", 1, 0), struct.pack("HH", 1, 0))
+_LINGER_TO_RESET: Final = (struct.pack("ii", 1, 0), struct.pack("HH", 1, 0))
 _DATAGRAM_BYTES_MAX: Final = 65_507
 _SEND_BUFFER_BYTES: Final = 16_384  # the initial size on Linux, from which the buffer grows
 _SEGMENT_BYTES: Final = 1448  # the payload of one TCP packet on Ethernet
 _LOOPBACK_SEGMENT_BYTES: Final = 32_768
 #: Packets that the simulated network delivers together can be this far apart on a real one, in ns.
-_PACKET_GAP: Final = 100_000
+_PACKET_GAP_NS: Final = 100_000
 #: An endpoint remembers the stream positions at which this many of its last sends have ended.
 _SEND_ENDS_MAX: Final = 16
 _SHORT_READ_PROBABILITY: Final = 0.25
@@ -55,7 +55,8 @@ class Transport(Description):
         super().__init__()
         self.network = current_kernel().sim.network  # shared by all hosts
         self.options: dict[tuple[int, int], Any] = {}  # from ``setsockopt``, by level and option
-        self.path: Any = None  # the local address of a Unix socket, or "" if it has none; None for IPv4
+        self.is_unix = False  # it is a Unix socket, and not an IPv4 socket
+        self.path: str | bytes = ""  # the local address of a Unix socket, once it is bound
 
     def set_keepalive(self, settings: KeepaliveSettings | None) -> None:
         """Turn TCP keepalive on, or off with None. Other kinds of socket ignore it."""
@@ -187,14 +188,16 @@ class TcpTransport(Transport):
 
     def accept(self) -> Transport:
         """Return a socket for the next connection. It inherits this listener's options."""
-        if self._bound is None or not self._bound.backlog:
+        if self._bound is None or not self._bound.backlog:  # it is not listening
             raise os_error(errno.EINVAL)
         accepted = TcpTransport()
         accepted.options = dict(self.options)
+        accepted.is_unix = self.is_unix
         accepted.path = self.path
         accepted.set_keepalive(self._keepalive_settings)
         endpoint = self._bound.accept_now()
-        endpoint.move_to(accepted.process)  # several processes can share the listener
+        # Several processes can share a listener. The connection must end with the one that accepts it.
+        endpoint.move_to(accepted.process)
         accepted._attach(endpoint)
         return accepted
 
@@ -211,27 +214,31 @@ class TcpTransport(Transport):
                 self._attempt.endpoint.move_to(process)
 
     def connect(self, address: Address) -> None:
-        """Send the SYN. The socket becomes writable once ``take_error`` has the result."""
+        """Start to connect, without waiting. The socket is writable once ``take_error`` has the result."""
         if self._attempt is not None:
             raise os_error(errno.EALREADY)
-        if self._endpoint is not None or (self._bound is not None and self._bound.backlog):
+        if self._endpoint is not None or self.is_listening():
             raise os_error(errno.EISCONN)
-        self.process.network_operation()
+        self.process.network_operation()  # a fault can kill the process here
         host, port = address
         ip = self._destination_of(host)
-        _, source_port = self.local_address()
-        # The cluster reads this to learn that a foreign client, whose calls its checkers cannot see, has
-        # connected.
+        _, source_port = self.local_address()  # 0 unless the program has bound the socket
+        # Record the port. A simulated Tercet cluster learns from this that it has a client other than
+        # Tercet's own, whose requests its checkers cannot see.
         self.network.socket_api_ports.add(port)
         self._attempt = ConnectionAttempt(self.network, self.process, ip, port, source_port)
-        self._attempt.waiter = self  # it calls ``fire`` when it has a result
-        self._attempt.syn_sent()
+        self._attempt.waiter = self  # the attempt calls our ``fire`` when it has a result
+        self._attempt.syn_sent()  # starts the handshake
 
     def fire(self) -> bool:
-        """Take the result of the connection attempt, which calls this. Return whether a waiter was woken."""
+        """Finish ``connect``. The connection attempt calls this when it has succeeded or failed.
+
+        Returns:
+            Whether a thread or task that waits for this socket was woken.
+        """
         attempt = self._attempt
         self._attempt = None
-        # Nobody is left to receive the result.
+        # There is nothing to do after a second notification, or if the process has ended meanwhile.
         if attempt is None or not self.process.alive:
             return False
         if attempt.error or attempt.endpoint is None:
@@ -251,7 +258,7 @@ class TcpTransport(Transport):
     def readable(self) -> bool:
         if self._endpoint is not None:
             return self._endpoint.readable or self._shut_reading
-        if self._bound is not None and self._bound.backlog:
+        if self._bound is not None and self._bound.backlog:  # it is listening
             return self._bound.readable
         return self._attempt is None  # a read of an unconnected socket fails immediately
 
@@ -290,28 +297,35 @@ class TcpTransport(Transport):
         return events
 
     def _choose_read_size(self, endpoint: Endpoint, size: int) -> int:
-        """Return how many of ``size`` available bytes a read gets.
+        """Return how many bytes a read gets, if ``size`` are both requested and available.
 
         Packets that the simulated network delivers together would arrive one after another on a real one. So
-        if the data has only just arrived, the seed can end the read at the end of any packet.
+        if the data has only just arrived, the seed can end the read after any packet. That exposes programs
+        which expect a whole message from one ``recv``.
         """
         if self._seen > self._received:  # a peek or FIONREAD has already shown the data to the program
             return size
-        peer = endpoint.arriving_from(_PACKET_GAP)
-        if peer is None:  # all packets would have arrived by now
+        sender = endpoint.arriving_from(_PACKET_GAP_NS)
+        if sender is None:  # the data is so old that all of its packets would have arrived by now
             return size
         if endpoint.has_unread_handshake:  # the size of a TLS handshake is random, and must not affect a run
             return size
-        # ``send_ends`` has the stream positions at which the peer's latest sends ended. If the program has
-        # read all but the last send, the unread data comes from that one.
-        is_from_one_send = len(peer.send_ends) < 2 or peer.send_ends[-2] <= self._received
-        if is_from_one_send and size <= _SEGMENT_BYTES:  # a single packet
+        # ``send_ends`` has the stream positions at which the sender's latest calls of ``send`` ended. If the
+        # program has read up to the last but one, then all unread data comes from the last call.
+        is_from_one_send = len(sender.send_ends) < 2 or sender.send_ends[-2] <= self._received
+        if is_from_one_send and size <= _SEGMENT_BYTES:  # the usual case: there is only one packet
             return size
+        return self._choose_packet_end(sender, size)
 
-        # A packet ends where one of the peer's sends has ended, or after a full segment.
-        is_loopback = peer.process.host is self.process.host
+    def _choose_packet_end(self, sender: Endpoint, size: int) -> int:
+        """Return ``size``, or at random a smaller number of the unread bytes at which a packet would end.
+
+        A packet ends where one of the ``send`` calls of ``sender`` has ended, or after a full TCP segment.
+        """
+        is_loopback = sender.process.host is self.process.host
         segment = _LOOPBACK_SEGMENT_BYTES if is_loopback else _SEGMENT_BYTES
-        send_ends = [end - self._received for end in peer.send_ends if 0 < end - self._received < size]
+        # Convert the positions in the stream to offsets in the unread data.
+        send_ends = [end - self._received for end in sender.send_ends if 0 < end - self._received < size]
         has_several_packets = bool(send_ends) or size > segment
         if has_several_packets and self._choices.random() < _SHORT_READ_PROBABILITY:
             segment_ends = range(segment, size, segment)
@@ -319,11 +333,15 @@ class TcpTransport(Transport):
         return size
 
     def receive(self, size: int, peek: bool) -> tuple[bytes, Address | None]:
-        """Return at most ``size`` bytes, or none at the end of the stream. A stream has no sender."""
-        if self._endpoint is None:
+        """Return at most ``size`` received bytes, or none at the end of the stream. The sender is None.
+
+        With ``peek``, the bytes stay in the socket for the next read.
+        """
+        if self._endpoint is None:  # if ``connect`` has failed, its error takes precedence
             raise os_error(self.take_error() or errno.ENOTCONN)
-        size = self._choose_read_size(self._endpoint, min(size, self._endpoint.available))
-        data = self._endpoint.receive_now(size, peek)
+        # The seed can shorten the read, as if the last packets had not arrived yet.
+        read_size = self._choose_read_size(self._endpoint, min(size, self._endpoint.available))
+        data = self._endpoint.receive_now(read_size, peek)
         if peek:
             # The program has now seen these bytes, so the seed must not shorten the next read.
             self._seen = max(self._seen, self._received + len(data))
@@ -336,12 +354,13 @@ class TcpTransport(Transport):
         return data, None
 
     def write(self, data: bytes) -> int:
-        """Send a prefix of ``data``, and return its length. The seed can shorten a write above SO_SNDBUF."""
+        """Send a prefix of ``data`` without waiting, and return its length."""
         endpoint = self._endpoint
+        # Linux reports the cause of a broken connection once, and EPIPE from then on.
         if endpoint is None or endpoint.error or self._shut_writing:
             raise os_error(self.take_error() or errno.EPIPE)
         if is_tls_handshake(data):
-            # Encrypted bytes differ between runs, so they must stay out of the run's digest.
+            # Encrypted bytes differ between runs. Keep them out of the hash by which runs are compared.
             endpoint.start_tls()
         # A real send buffer always has room for its initial size, and may or may not have grown beyond it.
         # The seed decides, which exposes programs that ignore the result of ``send``.
@@ -352,23 +371,27 @@ class TcpTransport(Transport):
             data = data[:accepted_size]
         sent = endpoint.try_send(data)
         self._sent += sent
-        endpoint.send_ends.append(self._sent)  # for the peer's ``_choose_read_size``
+        # Remember where the latest writes have ended in the stream. The peer's reads may stop at these
+        # positions, because a packet ends there.
+        endpoint.send_ends.append(self._sent)
         del endpoint.send_ends[:-_SEND_ENDS_MAX]
         return sent
 
     def shutdown(self, reading: bool, writing: bool) -> None:
         """End one or both directions of the connection. A listening socket stops listening instead."""
-        if self._bound is not None and self._bound.backlog:  # servers do this to end a blocked ``accept``
+        if self._bound is not None and self.is_listening():
+            # Servers do this to end a blocked ``accept``. With a backlog of 0, the socket is only bound.
             self._bound.backlog = 0
-        else:
-            # As on Linux, a connection that has already ended counts as not connected.
-            if self._connected().gone:
-                raise os_error(errno.ENOTCONN)
-            if reading:
-                self._shut_reading = True
-            if writing and not self._shut_writing:
-                self._shut_writing = True
-                self._connected().close_sending()
+            self.changed.fire()
+            return
+        endpoint = self._connected()
+        if endpoint.gone:  # as on Linux, a connection that has already ended counts as not connected
+            raise os_error(errno.ENOTCONN)
+        if reading:
+            self._shut_reading = True
+        if writing and not self._shut_writing:
+            self._shut_writing = True
+            endpoint.close_sending()
         self.changed.fire()
 
     def close(self) -> None:
@@ -376,7 +399,7 @@ class TcpTransport(Transport):
         if self._attempt is not None:
             self._attempt.abort()
         if self._endpoint is not None:
-            if self.options.get((SOL_SOCKET, SO_LINGER)) in _ABORT:
+            if self.options.get((SOL_SOCKET, SO_LINGER)) in _LINGER_TO_RESET:
                 self._endpoint.cut(reset=True)
             self._endpoint.close()
         if self._bound is not None:
@@ -452,9 +475,12 @@ class UdpTransport(Transport):
         return events
 
     def receive(self, size: int, peek: bool) -> tuple[bytes, Address | None]:
-        """Return the next datagram and its sender. The bytes beyond ``size`` are discarded."""
-        self.process.network_operation()
-        # As on Linux, the refusal of an earlier datagram is reported before any data.
+        """Return the next datagram and its sender. The bytes beyond ``size`` are discarded.
+
+        Call this only if ``readable``. With ``peek``, the datagram stays in the queue.
+        """
+        self.process.network_operation()  # a fault can kill the process here
+        # If an earlier datagram from this socket found no receiver, Linux reports that before any data.
         code = self.take_error()
         if code:
             raise os_error(code)
@@ -468,8 +494,8 @@ class UdpTransport(Transport):
         return self.send_to(data, self._bound.peer)
 
     def send_to(self, data: bytes, address: Address) -> int:
-        """Send one datagram. If an earlier one was refused, raise that error instead."""
-        self.process.network_operation()
+        """Send one datagram. If an earlier one has found no receiver, raise ECONNREFUSED instead."""
+        self.process.network_operation()  # a fault can kill the process here
         if len(data) > _DATAGRAM_BYTES_MAX:
             raise os_error(errno.EMSGSIZE)
         code = self.take_error()
@@ -516,30 +542,30 @@ class Channel(Transport):
 
     def __init__(self) -> None:
         super().__init__()
-        self.path = ""  # a Unix socket without a name
+        self.is_unix = True
         self.peer = self  # the other end, once ``channel_pair`` has connected the two
         self._buffer = bytearray()  # the bytes that this end can read
-        self._ended = False  # no more data is added to the buffer
+        self._input_ended = False  # no more data is added to the buffer
 
     def peer_address(self) -> Address:
         return ANY, 0
 
     def readable(self) -> bool:
-        return bool(self._buffer) or self._ended
+        return bool(self._buffer) or self._input_ended
 
     def available(self) -> int:
         return len(self._buffer)
 
     def events(self) -> int:
         events = super().events()
-        if self._ended:
+        if self._input_ended:
             events |= POLLRDHUP
-            if self.peer._ended:  # both directions have ended
+            if self.peer._input_ended:  # both directions have ended
                 events |= POLLHUP
         return events
 
     def writable(self) -> bool:
-        return len(self.peer._buffer) < CAPACITY or self.peer._ended
+        return len(self.peer._buffer) < CAPACITY or self.peer._input_ended
 
     def receive(self, size: int, peek: bool) -> tuple[bytes, Address | None]:
         data = bytes(self._buffer[:size])
@@ -551,7 +577,7 @@ class Channel(Transport):
 
     def write(self, data: bytes) -> int:
         """Append as much of ``data`` to the peer's buffer as fits, and return that number of bytes."""
-        if self.peer._ended:
+        if self.peer._input_ended:
             raise os_error(errno.EPIPE)
         free_space = CAPACITY - len(self.peer._buffer)
         accepted = data[:free_space]
@@ -562,9 +588,9 @@ class Channel(Transport):
     def shutdown(self, reading: bool, writing: bool) -> None:
         """End the stream towards this end (``reading``), towards the peer (``writing``), or both."""
         if reading:
-            self._ended = True
+            self._input_ended = True
         if writing:
-            self.peer._ended = True
+            self.peer._input_ended = True
         self.changed.fire()
         self.peer.changed.fire()
 

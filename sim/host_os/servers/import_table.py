@@ -77,52 +77,61 @@ def exports(library: Library, symbol: str) -> bool:
 
 @cache
 def imports_of(library: Library) -> dict[str, int]:
-    """Return the address of the pointer through which a library calls each function, by name.
+    """Return the address of the pointer through which a library calls each imported function, by name.
 
     Each such pointer has a *relocation*: a record that tells the dynamic linker to store the address of a
     symbol at an offset in the library. This function reads those records from memory.
     """
-    tags = _dynamic_section(library)
-
-    def address_of(tag: int) -> int:
-        """Return the absolute address in an entry. On most architectures, glibc has already relocated it."""
-        return tags[tag] if tags[tag] >= library.base else tags[tag] + library.base
-
-    def name_of(symbol_index: int) -> str:
-        symbol = address_of(_DT_SYMTAB) + symbol_index * _SYMBOL_BYTES
-        name_offset = ctypes.c_uint32.from_address(symbol).value  # the field ``st_name``
-        return ctypes.string_at(address_of(_DT_STRTAB) + name_offset).decode()
-
+    section = _DynamicSection(library)
     pointers: dict[str, int] = {}
-    # The dynamic section locates each table of relocations with two entries: its address and its size.
-    for address_tag, size_tag in _RELOCATION_TABLES:
-        if address_tag not in tags:
-            continue
-        relocations = ctypes.string_at(address_of(address_tag), tags[size_tag])
-        for offset, kind, symbol_index, _ in _RELOCATION.iter_unpack(relocations):
-            if kind in _IMPORT_RELOCATIONS:
-                pointers[name_of(symbol_index)] = library.base + offset
+    for offset, kind, symbol_index, _addend in section.relocations():
+        if kind in _IMPORT_RELOCATIONS:
+            pointers[section.symbol_name(symbol_index)] = library.base + offset
     return pointers
 
 
-def _dynamic_section(library: Library) -> dict[int, int]:
-    """Return the values in a library's dynamic section, by tag.
+class _DynamicSection:
+    """The part of a loaded library that locates its tables for the linker: an array of (tag, value) pairs."""
 
-    That section is an array of (tag, value) pairs, which locate the library's tables for the linker. It ends
-    with the tag ``DT_NULL``.
-    """
-    values: dict[int, int] = {}
-    address = library.dynamic
-    while True:
-        tag, value = _DYNAMIC_ENTRY.unpack(ctypes.string_at(address, _DYNAMIC_ENTRY.size))
-        if tag == _DT_NULL:
-            return values
-        values[tag] = value
-        address += _DYNAMIC_ENTRY.size
+    def __init__(self, library: Library) -> None:
+        self._base = library.base
+        #: The value of each tag, which is mostly the address or the size of a table.
+        self._values: dict[int, int] = {}
+        address = library.dynamic
+        while True:
+            tag, value = _DYNAMIC_ENTRY.unpack(ctypes.string_at(address, _DYNAMIC_ENTRY.size))
+            if tag == _DT_NULL:  # the end of the array
+                break
+            self._values[tag] = value
+            address += _DYNAMIC_ENTRY.size
+
+    def relocations(self) -> Iterator[tuple[int, ...]]:
+        """Yield the offset, type, symbol index and addend of each of the library's relocations."""
+        for address_tag, size_tag in _RELOCATION_TABLES:
+            if address_tag in self._values:
+                table = ctypes.string_at(self._address(address_tag), self._values[size_tag])
+                yield from _RELOCATION.iter_unpack(table)
+
+    def symbol_name(self, symbol_index: int) -> str:
+        """Return the name of an entry in the symbol table."""
+        symbol = self._address(_DT_SYMTAB) + symbol_index * _SYMBOL_BYTES
+        # The entry's first field, ``st_name``, is the offset of its name in the string table.
+        name_offset = ctypes.c_uint32.from_address(symbol).value
+        return ctypes.string_at(self._address(_DT_STRTAB) + name_offset).decode()
+
+    def _address(self, tag: int) -> int:
+        """Return the absolute address of the table with this tag."""
+        value = self._values[tag]
+        # On most architectures, glibc has already added the library's base address to the value.
+        return value if value >= self._base else value + self._base
 
 
 def replace_pointer(address: int, value: int) -> int:
-    """Store a pointer, and return the previous one. Its page stays writable. Raises ``OSError``."""
+    """Store ``value`` in the pointer at ``address``, and return the pointer's previous value.
+
+    Raises:
+        OSError: The memory cannot be made writable. Otherwise it stays writable afterward.
+    """
     # The linker may have made the table read-only after filling it in. ``mprotect`` returns 0 on success.
     page = ctypes.c_void_p(address - address % mmap.PAGESIZE)
     if _libc().mprotect(page, ctypes.c_size_t(mmap.PAGESIZE), mmap.PROT_READ | mmap.PROT_WRITE):

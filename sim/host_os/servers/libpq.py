@@ -74,11 +74,11 @@ class _Redirection:
         self.unlocked = WaitQueue()  # fires when psycopg2 releases the mutex of a connection
         self._libraries: set[Library] = set()  # those that are redirected
 
-    def add(self, kernel: Kernel, library: Library, names: tuple[str, ...]) -> None:
-        """Redirect these functions of a library until the run ends.
+    def redirect(self, kernel: Kernel, library: Library, names: tuple[str, ...]) -> None:
+        """Make a library call our stand-ins instead of the C functions ``names``, until the run ends.
 
-        A library calls each imported function through a pointer. This replaces that pointer, and has the
-        kernel put it back.
+        A library calls each imported function through a pointer. This replaces those pointers, and has the
+        kernel put them back after the run. It does nothing for a library that is already redirected.
         """
         if library in self._libraries:
             return
@@ -95,7 +95,11 @@ def _state() -> _Redirection:
 
 
 def enable(kernel: Kernel, trampolines: Path) -> None:
-    """Redirect libpq in the kernel's run, which has not begun. ``trampolines`` is that compiled file."""
+    """Make libpq use the simulated network in the kernel's run, which must not have begun.
+
+    Args:
+        trampolines: The path of the library that was compiled from ``trampolines.c``.
+    """
     if not _trampolines:
         _load_trampolines(trampolines)
     kernel.singleton(_Redirection).is_enabled = True
@@ -103,7 +107,10 @@ def enable(kernel: Kernel, trampolines: Path) -> None:
 
 
 def _load_trampolines(path: Path) -> None:
-    """Load the compiled ``trampolines.c``, and connect one of its functions to each of our callbacks."""
+    """Load the compiled ``trampolines.c``, and assign one of its trampolines to each redirected function.
+
+    A trampoline is a small C function that calls one of our callbacks. ``_trampolines`` gets their addresses.
+    """
     library = ctypes.CDLL(str(path.absolute()))
     # The library has two arrays of function pointers. The trampoline at each index calls the callback at the
     # same index.
@@ -111,7 +118,9 @@ def _load_trampolines(path: Path) -> None:
     callbacks = table_type.in_dll(library, "callbacks")
     trampolines = table_type.in_dll(library, "trampolines")
     for index, name in enumerate(_CALLS):
-        callbacks[index] = ctypes.cast(_callback(name), c_void_p).value or 0
+        callback_address = ctypes.cast(_callback(name), c_void_p).value
+        assert callback_address is not None
+        callbacks[index] = callback_address
         _trampolines[name] = trampolines[index]
 
 
@@ -119,16 +128,21 @@ def _load_trampolines(path: Path) -> None:
 
 
 def redirecting(name: str) -> Callable[..., Any]:
-    """Return a stand-in that redirects newly loaded copies of libpq, and then calls the original function.
+    """Return a stand-in for a function that a PostgreSQL driver calls before each connection.
 
-    ``name`` is the qualified name of a function that a driver calls before each connection.
+    A program can load libpq at any time during a run. So the stand-in first redirects all copies that are
+    new, and then calls the original function.
+
+    Args:
+        name: The function's name, with that of its module.
     """
     module, _, function = name.rpartition(".")
 
     def stand_in(*args: Any, **options: Any) -> Any:
-        if _state().is_enabled:  # the program may have loaded libpq, or its own copy of the driver
+        if _state().is_enabled:  # the run has a PostgreSQL server
             _redirect_libraries(current_kernel())
-        # During a run, the attribute is a wrapper that leads to this stand-in. Call what it wraps.
+        # During a run, the module's attribute is a wrapper that would lead back here. ``unwrap`` finds the
+        # original function behind it.
         original = unwrap(getattr(sys.modules[module], function))
         return original(*args, **options)
 
@@ -151,10 +165,10 @@ def _redirect_libraries(kernel: Kernel) -> None:
     for library in loaded_libraries():
         # A wheel bundles its copy under a name such as "libpq-1a2b3c4d.so.5".
         if os.path.basename(library.path).startswith((b"libpq.", b"libpq-")):
-            state.add(kernel, library, tuple(_LIBPQ_CALLS))
+            state.redirect(kernel, library, tuple(_LIBPQ_CALLS))
         elif exports(library, "PyInit__psycopg"):
             # It is recognized by its entry point, because a command loads a copy with another file name.
-            state.add(kernel, library, tuple(_PSYCOPG2_CALLS))
+            state.redirect(kernel, library, tuple(_PSYCOPG2_CALLS))
 
 
 # -- the stand-ins for the C library --------------------------------------------------------------
@@ -182,7 +196,7 @@ def _socket(family: int, kind: int, protocol: int) -> int:
     temporary_descriptor = Socket(family, kind, protocol).detach()
     kernel.install(descriptor, kernel.find(temporary_descriptor))
     kernel.close(temporary_descriptor)
-    connection = Socket(family, kind, protocol, descriptor)
+    connection = Socket(family, kind, protocol, fileno=descriptor)
     # A new ``Socket`` follows ``socket.setdefaulttimeout``, which must not affect C code.
     connection.setblocking(not kind & socket.SOCK_NONBLOCK)
     _state().sockets[descriptor] = connection
@@ -236,6 +250,10 @@ def _poll(request: int, length: int, milliseconds: int) -> int:
     Args:
         request: The address of a ``struct pollfd``. The events that have occurred are written back to it.
         length: The number of such structures, which is always 1.
+        milliseconds: The timeout, or a negative number for none.
+
+    Returns:
+        The number of descriptors that have an event, which is 0 after a timeout.
     """
     descriptor, wanted, _ = _POLL_REQUEST.unpack(ctypes.string_at(request, _POLL_REQUEST.size))
     poll = new_poll()
@@ -267,7 +285,12 @@ def _getsockopt(descriptor: int, level: int, option: int, value: int, size: int)
 
 
 def _getsockname(descriptor: int, address: int, size: int) -> int:
-    """Stand in for ``getsockname``. Store the ``sockaddr`` at ``address``, and its length at ``size``."""
+    """Stand in for ``getsockname``.
+
+    Args:
+        address: Points to the ``struct sockaddr`` that receives the socket's local address.
+        size: Points to the integer that receives the length of that structure.
+    """
     connection = _find(descriptor)
     # The structure starts with the family. For a Unix socket without a name, that is all.
     raw = struct.pack("H", connection.family)
@@ -280,7 +303,11 @@ def _getsockname(descriptor: int, address: int, size: int) -> int:
 
 
 def _getaddrinfo(name: bytes | None, service: bytes | None, hints: int, result: int) -> int:
-    """Resolve a simulated name. The C library then builds the result, because libpq will free it there."""
+    """Stand in for ``getaddrinfo``, and resolve the name of a simulated host. Return 0 or an error code.
+
+    libpq will pass the result to the real ``freeaddrinfo``, so the C library must allocate it. This function
+    therefore only replaces the name with its IP address, and then calls the real one.
+    """
     try:
         address = address_of(os.fsdecode(name or b"localhost"))
         socket.inet_aton(address)  # raises unless it is numeric
@@ -332,9 +359,10 @@ def _lock_mutex(mutex: int) -> int:
             is_locked = _libc().pthread_mutex_trylock(c_void_p(mutex)) == 0
         return is_locked
 
-    # A real wait would stop the whole simulation, including the holder. So retry, without a timeout,
-    # whenever a mutex has been unlocked.
-    block("psycopg2", try_lock, None, _state().unlocked)
+    # A real wait would stop the whole simulation, including the holder. So let ``block`` call ``try_lock``
+    # now and whenever a mutex has been unlocked, until it succeeds.
+    no_timeout = None
+    block("psycopg2", try_lock, no_timeout, _state().unlocked)
     return 0
 
 
@@ -399,7 +427,7 @@ def _real(name: str) -> Any:
 
 @cache
 def _callback(name: str) -> Any:
-    """Return the C function that replaces ``name``.
+    """Return a C function that libpq can call in place of the C library's function ``name``.
 
     The cache keeps it alive forever, because a thread that the simulator has stopped for good may still be
     inside it.
@@ -407,12 +435,12 @@ def _callback(name: str) -> Any:
     stand_in = _CALLS[name].stand_in
 
     def callback(*args: Any) -> Any:
-        """Call the stand-in, and convert its exception into an errno and the result of a failed call."""
+        """Call the stand-in. If it raises, report a failure as C does: set errno, and return -1 or NULL."""
         # Outside a run, in a thread that is not simulated, or for a real file, libpq works as usual.
         if Kernel.current is None or not is_guarded_thread() or _has_real_descriptor(stand_in, args):
             return _real(name)(*args)
         try:
-            return _call(stand_in, args)
+            return _call_deferring_signals(stand_in, args)
         except OSError as error:
             ctypes.set_errno(error.errno or errno.EIO)
         except (ProcessDied, Escape):
@@ -441,10 +469,10 @@ def _has_real_descriptor(stand_in: object, args: tuple[Any, ...]) -> bool:
     return stand_in in _TAKE_DESCRIPTOR and args[0] < FIRST_DESCRIPTOR
 
 
-def _call(stand_in: Callable[..., int], args: tuple[Any, ...]) -> int:
-    """Call a stand-in on behalf of C code. Signal handlers are deferred until after the call.
+def _call_deferring_signals(stand_in: Callable[..., int], args: tuple[Any, ...]) -> int:
+    """Call a stand-in on behalf of libpq, and hold back the program's signal handlers meanwhile.
 
-    A handler may raise an exception, which could not pass through the C code to the program.
+    A handler may raise an exception, which could not pass through libpq's C code to the program.
     """
     thread = current_kernel().thread
     if thread is None:  # the caller is a Trio task, in which no handler runs
@@ -455,16 +483,25 @@ def _call(stand_in: Callable[..., int], args: tuple[Any, ...]) -> int:
     try:
         return stand_in(*args)
     except ProcessDied:
-        if was_alive:  # otherwise it is already unwinding
-            # The driver will raise its own error, which a killed program must not be able to handle.
-            # So a trace function raises ``ProcessDied`` as soon as the Python caller of libpq continues.
-            caller_of_libpq = sys._getframe(2)  # frame 1 is ``callback``
-            caller_of_libpq.f_trace = _raise_died
-            sys.settrace(lambda *_: None)  # ``f_trace`` has an effect only while tracing is on
+        # This exception cannot pass through libpq either. If the process was dead before, that is harmless,
+        # because its thread is already unwinding.
+        if was_alive:
+            caller_of_libpq = sys._getframe(2)  # frame 1 is the ``callback`` that libpq has called
+            _raise_died_in(caller_of_libpq)
         raise
     finally:
         thread.state.defers_handlers = was_deferring
 
 
+def _raise_died_in(frame: FrameType) -> None:
+    """Make a frame of the calling thread raise ``ProcessDied`` as soon as it continues.
+
+    The driver would otherwise raise an ordinary connection error, which a killed program could handle.
+    """
+    frame.f_trace = _raise_died
+    sys.settrace(lambda *_: None)  # Python calls ``f_trace`` only while the thread has a trace function
+
+
 def _raise_died(frame: FrameType, event: str, _: object) -> NoReturn:
+    """Raise ``ProcessDied`` in the traced frame. This is a trace function."""
     raise ProcessDied

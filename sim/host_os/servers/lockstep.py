@@ -24,6 +24,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Final, NamedTuple
 
+from ...engine.engine import SECOND
 from ..isolation.watchdog import ProgramHung
 from .programs import Kind, ServerError
 from .storage import DataDirectory, descriptor_path, process_options
@@ -88,6 +89,31 @@ def _libc() -> ctypes.CDLL:
     return ctypes.CDLL(None)
 
 
+def _is_zombie(pid: int) -> bool:
+    """Return whether a real process has ended, but its parent has not reaped it."""
+    try:
+        status = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8")
+    except OSError:  # there is no such process
+        return False
+    # The state follows the name, which is in parentheses.
+    _, _, fields_after_name = status.rpartition(") ")
+    return fields_after_name.startswith("Z")
+
+
+def _initialize(shared: _Shared, seed: int, wall_ns: int) -> None:
+    """Prepare the shared memory of a server that is about to start, for a run that begins at ``wall_ns``."""
+    # Redis seeds its generators with the time. Start up to a second early, so that they depend on the seed.
+    shared.wall = wall_ns - seed % SECOND
+    shared.monotonic = SECOND
+    shared.entropy = seed
+    shared.simulator_pid = os.getpid()
+    shared.next_pid = _FIRST_PID
+    # The new server runs without waiting for its turn, so neither semaphore is available at first.
+    initial_value = 0
+    _libc().sem_init(shared.idle, _SHARED_BETWEEN_PROCESSES, initial_value)
+    _libc().sem_init(shared.processes[_MAIN_SLOT].turn, _SHARED_BETWEEN_PROCESSES, initial_value)
+
+
 class RealServer:
     """A private server.
 
@@ -131,31 +157,24 @@ class RealServer:
         directory = os.open(self._data.path, os.O_RDONLY)
         self._resources.callback(os.close, directory)
         self._address = f"{descriptor_path(directory)}/{self.kind.socket_name}"
+        # The server inherits the descriptors of both files, and maps the temporary one as shared memory.
         with TemporaryFile() as memory, library.open("rb") as code:
-            # The shared memory is a temporary file, which the server inherits and maps too.
             memory.truncate(ctypes.sizeof(_Shared))
-            shared = _Shared.from_buffer(mmap.mmap(memory.fileno(), 0))
-            self._shared = shared
+            self._shared = _Shared.from_buffer(mmap.mmap(memory.fileno(), 0))
             # The map holds a descriptor, which is closed only when the last reference is gone.
             self._resources.callback(delattr, self, "_shared")
-            # Redis seeds its generators with the time. Start up to a second early, so that they depend on the
-            # seed.
-            shared.wall = wall_ns - seed % 1_000_000_000
-            shared.monotonic = 1_000_000_000
-            shared.entropy = seed
-            shared.simulator_pid = os.getpid()
-            shared.next_pid = _FIRST_PID
-            # Both semaphores start at 0, because the new server has the turn without asking for it.
-            _libc().sem_init(shared.idle, _SHARED_BETWEEN_PROCESSES, 0)
-            _libc().sem_init(shared.processes[_MAIN_SLOT].turn, _SHARED_BETWEEN_PROCESSES, 0)
-            self._spawn(directory, code.fileno(), memory.fileno())
+            _initialize(self._shared, seed, wall_ns)
+            self._spawn(directory, library=code.fileno(), memory=memory.fileno())
         self._resources.callback(self._kill)
         self._is_starting = True
         if is_first_start:  # an unsuitable installation must fail before the run
             self._finish_starting()
 
     def _finish_starting(self) -> None:
-        """Run a starting server until it is ready, skipping the time for which it waits."""
+        """If the server is still starting, run it until it is ready for connections.
+
+        Whenever it sleeps meanwhile, its clock jumps to the end of that sleep. This takes no time in the run.
+        """
         if not self._is_starting:
             return
         self._is_starting = False
@@ -163,20 +182,28 @@ class RealServer:
         for _ in range(_TIMERS_MAX):
             self._require_alive()
             if self.kind.is_ready(self._data.path):
-                # The start has advanced the server's monotonic clock. Later readings of the host's clock are
-                # added to this value, so that the server's never goes back.
+                # The start has advanced the server's monotonic clock. From now on, that clock is the host's
+                # plus this offset, so that it never goes back.
                 self._offset_ns = self._shared.monotonic
                 return
             self._skip_to_next_timer()
         raise self._error("does not finish starting")
 
     def _spawn(self, directory: int, library: int, memory: int) -> None:
-        """Start the server's program. The arguments are the descriptors that it inherits."""
+        """Start the server's first process, which inherits the three descriptors.
+
+        Args:
+            directory: The descriptor of its data directory.
+            library: The descriptor of the compiled ``lockstep.c``.
+            memory: The descriptor of the file that it must map as shared memory.
+        """
         command = self.kind.command(descriptor_path(directory))
         # Nothing is written to this pipe. The server's processes inherit one end, and the ``with`` statement
         # closes our copy of it. So ``_hangup`` becomes readable when the last of them has exited.
         self._hangup, other_end = os.pipe()
         self._resources.callback(os.close, self._hangup)
+        # The linker loads our library into the server, and the library finds the shared memory.
+        options = process_options(LD_PRELOAD=descriptor_path(library), TERCET_LOCKSTEP=str(memory))
         with open(other_end, "wb"), self._data.log.open("wb") as log:
             try:
                 self._process = subprocess.Popen(
@@ -186,8 +213,7 @@ class RealServer:
                     stderr=log,
                     pass_fds=(directory, library, memory, other_end),
                     start_new_session=True,  # Ctrl-C must not end it before the run
-                    # The linker loads ``lockstep.c`` first, which finds the shared memory by the variable.
-                    **process_options(LD_PRELOAD=descriptor_path(library), TERCET_LOCKSTEP=str(memory)),
+                    **options,
                 )
             except OSError as error:
                 raise ServerError(f"cannot run {command[0]}: {error}") from None
@@ -199,30 +225,40 @@ class RealServer:
     def save(self) -> None:
         """Shut the server down, and make its data the initial data. Open transactions are rolled back."""
         self._finish_starting()
-        with ExitStack() as stack:
-            # Redis is told to shut down by a request, and PostgreSQL by a signal. The server notices either
-            # only when it gets the turn.
-            if self.kind.shutdown_signal is None:
-                connection, _ = self.connect()
-                stack.enter_context(closing(connection))
-                connection.send(self.kind.shutdown_request)
-            else:
-                self._process.send_signal(self.kind.shutdown_signal)
-            self._give_turn(_MAIN_SLOT)
-        # The server may sleep while it shuts down, and its time passes only if we advance it.
-        for _ in range(_TIMERS_MAX):
-            if self._shared.processes[_MAIN_SLOT].state == _EXITED:
-                break
-            self._skip_to_next_timer()
-        else:
-            raise self._error("does not shut down")
+        self._request_shutdown()
+        self._run_until_exit()
         exit_status = self._process.wait(BUSY_SECONDS)
         if exit_status:
             raise self._error("has failed to save its data")
         self._data.save()
 
+    def _request_shutdown(self) -> None:
+        """Tell the server to shut down, and let it run so that it notices."""
+        if self.kind.shutdown_signal is not None:  # PostgreSQL needs a signal
+            self._process.send_signal(self.kind.shutdown_signal)
+            self._give_turn(_MAIN_SLOT)
+            return
+        # Redis needs a request from a client.
+        connection, _ = self.connect()
+        with closing(connection):
+            connection.send(self.kind.shutdown_request)
+            self._give_turn(_MAIN_SLOT)
+
+    def _run_until_exit(self) -> None:
+        """Run a server that is shutting down until its first process has exited."""
+        # The server may sleep meanwhile, and its time passes only if we advance it.
+        for _ in range(_TIMERS_MAX):
+            if self._shared.processes[_MAIN_SLOT].state == _EXITED:
+                return
+            self._skip_to_next_timer()
+        raise self._error("does not shut down")
+
     def connect(self) -> tuple[_socket.socket, Worker]:
-        """Return a new, accepted, non-blocking connection, and the process that serves it."""
+        """Open a real connection to the server, and let the server accept it.
+
+        Returns:
+            Our end of the connection, which is non-blocking, and the process of the server that serves it.
+        """
         self._finish_starting()
         shared = self._shared
         connection = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
@@ -231,11 +267,12 @@ class RealServer:
             connection.connect(self._address)
             # PostgreSQL forks for each connection. Its PIDs are consecutive, so the child will get this one.
             child_pid = shared.next_pid
-            self._give_turn(_MAIN_SLOT)  # it accepts the connection
+            self._give_turn(_MAIN_SLOT)  # let the first process run, which accepts the connection
             self._require_alive()
         except BaseException:
             connection.close()
             raise
+        # Look for that child in the table of the server's processes.
         for slot in range(shared.slots):
             if shared.processes[slot].pid == child_pid:
                 return connection, Worker(slot, child_pid)
@@ -287,7 +324,7 @@ class RealServer:
         for _ in range(round(BUSY_SECONDS / _CHECK_SECONDS)):
             # ``sem_timedwait`` takes an absolute time as a ``struct timespec``, and returns 0 on success.
             deadline_ns = time.time_ns() + round(_CHECK_SECONDS * 1e9)
-            seconds, nanoseconds = divmod(deadline_ns, 1_000_000_000)
+            seconds, nanoseconds = divmod(deadline_ns, SECOND)
             timespec = (ctypes.c_long * 2)(seconds, nanoseconds)
             if _libc().sem_timedwait(self._shared.idle, timespec) == 0:
                 self._is_idle = True
@@ -300,19 +337,13 @@ class RealServer:
         )
 
     def _has_crashed(self) -> bool:
-        """Return whether the process with the turn has ended without passing it on."""
-        # A process that exits in an orderly way sets its state to ``_EXITED`` first.
+        """Return whether the server's first process, or the one that should be running, has crashed."""
+        # A process that exits in an orderly way first sets its state in the shared memory to ``_EXITED``.
         if self._process.poll() is not None:
             return bool(self._shared.processes[_MAIN_SLOT].state != _EXITED)
-        process = self._shared.processes[self._shared.running]
-        # The other processes are not our children, so look in /proc. One that has crashed stays a zombie,
-        # because its parent cannot reap it without the turn. The state follows the name in parentheses.
-        with suppress(OSError):
-            status = Path(f"/proc/{process.real_pid}/stat").read_text(encoding="utf-8")
-            _, _, fields_after_name = status.rpartition(") ")
-            is_zombie = fields_after_name.startswith("Z")
-            return is_zombie and process.state in (_WAITING, _RUNNABLE)
-        return False
+        # Any other process that crashes stays a zombie, because its parent cannot run and reap it.
+        running = self._shared.processes[self._shared.running]
+        return _is_zombie(running.real_pid) and running.state in (_WAITING, _RUNNABLE)
 
     def _require_alive(self) -> None:
         if self._shared.processes[_MAIN_SLOT].state == _EXITED:
@@ -326,19 +357,27 @@ class RealServer:
         return ServerError(f"{message}. Its output:\n{output}" if output else message)
 
     def _kill(self) -> None:
-        """End all processes of the server. If it is idle, its first process kills and reaps the others."""
+        """End all processes of the server, whatever state it is in."""
+        # A server that is still starting cannot be asked to exit. If it fails to start, it is killed below.
         with suppress(ServerError, ProgramHung):
-            self._finish_starting()  # so that it can reap its children
+            self._finish_starting()
         if self._is_idle and self._process.poll() is None:
-            # The first process sees this flag when it gets the turn. It reaps the others itself, because PID
-            # 1 of a container may not.
-            self._shared.is_stopping = True
-            _libc().sem_post(self._shared.processes[_MAIN_SLOT].turn)
-            # The pipe ``_hangup`` becomes readable as soon as all of them have exited. ``Popen.wait`` with a
-            # timeout would poll at growing intervals, and notice that later.
-            exit_event = select.poll()
-            exit_event.register(self._hangup, select.POLLIN)
-            exit_event.poll(_STOP_SECONDS * 1000)
+            self._ask_to_exit()
         # This ends a server that was busy or has not reacted. Linux then kills its children.
         self._process.kill()
         self._process.wait()
+
+    def _ask_to_exit(self) -> None:
+        """Make an idle server's first process kill and reap the others, and wait a while for all to exit.
+
+        If the first process were simply killed, its children could remain as zombies, because PID 1 of a
+        container may not reap them.
+        """
+        # Wake the first process. Our library in it sees this flag, and does the rest.
+        self._shared.is_stopping = True
+        _libc().sem_post(self._shared.processes[_MAIN_SLOT].turn)
+        # The pipe ``_hangup`` becomes readable as soon as all of them have exited. ``Popen.wait`` with a
+        # timeout would poll at growing intervals, and notice that later.
+        exit_event = select.poll()
+        exit_event.register(self._hangup, select.POLLIN)
+        exit_event.poll(_STOP_SECONDS * 1000)

@@ -84,7 +84,7 @@ class _PostgreSQL(Kind):
         if installed:
             # Debian installs each major version in its own directory, outside PATH. Use the newest.
             return max(installed, key=_version_in_path)
-        raise _missing("the program postgres", "postgresql", "postgresql")
+        raise _missing("the program postgres", debian="postgresql", conda="postgresql")
 
     def initialization(self, directory: str) -> list[str]:
         options = (
@@ -123,7 +123,7 @@ class _Redis(Kind):
         on_path = shutil.which("redis-server")
         if on_path:
             return Path(on_path).absolute()  # a link, whose name selects what the program does
-        raise _missing("the program redis-server", "redis-server", "redis-server")
+        raise _missing("the program redis-server", debian="redis-server", conda="redis-server")
 
     def command(self, directory: str) -> list[str]:
         options = f"--port 0 --dir {directory} --jemalloc-bg-thread no --loglevel warning"
@@ -140,7 +140,9 @@ def find_compiler() -> str:
         on_path = shutil.which(name)
         if on_path:
             return on_path
-    raise _missing("a C compiler, for the library that gives it the simulated clock", "gcc", "c-compiler")
+    raise _missing(
+        "a C compiler, for the library that gives it the simulated clock", debian="gcc", conda="c-compiler"
+    )
 
 
 def require_valid_servers(servers: Mapping[str, str]) -> None:
@@ -155,6 +157,7 @@ def require_valid_servers(servers: Mapping[str, str]) -> None:
 
 
 def _missing(what: str, debian: str, conda: str) -> ServerError:
+    """Return the error for a missing program. ``debian`` and ``conda`` name the packages that have it."""
     return ServerError(
         f"a simulated server needs {what}, which is not on PATH. Install Debian's package {debian}, or"
         f" conda-forge's package {conda}"

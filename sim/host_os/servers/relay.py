@@ -22,7 +22,7 @@ from ...engine.escape_guard import harness
 from ...engine.seeds import stream
 from ...world.connection import CAPACITY, Endpoint
 from ...world.host import Waiter
-from ...world.network import ANY, NetworkPort
+from ...world.network import ANY, NetworkPort, SimListener
 from ..kernel import Kernel, current_kernel, current_process, machine_of
 from . import libpq
 from .lockstep import RealServer, Worker
@@ -64,25 +64,14 @@ class _Connection:
 
     def forward_request(self) -> bool:
         """Pass the client's bytes, or the end of its stream, to the server. Return whether there were any."""
-        endpoint = self._endpoint
         # Take new bytes only when the server has accepted the previous ones, so that a slow server slows down
         # the client.
         if not self._request:
-            self._request = endpoint.receive_now(CAPACITY, peek=False)
+            self._request = self._endpoint.receive_now(CAPACITY, peek=False)
         if self._request:
-            with harness():
-                try:
-                    sent = self.socket.send(self._request, _socket.MSG_NOSIGNAL)
-                    self._request = self._request[sent:]
-                except BlockingIOError:  # the real socket is full, so the bytes stay for a later call
-                    return False
-                except ConnectionError:  # ``forward_response`` will see that the server has closed it
-                    self._request = b""
-                self._server.wake(self.worker)
-            self.awaits_response = True
-            return True
+            return self._send_request()
         # All bytes are forwarded. If the client has closed its side, notify the server, once.
-        if endpoint.peer_has_finished and not self._has_client_finished:
+        if self._endpoint.peer_has_finished and not self._has_client_finished:
             self._has_client_finished = True
             with harness():
                 self.socket.shutdown(_socket.SHUT_WR)
@@ -90,11 +79,30 @@ class _Connection:
             return True
         return False
 
+    def _send_request(self) -> bool:
+        """Send pending bytes to the server, and let it process them. Return False if its socket is full."""
+        with harness():
+            try:
+                sent = self.socket.send(self._request, _socket.MSG_NOSIGNAL)
+                self._request = self._request[sent:]
+            except BlockingIOError:  # the bytes stay for a later call
+                return False
+            except ConnectionError:
+                # The server has closed the connection, which ``forward_response`` will pass on to the client.
+                self._request = b""
+            self._server.wake(self.worker)
+        self.awaits_response = True
+        return True
+
     def forward_response(self) -> bool:
-        """Pass the server's bytes to the client, or close. Return whether anything has changed."""
+        """Pass the server's bytes to the client. If either side has ended the connection, close both.
+
+        Return whether any bytes were passed on, or the connection was closed.
+        """
         if self._endpoint.error:  # the simulated connection has failed, for example by a reset
             self._close()
             return True
+        # Take new bytes from the server only when the client's connection has accepted the previous ones.
         if not self._response:
             try:
                 self._response = self.socket.recv(CAPACITY)
@@ -143,24 +151,15 @@ class Relay:
         """
         process = current_process()
         clock = machine_of(process).clock
-        kind = self._server.kind
         # The listener, every connection and the timer all wake this task through the same waiter.
         waiter = Waiter(process)
-        listener = NetworkPort(process, current_kernel().sim.network).listen_now(ANY, kind.port, _BACKLOG)
-        listener.waiter = waiter
-        # Leave the bytes of these connections out of the digest that checks whether a replay is identical,
-        # because the simulator does not fully control what a real server sends.
-        listener.is_opaque = True
-        # A crash of the host ends this method, but not the real server. After the restart, close the old real
-        # connections, so that the server sees that those clients are gone.
-        while self._connections:
-            self._set_clocks()
-            self._connections.pop(0).disconnect()
+        listener = self._listen(waiter)
+        self._close_connections_from_before_crash()
 
         active_at = clock.monotonic_ns()  # when a connection last changed
         while True:
-            # Without a client, nobody can observe the server, so it need not run. The listener is readable if
-            # a client waits to be accepted.
+            # Without a client, nothing can observe the server, so it need not run. The listener is readable
+            # if a client waits to be accepted.
             if self._connections or listener.readable:
                 self._set_clocks()
             while listener.readable:
@@ -169,6 +168,7 @@ class Relay:
                 self._connections.append(_Connection(endpoint, self._server))
             if self._forward():
                 active_at = clock.monotonic_ns()
+
             # Wait for a client, or for the server's next timer.
             delay = self._delay_ns(idle_ns=clock.monotonic_ns() - active_at)
             timer = None if delay is None else clock.start_timer(delay, waiter)
@@ -177,6 +177,26 @@ class Relay:
             finally:
                 if timer is not None:
                     clock.stop_timer(timer)
+
+    def _listen(self, waiter: Waiter) -> SimListener:
+        """Listen on the server's port of the simulated host. A new client wakes ``waiter``."""
+        network_port = NetworkPort(current_process(), current_kernel().sim.network)
+        listener = network_port.listen_now(ANY, self._server.kind.port, _BACKLOG)
+        listener.waiter = waiter
+        # Leave the bytes of these connections out of the digest that checks whether a replay is identical,
+        # because the simulator does not fully control what a real server sends.
+        listener.is_opaque = True
+        return listener
+
+    def _close_connections_from_before_crash(self) -> None:
+        """Let the server see that the clients from before a crash of its simulated host are gone.
+
+        Such a crash ends ``serve`` and the simulated connections, but not the real server or its connections.
+        """
+        while self._connections:
+            self._set_clocks()
+            oldest = self._connections.pop(0)
+            oldest.disconnect()
 
     def close(self) -> None:
         """Close the real connections, after the run."""
@@ -237,7 +257,7 @@ def running_servers(
     """Run the real servers during the body, and yield their relays by host. No run may be in progress.
 
     Args:
-        servers: The kind of each host.
+        servers: By the name of its host, the kind of each server, such as "postgresql".
         directory: Holds the servers' initial data from run to run. None uses a temporary one.
         saves: If the body succeeds, the servers' data becomes their initial data.
 
@@ -262,21 +282,33 @@ def running_servers(
         for name, kind in servers.items():
             data = DataDirectory(directory / f"{kind}-{name}", KINDS[kind])
             server = RealServer(name, KINDS[kind], data)
-            # ``stop`` is needed even if ``start`` fails.
-            stack.callback(server.stop)
-            # The seed is stored in a signed 64-bit integer.
-            seed = stream(kernel.sim.seed, f"server {name}").getrandbits(63)
-            server.start(library, seed, kernel.sim.epoch_ns)
+            relays[name] = _start_server(kernel, server, library, stack)
             started.append(server)
-            relays[name] = Relay(server)
-            stack.callback(relays[name].close)
-            # The summary of a search lists these parts as not simulated.
-            kernel.trusted.add(f"the disk and scheduler of {server.kind.title}")
         if "postgresql" in servers.values():
             # The usual drivers connect through the C library libpq, which would bypass the simulated network.
             libpq.enable(kernel, build_library("trampolines", directory))
+
         yield relays
+
         if saves:
             for server in started:
                 relays[server.name].close()
                 server.save()
+
+
+def _start_server(kernel: Kernel, server: RealServer, library: Path, cleanup: ExitStack) -> Relay:
+    """Start a real server for the kernel's run, and return its relay.
+
+    Args:
+        library: The compiled ``lockstep.c``.
+        cleanup: Receives the calls that close the relay and stop the server.
+    """
+    cleanup.callback(server.stop)  # it is needed even if ``start`` fails
+    # The server keeps its seed in a signed 64-bit integer.
+    seed = stream(kernel.sim.seed, f"server {server.name}").getrandbits(63)
+    server.start(library, seed, kernel.sim.epoch_ns)
+    relay = Relay(server)
+    cleanup.callback(relay.close)
+    # The summary of a search lists these parts as not simulated.
+    kernel.trusted.add(f"the disk and scheduler of {server.kind.title}")
+    return relay

@@ -70,12 +70,18 @@ class DataDirectory:
         """Make ``path`` equal to the initial data, which the first call creates. Raises ``ServerError``."""
         if self._initial.exists():
             _mirror(str(self._initial), str(self.path))
-            return
-        # This is the first call, or an earlier one was interrupted and has left partial data.
+        else:
+            self._initialize()
+            self.save()
+
+    def _initialize(self) -> None:
+        """Create ``path`` with the data of a newly installed server."""
+        # An earlier attempt may have been interrupted, and have left partial data.
         shutil.rmtree(self.path, ignore_errors=True)
         self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         _make_directory(str(self.path))
-        # The program may run as "nobody", so it reaches the directory through an inherited descriptor.
+        # The program may run as the user "nobody", who cannot enter the parent directory. So it reaches its
+        # directory through an inherited descriptor.
         descriptor = os.open(self.path, os.O_RDONLY)
         try:
             command = self._kind.initialization(descriptor_path(descriptor))
@@ -84,7 +90,6 @@ class DataDirectory:
         finally:
             os.close(descriptor)
         self._kind.configure(self.path)
-        self.save()
 
     def save(self) -> None:
         """Make the data of a server that has shut down the initial data."""
@@ -121,26 +126,31 @@ def _make_directory(path: str) -> None:
 
 
 def _mirror(source: str, target: str) -> None:
-    """Make one directory equal to another. Like rsync, skip the files with equal size and timestamp."""
+    """Make the directory ``target`` equal to ``source``. Like rsync, copy only the files that differ."""
     # The entries of the target that we have not yet seen in the source. Those that remain are removed.
     unmatched = {entry.name: entry for entry in os.scandir(target)}
     for entry in list(os.scandir(source)):
-        existing = unmatched.pop(entry.name, None)  # the target's entry with the same name
-        path = f"{target}/{entry.name}"
-        # ``_version`` is None for a directory, so two directories always match, and are compared below.
-        if existing is not None and _version(existing) != _version(entry):
-            _remove(existing)
-            existing = None
+        copy_path = f"{target}/{entry.name}"
+        old_copy = unmatched.pop(entry.name, None)
+        can_keep_copy = old_copy is not None and _is_alike(old_copy, entry)
+        if old_copy is not None and not can_keep_copy:
+            _remove(old_copy)
+
+        # Other kinds of entry, such as sockets and links, are not copied.
         if entry.is_dir(follow_symlinks=False):
-            if existing is None:
-                _make_directory(path)
-            _mirror(entry.path, path)
-        elif existing is None and entry.is_file(follow_symlinks=False):
-            # ``copy2`` keeps the timestamp for the next comparison. Sockets and links are not copied.
-            shutil.copy2(entry.path, path)
-            _give_to_server(path)
-    for entry in unmatched.values():
-        _remove(entry)
+            if not can_keep_copy:
+                _make_directory(copy_path)
+            _mirror(entry.path, copy_path)
+        elif entry.is_file(follow_symlinks=False) and not can_keep_copy:
+            shutil.copy2(entry.path, copy_path)  # keeps the timestamp for the next comparison
+            _give_to_server(copy_path)
+    for leftover in unmatched.values():
+        _remove(leftover)
+
+
+def _is_alike(first: os.DirEntry[str], second: os.DirEntry[str]) -> bool:
+    """Return whether two entries are both directories, or are files with the same size and timestamp."""
+    return _version(first) == _version(second)
 
 
 def _version(entry: os.DirEntry[str]) -> tuple[int, int] | None:
