@@ -304,9 +304,8 @@ class BlockingSession:
             return
         self._header += data
         if len(self._header) == _HEADER_BYTES:
-            self._missing_body_bytes = int.from_bytes(
-                self._header[-2:]
-            )  # the header ends with the body's length
+            # The last two bytes of the header are the length of the body.
+            self._missing_body_bytes = int.from_bytes(self._header[-2:])
             self._header = b""
 
 
