@@ -136,7 +136,7 @@ def _resolve_for_popen(command: Command, shell: bool) -> tuple[Command, Target]:
 
 
 def _reject_unsupported_options(program: str, uid: int | None, gid: int | None, preexec_fn: Any) -> None:
-    """Fail the run if ``Popen`` is asked to change the user or group, or to run code after a fork."""
+    """Fail the run if ``Popen`` would have to change the user or group, or to run code after a fork."""
     if uid not in (None, os.getuid()) or gid not in (None, os.getgid()):
         _reject(program, "all programs run as the user of the test")
     # ``_set_process_group`` imitates these two functions.
@@ -145,7 +145,7 @@ def _reject_unsupported_options(program: str, uid: int | None, gid: int | None, 
 
 
 def _set_process_group(child: Process, starts_session: bool, group: int, preexec_fn: Any) -> None:
-    """Move a new child to the session and the process group that the options of ``Popen`` ask for.
+    """Move a new child to the session and the process group that the options of ``Popen`` select.
 
     Args:
         starts_session: The option ``start_new_session``.

@@ -618,9 +618,9 @@ class _ConnectionMethods:
         """Commit or roll back at the end of a ``with`` statement."""
         session = _session_of(self)
         # If the session has to wait for a locked database, because SQLite cannot, the commit inside the C
-        # module would fail at once. So first commit through our own method, which retries.
+        # module would fail immediately. So first commit through our own method, which retries.
         if exception_type is None and session is not None and session.busy_seconds:
-            with suppress(sqlite3.Error):  # the C module will try again, roll back and raise
+            with suppress(sqlite3.Error):  # the C module will retry, roll back and raise
                 _ConnectionMethods.commit(self)  # type: ignore[attr-defined]
         return _ConnectionMethods._exit(self, exception_type, *details)
 

@@ -159,7 +159,7 @@ def _open_descriptor(path: str, flags: int, is_temporary: bool) -> tuple[int, in
         flags |= _OPEN_READONLY
         descriptor = files.open_descriptor(path, os.O_RDONLY)
     if flags & _OPEN_DELETEONCLOSE:
-        # Remove the name at once, and ignore a failure. The file lasts until it is closed.
+        # Remove the name immediately, and ignore a failure. The file lasts until it is closed.
         with suppress(OSError):
             files.remove(path)
     return descriptor, flags

@@ -279,7 +279,7 @@ def set_times(
             require(system, node, os.W_OK)
     report_io("write", "utime", node.path)
     node.changed = system.now()
-    if new_times is None:  # the caller asks for the current time
+    if new_times is None:  # the caller requests the current time
         node.accessed = node.changed
         node.modified = node.changed
     else:

@@ -233,7 +233,7 @@ class RealServer:
         self._data.save()
 
     def _request_shutdown(self) -> None:
-        """Tell the server to shut down, and let it run so that it notices."""
+        """Request a shutdown of the server, and let it run so that it notices."""
         if self.kind.shutdown_signal is not None:  # PostgreSQL needs a signal
             self._process.send_signal(self.kind.shutdown_signal)
             self._give_turn(_MAIN_SLOT)
@@ -358,16 +358,16 @@ class RealServer:
 
     def _kill(self) -> None:
         """End all processes of the server, whatever state it is in."""
-        # A server that is still starting cannot be asked to exit. If it fails to start, it is killed below.
+        # A server that is still starting cannot exit on request. If it fails to start, it is killed below.
         with suppress(ServerError, ProgramHung):
             self._finish_starting()
         if self._is_idle and self._process.poll() is None:
-            self._ask_to_exit()
+            self._request_exit()
         # This ends a server that was busy or has not reacted. Linux then kills its children.
         self._process.kill()
         self._process.wait()
 
-    def _ask_to_exit(self) -> None:
+    def _request_exit(self) -> None:
         """Make an idle server's first process kill and reap the others, and wait a while for all to exit.
 
         If the first process were simply killed, its children could remain as zombies, because PID 1 of a
