@@ -200,26 +200,37 @@ def _restart_time(result: SimulationResult, host: str) -> float | None:
 
 
 def lines_first(points: Sequence[CrashPoint]) -> tuple[list[CrashPoint], list[CrashPoint]]:
-    """Split crash points into one for each line of the user's own code, and the others in the order to try.
+    """Split crash points into two lists, so that a short search crashes at every line of the user's code.
 
     One line that commits a transaction or starts a framework has dozens of points in libraries. Its last
-    point represents it, because the line has then had its whole effect and the next line has had none. The
-    second list takes the other points from the lines in round-robin order.
+    point represents it, because the line has then had its whole effect and the next line has had none.
 
     Args:
         points: In the order of time.
+
+    Returns:
+        One point for each line, and all other points, taken from the lines in turn. Both lists are in the
+        order in which to try them.
     """
     # Later points overwrite earlier ones, so this keeps the last point of each line.
     last_by_line = {point.line: point for point in points}
-    others_by_line: dict[Hashable, list[CrashPoint]] = {}
-    # ``most_varied_first`` orders sequences of points, so each point is wrapped in a sequence of one.
-    for (point,) in most_varied_first((point,) for point in points):
-        # Add the line even if it has no other point: the order of these keys is the order of the lines.
-        others = others_by_line.setdefault(point.line, [])
-        if point is not last_by_line[point.line]:
-            others.append(point)
-    one_per_line = [last_by_line[line] for line in others_by_line]
-    return one_per_line, interleaved(others_by_line.values())
+    points_by_line: dict[Hashable, list[CrashPoint]] = {}
+    for point in _most_varied_points_first(points):
+        points_by_line.setdefault(point.line, []).append(point)
+
+    one_per_line = []
+    others_by_line = []
+    for line, line_points in points_by_line.items():
+        last_point = last_by_line[line]
+        one_per_line.append(last_point)
+        others_by_line.append([point for point in line_points if point is not last_point])
+    return one_per_line, interleaved(others_by_line)
+
+
+def _most_varied_points_first(points: Iterable[CrashPoint]) -> list[CrashPoint]:
+    """Order single crash points as ``most_varied_first`` orders sequences of them."""
+    sequences = most_varied_first((point,) for point in points)
+    return [sequence[0] for sequence in sequences]
 
 
 def most_varied_first(sequences: Iterable[tuple[CrashPoint, ...]]) -> list[tuple[CrashPoint, ...]]:
@@ -256,7 +267,7 @@ def _rare_and_late_first(group: list[tuple[CrashPoint, ...]]) -> tuple[int, floa
 
     Among equally rare locations, late ones win: a program then has more to lose than while it starts.
     """
-    last_sequence = group[0]
+    last_sequence = group[0]  # ``_ends_first`` has moved the latest one to the front
     crash_time = last_sequence[0].io.at
     return len(group), -crash_time
 

@@ -38,7 +38,7 @@ class StateLeaked(AssertionError):
 
 def find_leak(
     failure: SimulationResult,
-    has_passed: bool,
+    has_first_run_passed: bool,
     play: Callable[[TestPlan], SimulationResult],
     pytest_command: Sequence[str] | None,
 ) -> StateLeaked | None:
@@ -46,7 +46,7 @@ def find_leak(
 
     Args:
         failure: The failing run that the search has found.
-        has_passed: Whether the first run of the test, which has no faults, has passed.
+        has_first_run_passed: Whether the first run of the test, which has no faults, has passed.
         play: Runs the test in this interpreter.
         pytest_command: Runs only this test in a new interpreter. None if the test is not run by pytest.
     """
@@ -55,19 +55,7 @@ def find_leak(
     # An ``Escape`` says that a program has accessed the real system, and already names the call to blame.
     if isinstance(error, Escape):
         return None
-    passes_in_isolation = None  # unknown
-    if pytest_command is not None:
-        passes_in_isolation = _replay_in_new_interpreter(pytest_command, failure.plan)
-
-    evidence = None
-    if passes_in_isolation:
-        evidence = "the same plan passes in a new interpreter"
-    elif passes_in_isolation is None and has_passed and not failure.plan.schedule:
-        # No new interpreter is available, so look for other evidence. ``TestPlan()`` is the plan of the first
-        # run, which passed. If it fails now, something has changed since then.
-        repeated = play(TestPlan())
-        if repeated.error:
-            evidence = "the first run passed, but fails when it is repeated"
+    evidence = _find_evidence(failure, has_first_run_passed, play, pytest_command)
     if evidence is None:
         return None
     return StateLeaked(
@@ -75,6 +63,29 @@ def find_leak(
         "If there is no such state, the test depends on something random, such as the order of a set.\n"
         f"The consequence was {type(error).__name__}: {error}"
     )
+
+
+def _find_evidence(
+    failure: SimulationResult,
+    has_first_run_passed: bool,
+    play: Callable[[TestPlan], SimulationResult],
+    pytest_command: Sequence[str] | None,
+) -> str | None:
+    """Run the test again, and describe what shows that the failure needs an earlier run. None if nothing.
+
+    The arguments are those of ``find_leak``.
+    """
+    if pytest_command is not None:
+        passes_in_isolation = _replay_in_new_interpreter(pytest_command, failure.plan)
+        if passes_in_isolation is not None:
+            return "the same plan passes in a new interpreter" if passes_in_isolation else None
+    # No new interpreter can run the test. If even a run without faults fails, repeat the first run here: if
+    # that has passed and now fails, something has changed since then.
+    if has_first_run_passed and not failure.plan.schedule:
+        first_plan = TestPlan(seed=0)
+        if play(first_plan).error:
+            return "the first run passed, but fails when it is repeated"
+    return None
 
 
 def _replay_in_new_interpreter(pytest_command: Sequence[str], plan: TestPlan) -> bool | None:

@@ -137,18 +137,11 @@ def describe_error(error: BaseException, shared: Collection[type], *, shows_loca
         shared: The classes that the receiver may have too.
         shows_locals: Include all local variables, and not only the arguments.
     """
-    errors = [error]
-    positions = {id(error): 0}
-
-    def position_of(other: BaseException) -> int:
-        """Return the position of an exception in the description. Add it to ``errors`` if it is new."""
-        if id(other) not in positions:
-            positions[id(other)] = len(errors)
-            errors.append(other)
-        return positions[id(other)]
-
-    description = []
-    for current in errors:  # ``position_of`` appends to the list during the loop
+    numbering = _ErrorNumbering(error)
+    description: ErrorDescription = []
+    # Describing an exception numbers those that it refers to, so ``numbering.errors`` grows in this loop.
+    while len(description) < len(numbering.errors):
+        current = numbering.errors[len(description)]
         members = current.exceptions if isinstance(current, BaseExceptionGroup) else ()
         described = _Error(
             kind=describe_class(type(current), shared),
@@ -156,12 +149,29 @@ def describe_error(error: BaseException, shared: Collection[type], *, shows_loca
             args=tuple(map(_transferable, current.args)),
             attributes={name: _transferable(value) for name, value in _attributes(current)},
             frames=list(_describe_frames(current.__traceback__, shows_locals)),
-            cause=None if current.__cause__ is None else position_of(current.__cause__),
-            context=None if current.__context__ is None else position_of(current.__context__),
-            members=[position_of(member) for member in members],
+            cause=None if current.__cause__ is None else numbering.position_of(current.__cause__),
+            context=None if current.__context__ is None else numbering.position_of(current.__context__),
+            members=[numbering.position_of(member) for member in members],
         )
         description.append(described)
     return description
+
+
+class _ErrorNumbering:
+    """Assigns each exception its position in an ``ErrorDescription``."""
+
+    def __init__(self, first: BaseException) -> None:
+        #: The exceptions so far, in the order of their positions.
+        self.errors = [first]
+        #: The positions by ``id``, because an exception may be unhashable or equal to another one.
+        self._positions = {id(first): 0}
+
+    def position_of(self, error: BaseException) -> int:
+        """Return the position of an exception. Append it to ``errors`` if it is new."""
+        if id(error) not in self._positions:
+            self._positions[id(error)] = len(self.errors)
+            self.errors.append(error)
+        return self._positions[id(error)]
 
 
 def _attributes(error: BaseException) -> Iterator[tuple[str, object]]:
@@ -229,13 +239,7 @@ def _describe_frames(trace: TracebackType | None, shows_locals: bool) -> Iterato
         # no others, and the ``repr`` of a library's object may be slow or even run a query.
         is_innermost = trace.tb_next is None
         if is_own(frame) or is_innermost:
-            argument_names = _argument_names(code)
-            for name, value in list(frame.f_locals.items()):
-                if name in argument_names:
-                    arguments[name] = _describe_variable(value)
-                # Skip names such as ``@py_assert1``, which pytest's rewritten assertions create.
-                elif shows_locals and name.isidentifier() and not name.startswith("__"):
-                    variables[name] = _describe_variable(value)
+            arguments, variables = _describe_locals(frame, shows_locals)
         yield _Frame(
             file=code.co_filename,
             function=code.co_name,
@@ -247,6 +251,24 @@ def _describe_frames(trace: TracebackType | None, shows_locals: bool) -> Iterato
             variables=variables,
         )
         trace = trace.tb_next
+
+
+def _describe_locals(frame: FrameType, shows_locals: bool) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return placeholders by name for a frame's arguments, and for its other local variables.
+
+    Args:
+        shows_locals: Whether pytest runs with ``--showlocals``. If not, the second dict is empty.
+    """
+    arguments = {}
+    variables = {}
+    argument_names = _argument_names(frame.f_code)
+    for name, value in list(frame.f_locals.items()):
+        if name in argument_names:
+            arguments[name] = _describe_variable(value)
+        # Skip names such as ``@py_assert1``, which pytest's rewritten assertions create.
+        elif shows_locals and name.isidentifier() and not name.startswith("__"):
+            variables[name] = _describe_variable(value)
+    return arguments, variables
 
 
 def _globals_for_pytest(frame: FrameType) -> dict[str, Any]:
@@ -337,7 +359,8 @@ def _find_class(described: ClassDescription) -> Any:
         has_same_name = kind.__module__ == described.module and kind.__qualname__ == described.name
         if has_same_name and not _is_substitute(kind):
             matches.append(kind)
-    # If several classes have the name, prefer the one that the module exports under it.
+    # If several classes have the name, prefer the one that the module exports under it. The module is None if
+    # this process has not imported it.
     module = sys.modules.get(described.module)
     exported = getattr(module, "__dict__", {}).get(described.name)
     if exported in matches:

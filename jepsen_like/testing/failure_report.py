@@ -47,13 +47,13 @@ _ADVICE_COLUMNS = 110
 _CONTEXT_LINES = 2  # before and after a quoted line
 
 
-def format_failure(result: SimulationResult, commands: list[str], found: SimulationResult) -> str:
+def format_failure(result: SimulationResult, commands: list[str], original: SimulationResult) -> str:
     """Return the note that is added to the error: the faults, the timeline and the replay commands.
 
     Args:
-        result: The run to report. It usually repeats ``found``, with the programs' calls recorded.
+        result: The run to report. It usually repeats ``original``, with the programs' calls recorded.
         commands: The commands that reproduce the run.
-        found: An earlier run of the same plan. If ``result`` differs, the test is nondeterministic.
+        original: An earlier run of the same plan. If ``result`` differs, the test is nondeterministic.
     """
     faults = [event for event in result.timeline if isinstance(event, FaultEvent)]
     punctuation = ":" if faults else "."
@@ -69,7 +69,7 @@ def format_failure(result: SimulationResult, commands: list[str], found: Simulat
     if source:
         lines.append("Your code around these lines:")
         lines += [f"  {line}" for line in source]
-    if not result.repeats(found):
+    if not result.repeats(original):
         lines += [
             "The test is nondeterministic: the same plan produced a different run.",
             "Check for state shared between runs, set iteration order, or use of id().",
@@ -81,9 +81,15 @@ def format_failure(result: SimulationResult, commands: list[str], found: Simulat
 
 def _format_faults(faults: Sequence[FaultEvent]) -> list[str]:
     """Return a line for each fault, in order. If there are too many, leave out preemptions first."""
-    # The sort is stable, so it only moves the preemptions to the end.
-    by_priority = sorted(range(len(faults)), key=lambda index: isinstance(faults[index], PreemptionEvent))
-    shown_indexes = sorted(by_priority[:_TIMELINE_LINES_MAX])
+    preemption_indexes = []
+    other_indexes = []
+    for index, fault in enumerate(faults):
+        if isinstance(fault, PreemptionEvent):
+            preemption_indexes.append(index)
+        else:
+            other_indexes.append(index)
+    indexes_by_priority = other_indexes + preemption_indexes
+    shown_indexes = sorted(indexes_by_priority[:_TIMELINE_LINES_MAX])
     shown = [faults[index] for index in shown_indexes]
     lines = [f"  {_format_time_span(fault)}  {fault.description}" for fault in shown]
     if len(shown) < len(faults):
@@ -170,9 +176,9 @@ def _lines_to_quote(events: Sequence[TimelineEvent]) -> list[tuple[str, int]]:
     # The list is cut off below, so its order is the priority: the preempted lines with their surroundings,
     # then the lines of the calls, and only then the surroundings of those.
     candidates = [
-        *_with_context(preemptions, _CONTEXT_LINES),
-        *_with_context(latest_calls, 0),
-        *_with_context(latest_calls, _CONTEXT_LINES),
+        *_with_context(preemptions, context=_CONTEXT_LINES),
+        *_with_context(latest_calls, context=0),
+        *_with_context(latest_calls, context=_CONTEXT_LINES),
     ]
     without_duplicates = list(dict.fromkeys(candidates))
     return without_duplicates[:_SOURCE_LINES_MAX]

@@ -48,29 +48,31 @@ class Fixtures:
         return values
 
     def _renew(self) -> None:
-        """Tear the fixtures down in reverse order, empty ``tmp_path``, and let pytest set them up again."""
-        item = self._item
-        # pytest skips the setup of a fixture that is in this dictionary or in ``funcargs``, so each fixture
-        # is removed from both.
-        resolved = item._request._fixture_defs
-        has_fixtures = bool(self._active)
-        while self._active:
-            definition, request = self._active.pop()
-            resolved.pop(definition.argname, None)
-            item.funcargs.pop(definition.argname, None)
-            # Run the fixture's teardown, and drop its cached value.
-            definition.finish(request)
-        if has_fixtures:
+        """Tear the fixtures down, empty ``tmp_path``, and let pytest set them up again."""
+        if self._active:
+            self._tear_down()
             # During a run, the simulator replaces functions such as ``time.time``. If the test used
             # ``monkeypatch`` on one, the teardown has just put the simulator's replacement back.
             patches.remove_leftovers()
         if self._tmp_path is not None:
             directory = self._tmp_path.cached_result[0]  # the fixture's value
             _empty(directory)
-        item._request._fillfixtures()  # the plugin calls ``add`` for each new fixture
+        request = self._item._request
+        # This sets up all fixtures that are missing. The plugin calls ``add`` for each of them.
+        request._fillfixtures()
         # A new ``caplog`` still has the previous run's records, because pytest keeps them with the item.
-        if "caplog" in resolved:
-            item._request.getfixturevalue("caplog").clear()
+        if "caplog" in request._fixture_defs:
+            request.getfixturevalue("caplog").clear()
+
+    def _tear_down(self) -> None:
+        """Tear the fixtures down in reverse order, and make pytest forget that it has set them up."""
+        while self._active:
+            definition, request = self._active.pop()
+            # pytest skips the setup of a fixture that is in either of these dictionaries.
+            self._item._request._fixture_defs.pop(definition.argname, None)
+            self._item.funcargs.pop(definition.argname, None)
+            # Run the fixture's teardown, and drop its cached value.
+            definition.finish(request)
 
 
 def _empty(directory: Path) -> None:

@@ -1,8 +1,8 @@
 """A fork server, as in AFL: each run of a test happens in a forked child of a second pytest process.
 
 The private modules of a command cannot be unloaded, so only the end of a process frees them. Tercet does not
-fork the user's process (safety rule 11). The search stays there, and ``ForkServer`` sends each plan to the
-second process, which has set up the test's fixtures and calls ``serve``.
+fork the user's process. The search stays there, and ``ForkServer`` sends each plan to the second process,
+which has set up the test's fixtures and calls ``serve``.
 
 The server has a session of its own, so Ctrl-C does not reach it. It exits when its connection closes, however
 the user's process has ended. It then kills the run in progress and removes its directory.
@@ -45,6 +45,8 @@ _POLL_SECONDS: Final = 0.2
 _OUTPUT_BYTES_MAX: Final = 1 << 20  # of each stream of a run; the end is kept
 _LOG_BYTES_MAX: Final = 8000  # of the server's own output
 _PR_SET_CHILD_SUBREAPER: Final = 36
+_STDOUT_DESCRIPTOR: Final = 1
+_STDERR_DESCRIPTOR: Final = 2
 #: With these variables, coverage.py would measure the server and write its data file.
 _COVERAGE_VARIABLES: Final = ("COV_CORE_", "COVERAGE_PROCESS_")
 
@@ -112,21 +114,26 @@ class ForkServer:
             ForkServerFailed: The server has exited, for example because a fixture has failed there.
         """
         try:
-            connection = self._connection or self._start()
-            try:
-                connection.send(request)
-                while not connection.poll(_POLL_SECONDS):
-                    on_wait()
-                response: Response = connection.recv()
-            except (EOFError, ConnectionError):
-                raise self._failure() from None
-        # If Ctrl-C interrupts the wait, the server still sends its response, and the next request would
-        # receive that instead of its own. So stop the server; the next request starts a new one.
+            response = self._exchange(request, on_wait)
         except BaseException:
+            # If Ctrl-C interrupts the wait, the server still sends its response, and the next request would
+            # receive that instead of its own. So stop the server; the next request starts a new one.
             self.close()
             raise
         # The budget of a search is in CPU time, which must include the work of the other processes.
         ForkServer.total_cpu_seconds += response.cpu_seconds
+        return response
+
+    def _exchange(self, request: object, on_wait: Callable[[], None]) -> Response:
+        """Start the server unless it runs, send it a request, and wait for the response."""
+        connection = self._connection or self._start()
+        try:
+            connection.send(request)
+            while not connection.poll(_POLL_SECONDS):
+                on_wait()
+            response: Response = connection.recv()
+        except (EOFError, ConnectionError):
+            raise self._failure() from None
         return response
 
     def close(self) -> None:
@@ -142,28 +149,18 @@ class ForkServer:
         self._log = resources.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
         directory = tempfile.mkdtemp(prefix="tercet-")
         resources.callback(shutil.rmtree, directory, ignore_errors=True)
-        connection, other_end = Pipe()
+        connection, server_end = Pipe()
         resources.callback(connection.close)
         # Close our copy of the server's end afterward. Otherwise we would see no EOF if the server died.
-        with other_end:
-            options = [
-                f"--tercet-fork-server={other_end.fileno()}:{directory}",
-                # This process divides the search into shards. The server needs the test only once.
-                "--tercet-shards=1",
-                # Each child redirects its own output, which pytest's capture would intercept.
-                "--capture=no",
-                # pytest would clear the directories of the user's session.
-                f"--basetemp={directory}/tmp",
-                f"--override-ini=cache_dir={directory}/cache",
-            ]
+        with server_end:
             process = subprocess.Popen(
-                [*self._command, *options],
+                [*self._command, *_server_options(server_end.fileno(), directory)],
                 stdin=subprocess.DEVNULL,
                 stdout=self._log,
                 stderr=subprocess.STDOUT,
                 cwd=self._working_directory,
                 env=self._environment,
-                pass_fds=[other_end.fileno()],
+                pass_fds=[server_end.fileno()],
                 # Keep Ctrl-C in the user's terminal from reaching the server.
                 start_new_session=True,
             )
@@ -178,6 +175,25 @@ class ForkServer:
             "the second pytest process, which makes the runs of this test, has exited. It must be able to"
             f" collect the test under the same ID, and to set up its fixtures. Its last output:\n{output}"
         )
+
+
+def _server_options(descriptor: int, directory: str) -> list[str]:
+    """Return the options that turn a pytest process into a fork server.
+
+    Args:
+        descriptor: The file descriptor of the server's end of the connection.
+        directory: A temporary directory for all files of the server.
+    """
+    return [
+        f"--tercet-fork-server={descriptor}:{directory}",
+        # The user's process divides the search into shards. The server needs the test only once.
+        "--tercet-shards=1",
+        # Each child redirects its own output, which pytest's capture would intercept.
+        "--capture=no",
+        # pytest would clear the directories of the user's session.
+        f"--basetemp={directory}/tmp",
+        f"--override-ini=cache_dir={directory}/cache",
+    ]
 
 
 def _stop(process: subprocess.Popen[bytes], connection: Connection) -> None:
@@ -229,22 +245,23 @@ def serve(connection: Connection, handle: Handler, inherit: Callable[[Any], None
             with _temporary_files() as files:
                 exit_code = _run_child(connection, handle, request, files)
                 # A child that has died may have written only a part of its files, so they are ignored.
-                value = _contents(files.response) if exit_code == 0 else b""
-                inherited = _contents(files.inherited) if value else b""
+                pickled_response = _contents(files.response) if exit_code == 0 else b""
+                pickled_state = _contents(files.inherited) if pickled_response else b""
                 stdout = _tail(files.stdout, _OUTPUT_BYTES_MAX)
                 stderr = _tail(files.stderr, _OUTPUT_BYTES_MAX)
             cpu_used = _cpu_seconds_with_children() - cpu_reported
             cpu_reported += cpu_used
-            connection.send(Response(value, exit_code, stdout, stderr, cpu_used))
+            connection.send(Response(pickled_response, exit_code, stdout, stderr, cpu_used))
             # Do this after responding, so that the user's process does not wait for it.
-            if inherited:
-                inherit(pickle.loads(inherited))
+            if pickled_state:
+                inherit(pickle.loads(pickled_state))
                 _freeze_objects()  # also those that ``inherit`` has just created
 
 
 def _adopt_orphans() -> None:
     """On Linux, make the processes that a run leaves behind children of the server, which can kill them."""
     if sys.platform == "linux":
+        # The 1 turns the option on. ``prctl`` takes three more arguments, which this option does not use.
         arguments = [ctypes.c_long(value) for value in (_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)]
         ctypes.CDLL(None).prctl(*arguments)
 
@@ -276,7 +293,7 @@ def _contents(file: IO[bytes]) -> bytes:
 
 def _freeze_objects() -> None:
     """Hide the server's objects from the garbage collector, which would copy their pages in each child."""
-    gc.collect(1)
+    gc.collect(generation=1)
     gc.freeze()
 
 
@@ -297,11 +314,8 @@ def _run_child(connection: Connection, handle: Handler, request: bytes, files: _
     # Fixtures may have started processes. Those must survive the cleanup after this run.
     older_children = _children()
     # Only the child keeps the write end open, so the read end becomes ready when the child exits.
-    with _pipe() as (exit_signal, held_by_child):
-        with warnings.catch_warnings():
-            # Python warns about a fork in a process with threads, which a fixture may have started.
-            warnings.simplefilter("ignore", DeprecationWarning)
-            pid = os.fork()
+    with _pipe() as (exit_pipe, held_by_child):
+        pid = _fork_without_warning()
         if pid == 0:
             # If the server dies, the user's process must see EOF, which the child's copy would prevent.
             connection.close()
@@ -312,9 +326,16 @@ def _run_child(connection: Connection, handle: Handler, request: bytes, files: _
             # processes make this call, because either may run first. It may fail if the child has exited.
             with suppress(OSError):
                 os.setpgid(pid, pid)
-            return _wait_for_child(pid, connection, exit_signal)
+            return _wait_for_child(pid, connection, exit_pipe)
         finally:
             _kill_descendants(pid, older_children)
+
+
+def _fork_without_warning() -> int:
+    """Call ``os.fork`` without Python's warning about threads, which a fixture may have started."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)
+        return os.fork()
 
 
 @contextmanager
@@ -325,18 +346,18 @@ def _pipe() -> Iterator[tuple[IO[bytes], IO[bytes]]]:
         yield reader, writer
 
 
-def _wait_for_child(pid: int, connection: Connection, exit_signal: IO[bytes]) -> int:
+def _wait_for_child(pid: int, connection: Connection, exit_pipe: IO[bytes]) -> int:
     """Wait until the child exits, and return its exit code.
 
     Args:
-        exit_signal: The read end of a pipe whose write end the child holds.
+        exit_pipe: The read end of a pipe whose write end the child holds.
 
     Raises:
         EOFError: The user's process has closed the connection.
     """
     poller = select.poll()
     poller.register(connection, select.POLLIN)
-    poller.register(exit_signal, select.POLLIN)
+    poller.register(exit_pipe, select.POLLIN)
     while True:
         ready = dict(poller.poll(_POLL_SECONDS * 1000))
         # The user's process sends nothing while it awaits a response, so this can only be EOF.
@@ -344,7 +365,7 @@ def _wait_for_child(pid: int, connection: Connection, exit_signal: IO[bytes]) ->
             raise EOFError
         # If the pipe has closed, the child is exiting, so a blocking wait is short. Otherwise check without
         # blocking: the child may be dead while a process that it forked keeps the pipe open.
-        is_exiting = exit_signal.fileno() in ready
+        is_exiting = exit_pipe.fileno() in ready
         exited_pid, status = os.waitpid(pid, 0 if is_exiting else os.WNOHANG)
         if exited_pid:
             return os.waitstatus_to_exitcode(status)
@@ -387,10 +408,10 @@ def _child_main(handle: Handler, request: bytes, files: _Files) -> NoReturn:
         os.setpgid(0, 0)
         # Undo the server's handler, which raises KeyboardInterrupt.
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        os.dup2(files.stdout.fileno(), 1)
-        os.dup2(files.stderr.fileno(), 2)
+        os.dup2(files.stdout.fileno(), _STDOUT_DESCRIPTOR)
+        os.dup2(files.stderr.fileno(), _STDERR_DESCRIPTOR)
         # If the interpreter crashes, print the Python stack to the redirected stderr.
-        faulthandler.enable(2)
+        faulthandler.enable(_STDERR_DESCRIPTOR)
         # The response goes to the user's process. The server keeps ``inherited`` for later children.
         response, inherited = handle(pickle.loads(request))
         pickle.dump(response, files.response, pickle.HIGHEST_PROTOCOL)

@@ -245,16 +245,15 @@ class History:
         # A rejected call had no effect, so it needs no place in the order.
         operations = [operation for operation in operations if operation.outcome != "fail"]
         hints = _probable_readers(self._calls_of(operations))
-        # If the search finds no valid order, ``blocked`` is the call at which its best order got stuck, and
-        # ``context`` has a few calls that show why.
+        # If the search finds no valid order, ``finding.blocked`` is the call at which its best order stopped.
         finding = search_greedily(operations, model, budget, hints)
         if finding.blocked is None:  # some order explains every call
             return
-        (blocked,) = self._calls_of([finding.blocked])
+        (unexplained,) = self._calls_of([finding.blocked])
         if finding.verdict == "unknown":
             raise RuntimeError(
                 f"the history could not be checked: {finding.reason}; use fewer concurrent calls, or fewer "
-                f"with unknown outcomes. No order that was tried explains this call:\n{blocked}"
+                f"with unknown outcomes. No order that was tried explains this call:\n{unexplained}"
             )
         # No order exists, but the model may be to blame, for example because it is random. In that case, do
         # not report a bug in the system under test.
@@ -264,20 +263,37 @@ class History:
                 "Let a plain class allow several results with tercet.History.choose(options), or "
                 "record calls whose results do not depend on this"
             )
-        assert blocked.returned is not None
+        raise self._class_violation(model, operations, unexplained, excerpt=finding.context)
+
+    def _class_violation(
+        self,
+        model: _ClassModel,
+        operations: list[Operation],
+        unexplained: _Call,
+        *,
+        excerpt: Iterable[Operation],
+    ) -> PropertyViolation:
+        """Return the error for a history that is not linearizable under a model that is a class.
+
+        Args:
+            operations: All operations that may have had an effect.
+            unexplained: The call at which the best order that the search has found got stuck.
+            excerpt: A few operations that show why. The error lists these if there are too many to list all.
+        """
+        assert unexplained.returned is not None
         # A call that began after the unexplained one returned cannot be part of the contradiction.
-        suspects = [operation for operation in operations if operation.invoke < blocked.returned]
+        suspects = [operation for operation in operations if operation.invoke < unexplained.returned]
         notes = []
         if len(suspects) > _SUSPECTS_MAX:
             notes.append(
                 f"This is an excerpt of the first {len(suspects):,} calls. "
-                f"The order that gets furthest cannot explain:\n{blocked}"
+                f"The order that gets furthest cannot explain:\n{unexplained}"
             )
-            suspects = list(finding.context)
+            suspects = list(excerpt)
         # An exception in the model rules out an order, so a bug in the model can look like a violation.
         if model.error:
             notes.append(f"In some order, the model raised {model.error}")
-        raise _violation(model.name, self._calls_of(suspects), notes)
+        return _violation(model.name, self._calls_of(suspects), notes)
 
     def _calls_of(self, operations: Iterable[Operation]) -> list[_Call]:
         """Return the recorded calls from which these operations were made, in the order of invocation."""
@@ -556,21 +572,23 @@ class _ClassModel:
             # ``explore`` runs the call once for each combination of its choices.
             for after in explore(partial(self._apply, before, operation)):
                 outcome_count += 1
-                # A second outcome means that a method has called ``History.choose``. The search assumes that
-                # a query of a state machine changes nothing, and never reconsiders it. A choice in a query
-                # would break that assumption.
-                if outcome_count > 1 and isinstance(self._initial, StateMachine):
-                    raise ValueError(
-                        f"{self.name} is a StateMachine, but only a plain class may use History.choose"
-                    )
-                if outcome_count > _CHOICES_MAX:
-                    raise RuntimeError(
-                        f"the history could not be checked: {self.name}.{operation.f} has more than "
-                        f"{_CHOICES_MAX:,} possible outcomes; use fewer options"
-                    )
+                if outcome_count > 1:  # a method of the model has called ``History.choose``
+                    self._require_choices_allowed(operation, outcome_count)
                 if after is not IMPOSSIBLE:
                     possible.add(after)
         return frozenset(possible) if possible else IMPOSSIBLE
+
+    def _require_choices_allowed(self, operation: Operation, outcome_count: int) -> None:
+        """Raise an error unless the model may use ``History.choose`` to give a call this many outcomes."""
+        # The search assumes that a query of a state machine changes nothing, and never reconsiders it. A
+        # choice in a query would break that assumption.
+        if isinstance(self._initial, StateMachine):
+            raise ValueError(f"{self.name} is a StateMachine, but only a plain class may use History.choose")
+        if outcome_count > _CHOICES_MAX:
+            raise RuntimeError(
+                f"the history could not be checked: {self.name}.{operation.f} has more than "
+                f"{_CHOICES_MAX:,} possible outcomes; use fewer options"
+            )
 
     def _detect_randomness(self, state: _Instance, index: int) -> None:
         """Set ``limitation`` if a call is nondeterministic other than through ``History.choose``.
@@ -620,9 +638,9 @@ class _ClassModel:
         call = self._calls[index]
         make_copy = self._copier(state)
         instance = make_copy()
-        # Examine each call once. If the model raises, try again when the call next runs in some state.
         if index not in self._checked_for_randomness:
-            # The call is made again below, where its exception is handled.
+            # If the model raises, the call stays unchecked until it next runs in some state. The exception is
+            # not lost, because the call is made again below.
             with suppress(Exception):
                 self._detect_randomness(state, index)
                 self._checked_for_randomness.add(index)
@@ -631,26 +649,32 @@ class _ClassModel:
             result = self._run(instance, index)
         except Exception as error:  # as in a cluster, a failed command changes nothing
             self.error = f"{error!r} in {call.name}"
-            # A call with an unknown outcome may have failed like this. One that returned has not.
+            # A call with an unknown outcome ("info") may have failed like this. One that returned has not.
             return state if operation.outcome == "info" else IMPOSSIBLE
         if operation.outcome == "ok" and result != call.result:
-            if not isinstance(instance, StateMachine):
-                return IMPOSSIBLE
             # The results of a state machine travel as JSON, which turns an undeclared tuple into a list.
-            if _as_json(result) != _as_json(call.result):
+            is_same_json = isinstance(instance, StateMachine) and _as_json(result) == _as_json(call.result)
+            if not is_same_json:
                 return IMPOSSIBLE
-
         # A query cannot change the instance, so skip the cost of hashing and comparing it.
         if self.observes(operation):
             return state
+        return self._intern(instance, before=state)
+
+    def _intern(self, instance: object, *, before: _Instance) -> _Instance:
+        """Wrap an instance that a call has just run on. Reuse the wrapper of an equal one, to save memory.
+
+        Args:
+            before: The state of which ``instance`` was a copy before the call.
+        """
         after = _Instance(instance)
         # Check whether the call has changed nothing. Copying alone can reorder a set and so change the key,
         # so also compare with the key of an untouched copy.
-        if after == state or after.key == self._key_of_copy(state):
-            return state
-        # Keep one object for equal instances, and charge its estimated memory to the search's limit.
+        if after == before or after.key == self._key_of_copy(before):
+            return before
         if after not in self._instances:
             self._instances[after] = after
+            # Charge the estimated memory of the new instance to the limit of the search.
             self._budget.states += _STATES_PER_INSTANCE + _count_items(instance) // _ITEMS_PER_STATE
         return self._instances[after]
 

@@ -34,11 +34,7 @@ class Calls:
 def observe_calls() -> Iterator[Calls]:
     """Collect what the body, which is one run of a test, does with Hypothesis.
 
-    The run starts without scores, because Hypothesis rejects a second ``target`` call for the same label.
-    Afterward, the example has the highest score of any of its runs for each label.
-
-    A *score* is a number that the test passes to ``target`` under a label, and that Hypothesis tries to
-    maximize. An *example* is one set of generated values; its state is in Hypothesis's ``BuildContext``.
+    An *example* is one set of generated values. Hypothesis keeps its state in a ``BuildContext``.
     """
     calls = Calls()
     with ExitStack() as stack:
@@ -51,19 +47,31 @@ def observe_calls() -> Iterator[Calls]:
         # instead, so that they can be attached to the failure.
         if context.is_final:
             stack.enter_context(with_reporter(lambda text: calls.notes.append(str(text))))
-        data = context.data
         # Each ``data.draw`` appends to ``choices``, so a longer list afterward shows that the run has drawn.
-        choices_before = len(data.choices)
-        scores = data.target_observations
-        earlier_scores = dict(scores)
-        scores.clear()
+        choices_before = len(context.data.choices)
+        stack.enter_context(_keeping_highest_scores(context.data))
         try:
             yield calls
         finally:
-            calls.has_drawn = len(data.choices) > choices_before
-            for label, earlier_score in earlier_scores.items():
-                new_score = scores.get(label, earlier_score)
-                scores[label] = max(earlier_score, new_score)
+            calls.has_drawn = len(context.data.choices) > choices_before
+
+
+@contextmanager
+def _keeping_highest_scores(example: ConjectureData) -> Iterator[None]:
+    """Let one more run of an example call ``hypothesis.target``, and keep the highest score for each label.
+
+    A *score* is a number that the test passes to ``target`` under a label, and that Hypothesis tries to
+    maximize. Hypothesis rejects a second score for a label, so those of earlier runs are hidden in the body.
+    """
+    scores = example.target_observations
+    earlier_scores = dict(scores)
+    scores.clear()
+    try:
+        yield
+    finally:
+        for label, earlier_score in earlier_scores.items():
+            new_score = scores.get(label, earlier_score)
+            scores[label] = max(earlier_score, new_score)
 
 
 def leave_example() -> None:

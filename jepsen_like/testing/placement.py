@@ -128,6 +128,7 @@ _LONG_MS: Final = (4096, 16384)
 _MARGIN: Final = 1.5  # faults make a test run longer than its baseline
 _WINDOW_MS_MIN: Final = 20
 _BROADCAST_MS: Final = 10  # the largest gap between two sends of a broadcast
+_REPLIES_PER_WRITE: Final = 2  # the sends after a write that count as replies
 _COUNT_MAX: Final = 8  # a trigger with a start time waits for at most this many operations
 #: The weights of fault families other than 1. Most consistency bugs need a crash, a pause or a partition.
 _WEIGHTS: Final = {"crash": 6, "partition": 2, "pause": 3, "step": 8}
@@ -228,43 +229,74 @@ def _classify(activity: Sequence[HostIo]) -> Iterator[tuple[str, _Operation]]:
     - "reply": on a host that writes files, the first send after a receive, or the first two after a write.
     - "wait": a receive after which time passes before the host sends, so it may act on stale information.
     """
-    writers = {io.host for io in activity if io.event == "write"}
+    roles = _RoleTracker(writers={io.host for io in activity if io.event == "write"})
     # These count the operations so far, by host and event, and by host, event and peer.
     host_counts: Counter[tuple[str, str]] = Counter()
     link_counts: Counter[tuple[str, str, str]] = Counter()
-    last_send: dict[str, HostIo] = {}
-    last_receive: dict[str, _Operation] = {}  # only if the host has not sent since
-    replies_left: Counter[str] = Counter()  # how many of the host's next sends count as replies
     for io in activity:
-        host = io.host
-        host_counts[host, io.event] += 1
-        link_counts[host, io.event, io.peer] += 1
-        operation = _Operation(io, host_counts[host, io.event], link_counts[host, io.event, io.peer])
+        host_counts[io.host, io.event] += 1
+        link_counts[io.host, io.event, io.peer] += 1
+        operation = _Operation(
+            io,
+            number_on_host=host_counts[io.host, io.event],
+            number_on_link=link_counts[io.host, io.event, io.peer],
+        )
         yield io.event, operation
-
         if io.event == "receive":
-            last_receive[host] = operation
-            if host in writers:
-                # Do not lower the count that an earlier write has set.
-                replies_left[host] = max(replies_left[host], 1)
+            roles.add_receive(operation)
         elif io.event == "write":
-            replies_left[host] = 2
+            roles.add_write(operation)
         elif io.event == "send":
-            # Only now is the wait since the last receive known, so that receive gets its role here.
-            receive = last_receive.pop(host, None)
-            if receive is not None:
-                wait_ms = int((io.at - receive.io.at) * 1000)
-                # A host that answers at once leaves no time in which a fault could start.
-                if wait_ms > 1:
-                    yield "wait", receive._replace(wait_ms=wait_ms)
-            if io.is_datagram:
-                yield "datagram", operation
-            if host in last_send and _continues_broadcast(last_send[host], io):
-                yield "broadcast", operation
-            last_send[host] = io
-            if replies_left[host] > 0:
-                replies_left[host] -= 1
-                yield "reply", operation
+            yield from roles.add_send(operation)
+
+
+class _RoleTracker:
+    """Remembers the latest operations of each host, on which the roles in ``_classify`` depend.
+
+    Args:
+        writers: The hosts that write files.
+    """
+
+    def __init__(self, writers: set[str]) -> None:
+        self._writers = writers
+        #: By host, its latest send.
+        self._last_send: dict[str, HostIo] = {}
+        #: By host, its latest receive, if it has not sent anything since.
+        self._last_receive: dict[str, _Operation] = {}
+        #: By host, how many of its next sends count as replies.
+        self._replies_left: Counter[str] = Counter()
+
+    def add_receive(self, receive: _Operation) -> None:
+        host = receive.io.host
+        self._last_receive[host] = receive
+        if host in self._writers:
+            # Do not lower the count that an earlier write has set.
+            self._replies_left[host] = max(self._replies_left[host], 1)
+
+    def add_write(self, write: _Operation) -> None:
+        self._replies_left[write.io.host] = _REPLIES_PER_WRITE
+
+    def add_send(self, send: _Operation) -> list[tuple[str, _Operation]]:
+        """Record a send, and return the pairs of a role and an operation that it reveals."""
+        io = send.io
+        roles = []
+        # Only now is the wait since the last receive known, so that receive gets its role here.
+        receive = self._last_receive.pop(io.host, None)
+        if receive is not None:
+            wait_ms = int((io.at - receive.io.at) * 1000)
+            # A host that answers at once leaves no time in which a fault could start.
+            if wait_ms > 1:
+                roles.append(("wait", receive._replace(wait_ms=wait_ms)))
+        if io.is_datagram:
+            roles.append(("datagram", send))
+        previous_send = self._last_send.get(io.host)
+        if previous_send is not None and _continues_broadcast(previous_send, io):
+            roles.append(("broadcast", send))
+        self._last_send[io.host] = io
+        if self._replies_left[io.host] > 0:
+            self._replies_left[io.host] -= 1
+            roles.append(("reply", send))
+        return roles
 
 
 def _continues_broadcast(previous_send: HostIo, send: HostIo) -> bool:
@@ -413,7 +445,8 @@ class FaultPlacer:
         if not self._uniform_kinds:
             return ()
         scenarios = self._pick_scenarios(rng)
-        # The probability of a uniform fault is itself random, so that some schedules have only one sort.
+        # The probability of a uniform fault is itself random, so that some schedules have no placed faults,
+        # or no uniform ones.
         p_uniform = rng.choice(_P_UNIFORM_WITH_MEMBERS if self._has_members else _P_UNIFORM_WITHOUT_MEMBERS)
         size = rng.choice(_SCHEDULE_SIZES)
         faults: list[Fault] = []
@@ -491,7 +524,7 @@ class FaultPlacer:
         fault = generate_fault(rng, kind, hosts, self._window_ms, leader=self._has_members, open_ended=True)
         if Trait.ARMED in KINDS[kind].traits and not self._has_members:
             # The fault waits for ``amount`` operations, and a program makes far fewer than a member.
-            count_max = _logarithmic(rng, 1, _ARMED_COUNT_MAX)
+            count_max = _logarithmic(rng, low=1, high=_ARMED_COUNT_MAX)
             return replace(fault, amount=min(fault.amount, count_max))
         return fault
 
@@ -511,26 +544,28 @@ class FaultPlacer:
         operation = _pick_operation(rng, choice.kind, operations, previous)
         at = operation.io.at
         if previous is not None and rng.random() < _P_DURING_PREVIOUS:
-            # The baseline has no failover or recovery, so only a time can refer to their operations.
+            # The operations of a failover or recovery are not in the baseline, so they have no numbers. Aim
+            # at them by time instead.
             is_numbered = False
             at = _time_during(rng, previous)
+        fault = self._fault_without_trigger(rng, choice, operation.io, at)
 
-        targets = self._targets(rng, choice.kind, operation.io)
+        if Trait.ARMED in KINDS[choice.kind].traits:
+            # This kind needs no trigger, because it waits for ``amount`` operations by itself.
+            return _PlacedFault(replace(fault, amount=rng.randint(1, _COUNT_MAX)), at)
+        if choice.kind in CALL_FAULTS:
+            return _PlacedFault(_just_before(fault, operation), operation.io.at)
+        return _PlacedFault(_with_trigger(rng, fault, operation, is_numbered=is_numbered), at)
+
+    def _fault_without_trigger(self, rng: random.Random, choice: _Choice, io: HostIo, at: float) -> Fault:
+        """Return a fault of random length that affects the host of ``io``, and starts at ``at`` seconds."""
+        targets = self._targets(rng, choice.kind, io)
         fault = Fault(at=int(at * 1000), kind=choice.kind, targets=targets)
         fault = _with_length(rng, fault, self._longest_range_ms(), is_broadcast=choice.role == "broadcast")
         if choice.kind == "kill-process":
-            fault = replace(fault, amount=0)  # 0 selects the process that makes the call
-
-        if Trait.ARMED in KINDS[choice.kind].traits:  # it counts operations by itself, and needs no trigger
-            fault = replace(fault, amount=rng.randint(1, _COUNT_MAX))
-            return _PlacedFault(fault, at)
-        if choice.kind in CALL_FAULTS:  # it must start just before the call that it fails
-            io = operation.io
-            fault = replace(
-                fault, at=0, event=io.event, host=io.host, count=operation.number_on_host, is_before=True
-            )
-            return _PlacedFault(fault, io.at)
-        return _PlacedFault(_with_trigger(rng, fault, operation, is_numbered=is_numbered), at)
+            # The amount of this kind selects a process of the host, and 0 is the one that makes the call.
+            return replace(fault, amount=0)
+        return fault
 
     def _longest_range_ms(self) -> tuple[int, int]:
         """Return the range of the longest durations and delays for this test."""
@@ -595,38 +630,45 @@ def _with_trigger(rng: random.Random, fault: Fault, operation: _Operation, *, is
             starts at one of the first few similar operations after ``fault.at``.
     """
     kind = KINDS[fault.kind]
-    io = operation.io
     # The lag is the time from the operation to the fault. If the host waits after a receive before it acts,
     # start 50% or 75% into that wait. For any other operation, ``wait_ms`` is 0.
-    lag_ms = operation.wait_ms * rng.randint(2, 3) // 4
+    quarters = rng.randint(2, 3)
+    lag_ms = operation.wait_ms * quarters // 4
     # A fault that acts on a message as it is sent would miss that message if it had a lag.
     if lag_ms == 0 and Trait.ON_SEND not in kind.traits and rng.random() < _P_LAG:
-        lag_ms = _logarithmic(rng, 1, _LAG_MS_MAX)  # start between two operations
+        lag_ms = _logarithmic(rng, low=1, high=_LAG_MS_MAX)  # start between two operations
         if rng.random() < _P_UNTRIGGERED:
             # Only a fault without a trigger also starts while the test waits for healing.
             return replace(fault, at=fault.at + lag_ms)
 
+    fault = _with_awaited_operation(rng, fault, operation, is_numbered=is_numbered)
+    # Only a write or sync has a call site, and only there can a fault start before the call takes effect.
+    is_file_call = operation.io.site is not None
+    is_before = is_file_call and lag_ms == 0 and rng.random() < _P_BEFORE_CALL
+    return replace(fault, lag=lag_ms, is_before=is_before)
+
+
+def _with_awaited_operation(
+    rng: random.Random, fault: Fault, operation: _Operation, *, is_numbered: bool
+) -> Fault:
+    """Return the fault with a trigger that waits for the operation. See ``_with_trigger`` for the flag."""
+    io = operation.io
     # A fault on a link counts only the messages on that link. "" counts those of all peers.
-    peer = io.peer if kind.targets == "pair" else ""
+    peer = io.peer if KINDS[fault.kind].targets == "pair" else ""
     if is_numbered:
         count_from_ms = 0
         count = operation.number_on_link if peer else operation.number_on_host
     else:
         count_from_ms = fault.at
-        count = _logarithmic(rng, 1, _COUNT_MAX)
-    # Only a write or sync has a call site, and only there can a fault start before the call takes effect.
-    is_file_call = io.site is not None
-    is_before = is_file_call and lag_ms == 0 and rng.random() < _P_BEFORE_CALL
-    return replace(
-        fault,
-        at=count_from_ms,
-        event=io.event,
-        host=io.host,
-        peer=peer,
-        count=count,
-        lag=lag_ms,
-        is_before=is_before,
-    )
+        count = _logarithmic(rng, low=1, high=_COUNT_MAX)
+    return replace(fault, at=count_from_ms, event=io.event, host=io.host, peer=peer, count=count)
+
+
+def _just_before(fault: Fault, operation: _Operation) -> Fault:
+    """Return the fault with a trigger that starts it just before a file call, so that it can fail it."""
+    io = operation.io
+    # With a trigger, ``at`` is the time from which the host's operations are counted.
+    return replace(fault, at=0, event=io.event, host=io.host, count=operation.number_on_host, is_before=True)
 
 
 def _with_length(rng: random.Random, fault: Fault, long_ms: tuple[int, int], *, is_broadcast: bool) -> Fault:
@@ -637,15 +679,7 @@ def _with_length(rng: random.Random, fault: Fault, long_ms: tuple[int, int], *, 
         is_broadcast: The fault starts in the middle of a series of sends to several hosts.
     """
     kind = KINDS[fault.kind]
-    # Choose among short, medium and long faults. A range that is listed twice is twice as likely.
-    if kind.family in ("crash", "process") and Trait.ARMED not in kind.traits:
-        # Mostly short, so that the workload sees the host again.
-        ranges = [_SHORT_MS, _SHORT_MS, _MEDIUM_MS, long_ms]
-    elif Trait.ON_SEND in kind.traits:
-        ranges = [_SHORT_MS, _MEDIUM_MS, _MEDIUM_MS, long_ms]
-    else:
-        ranges = [_MEDIUM_MS, long_ms]  # a short cut or pause is only a delay
-    low_ms, high_ms = rng.choice(ranges)
+    low_ms, high_ms = rng.choice(_length_ranges_ms(fault.kind, long_ms))
     length_ms = _logarithmic(rng, low_ms, high_ms)
 
     # An instantaneous kind, such as the loss of one message, has a maximum duration of 0.
@@ -659,6 +693,21 @@ def _with_length(rng: random.Random, fault: Fault, long_ms: tuple[int, int], *, 
     is_delay = kind.unit == "ms" and fault.kind != "terminate"
     amount = length_ms if is_delay else rng.randint(*kind.amounts)
     return replace(fault, duration=duration, amount=amount)
+
+
+def _length_ranges_ms(kind_name: str, long_ms: tuple[int, int]) -> list[tuple[int, int]]:
+    """Return the ranges from which to pick the length of a fault. One that appears twice is twice as likely.
+
+    Args:
+        long_ms: The range of the longest faults.
+    """
+    kind = KINDS[kind_name]
+    if kind.family in ("crash", "process") and Trait.ARMED not in kind.traits:
+        # The host is often down only briefly, so that the workload sees it again.
+        return [_SHORT_MS, _SHORT_MS, _MEDIUM_MS, long_ms]
+    if Trait.ON_SEND in kind.traits:  # it acts on a message as that is sent, for example by delaying it
+        return [_SHORT_MS, _MEDIUM_MS, _MEDIUM_MS, long_ms]
+    return [_MEDIUM_MS, long_ms]  # a short partition or pause would only be a delay
 
 
 def _logarithmic(rng: random.Random, low: int, high: int) -> int:

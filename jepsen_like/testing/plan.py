@@ -93,6 +93,7 @@ def _format_fault(fault: Fault) -> str:
     """Return the text form of a fault. That of a preemption omits the parts that have default values."""
     if not isinstance(fault, Preemption):
         return format_fault(fault)
+    # A preemption gives these three general fields of ``Fault`` its own meaning.
     rounds = f"+{fault.duration}" if fault.duration else ""
     microseconds = f"={fault.amount}" if fault.amount else ""
     visit = f"*{fault.count}" if fault.count > 1 else ""

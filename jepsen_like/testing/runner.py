@@ -52,7 +52,15 @@ from .fork_server import ForkServer, ForkServerFailed, Response, serve
 from .hypothesis_calls import leave_example
 from .plan import TestPlan
 from .progress_line import ProgressLine
-from .runs import Output, Setup, SimulationResult, avoiding_hangs, raise_if_timeout, run_once
+from .runs import (
+    Output,
+    Setup,
+    SimulationResult,
+    avoiding_hangs,
+    create_world,
+    raise_if_timeout,
+    run_in_world,
+)
 
 __tracebackhide__ = True  # pytest shows only the test's frames
 
@@ -125,7 +133,8 @@ class Runner:
     """Runs one test with one set of arguments.
 
     Args:
-        set_up: The function whose result each run starts from, or None.
+        set_up_function: The function whose result each run starts from, or None.
+        world_config: The hosts, the servers and the time limit of each run.
         arguments: The test's arguments by name, except for ``world``.
         generated: The names of those that ``@given`` supplies.
         session: None outside pytest. All runs then happen in this process.
@@ -135,24 +144,25 @@ class Runner:
     def __init__(
         self,
         test: AsyncTest,
-        set_up: AsyncTest | None,
-        setup: Setup,
+        set_up_function: AsyncTest | None,
+        world_config: Setup,
         arguments: dict[str, Any],
         generated: tuple[str, ...],
         session: PytestSession | None,
         directory: Path | None,
     ) -> None:
-        self._set_up = set_up
+        self._set_up_function = set_up_function
         self._directory = directory
         self._test = test
-        self._setup = setup
+        self._world_config = world_config
         self._arguments = arguments
         self._generated = generated
         self._session = session
         #: Shows the phase and the number of runs on the terminal.
         self.progress = ProgressLine(None) if session is None else session.progress
-        # These two needs are known in advance. A command is noticed only when the test starts one.
-        if session is not None and (set_up is not None or setup.servers):
+        # A set-up and real servers need the fork server. So do commands, but those are noticed only when the
+        # test starts one.
+        if session is not None and (set_up_function is not None or world_config.servers):
             session.fork_server.is_needed = True
         #: The result of the set-up, in the process that makes or forks the runs.
         self._saved_world: SavedWorld | None = None
@@ -178,28 +188,28 @@ class Runner:
         self.progress.add_run()
         return result
 
-    def set_up(self) -> SimulationResult | None:
+    def run_set_up(self) -> SimulationResult | None:
         """Run the test's set-up function, unless there is none or the fork server already has its result.
 
         Returns:
             The run of the set-up if it has failed, and otherwise None.
         """
-        server = self.fork_server
-        if self._set_up is None or (server is not None and server.is_set_up):
+        if self._set_up_function is None:
             return None
-        parameters = inspect.signature(self._set_up).parameters
-        generated = [name for name in self._generated if name in parameters]
-        if generated:
-            raise TypeError(f"the set-up runs only once, so it cannot receive {min(generated)} from @given")
+        server = self.fork_server
+        # With ``@given``, each example gets here, but only the first one runs the set-up.
+        if server is not None and server.is_set_up:
+            return None
+        _require_no_generated_parameters(self._set_up_function, self._generated)
         self.progress.phase = "set-up"
         # This special plan makes ``_run`` call the set-up instead of the test, and save the world afterward.
-        result = self._play(_SET_UP_PLAN, None, records_calls=False)
+        result = self._play(_SET_UP_PLAN, trace=None, records_calls=False)
         if result.is_rejected:
             raise ValueError("assume() has discarded the set-up, which runs only once")
         if result.error is not None:
             # Repeat the run to record its calls for the report, which is too slow to do every time. If the
             # repetition happens to pass, report the original failure.
-            repeated = self._play(_SET_UP_PLAN, None, records_calls=True)
+            repeated = self._play(_SET_UP_PLAN, trace=None, records_calls=True)
             return result if repeated.error is None else repeated
         if server is not None:
             server.is_set_up = True
@@ -239,24 +249,30 @@ class Runner:
         Raises:
             _StartsCommand: The test has tried to start a command, so it needs the fork server.
         """
-        session = self._session
-        fixtures = {} if session is None else session.fixtures.for_next_run()
-        # ``_arguments`` has the fixture values of the first run. Replace them with the new ones.
-        arguments = {name: fixtures.get(name, value) for name, value in self._arguments.items()}
-        for name in self._generated:  # one example runs in several worlds, and each may consume its input
-            arguments[name] = _copy_containers(self._arguments[name])
-
-        # The simulator calls this just before it starts a command. Without pytest, there is no fork server,
-        # so the command runs here.
-        def on_command() -> None:
-            if session is not None:
-                session.fork_server.is_needed = True
-                raise _StartsCommand
-
-        result = self._run(arguments, plan, trace, records_calls, on_command)
-        if self.fork_server is not None:  # ``on_command`` has raised, but the test or a program caught it
+        arguments = self._fresh_arguments()
+        result = self._run(arguments, plan, trace, records_calls, on_command=self._switch_to_fork_server)
+        # The callback has raised ``_StartsCommand``, but the test or one of its programs has caught it.
+        if self.fork_server is not None:
             raise _StartsCommand
         return result
+
+    def _fresh_arguments(self) -> dict[str, Any]:
+        """Return the test's arguments for the next run in this process, without changes from earlier runs."""
+        new_fixtures = {} if self._session is None else self._session.fixtures.for_next_run()
+        # ``_arguments`` has the fixture values of the first run. Replace them with the new ones.
+        arguments = {name: new_fixtures.get(name, value) for name, value in self._arguments.items()}
+        for name in self._generated:  # one example runs in several worlds, and each may consume its input
+            arguments[name] = _copy_containers(self._arguments[name])
+        return arguments
+
+    def _switch_to_fork_server(self) -> None:
+        """Abandon the current run, which is about to start a command, and make later runs in the fork server.
+
+        Without pytest, there is no fork server, so this lets the command start in this process.
+        """
+        if self._session is not None:
+            self._session.fork_server.is_needed = True
+            raise _StartsCommand
 
     def _run(
         self,
@@ -275,29 +291,27 @@ class Runner:
             on_command: Called just before the run starts a command. It may raise to abandon the run.
         """
         function = self._test
-        is_set_up = self._set_up is not None and plan == _SET_UP_PLAN
-        if self._set_up is not None and is_set_up:
-            function = self._set_up
-            parameters = inspect.signature(function).parameters
+        runs_set_up = False
+        if self._set_up_function is not None and plan == _SET_UP_PLAN:
+            function = self._set_up_function
+            runs_set_up = True
             # The set-up may take only some of the test's fixtures.
+            parameters = inspect.signature(function).parameters
             arguments = {name: value for name, value in arguments.items() if name in parameters}
-        worlds: list[SimulatedWorld] = []  # receives the world that ``run_once`` creates
-
-        def prepare(world: SimulatedWorld) -> None:
-            worlds.append(world)
-            world._kernel.on_command = on_command
-            world._server_directory = self._directory
-            # The data that the set-up leaves in the real servers becomes their initial data in later runs.
-            world._saves_servers = is_set_up
-            if self._saved_world is not None:
-                world._continue_from(self._saved_world)
 
         async def once(world: SimulatedWorld) -> None:
             await function(**arguments, world=world)
 
-        result = run_once(once, self._setup, plan, trace, records_calls, prepare)
-        if is_set_up and result.error is None:
-            self._saved_world = worlds[0]._save()
+        world = create_world(self._world_config, plan, trace)
+        world._kernel.on_command = on_command
+        world._server_directory = self._directory
+        # The data that the set-up leaves in the real servers becomes their initial data in later runs.
+        world._saves_servers = runs_set_up
+        if self._saved_world is not None:
+            world._continue_from(self._saved_world)
+        result = run_in_world(once, world, self._world_config, plan, records_calls=records_calls)
+        if runs_set_up and result.error is None:
+            self._saved_world = world._save()
         return result
 
     # -- forked runs, in the user's process -------------------------------------------------------
@@ -321,24 +335,36 @@ class Runner:
             # If pytest-timeout has interrupted the wait, say which plan was running.
             raise_if_timeout(interruption, plan)
             raise
+        return self._unpack_response(response, plan, trace)
+
+    def _unpack_response(
+        self, response: Response, plan: TestPlan, trace: Callable[[bytes], None] | None
+    ) -> SimulationResult:
+        """Return the result of a forked run, and pass on its output, warnings and trace.
+
+        Raises:
+            ForkServerFailed: The child has died.
+            BaseException: A copy of the error that has aborted the run, such as a hang.
+        """
+        assert self._session is not None
         # An empty response means that the child has died. Its output is the only clue to the reason.
         if not response.value:
             self._print(Output(response.stdout, response.stderr))
             raise _death_of_child(response, plan)
         outcome: _Outcome = pickle.loads(response.value)
         output = Output(response.stdout, response.stderr, outcome.log)
-        # Normally only the output of the reported run is printed, later. But a run without a result raises
-        # below and ends the search, so print its output now.
+        # Normally only the output of the reported run is printed, later. But an aborted run, which has no
+        # result, ends the search below, so print its output now.
         if self._session.shows_all_output or outcome.result is None:
             self._print(output)
         self._repeat_warnings(outcome.warnings)
         if trace is not None and outcome.trace:
             trace(outcome.trace)
         error = None if outcome.error is None else rebuild_error(outcome.error)
-        # The error is not a failure of the test but has aborted the run, as a hang does.
         if outcome.result is None:
             assert error is not None
             raise error
+        # The error and the output have traveled separately from the result.
         return replace(outcome.result, error=error, output=output)
 
     def _repeat_warnings(self, issued: list[_Warning]) -> None:
@@ -369,19 +395,27 @@ class Runner:
         self._shared_classes = exception_classes()
         # Let the commands of all runs share one cache of imported modules.
         Commands.lasting_cache = self._import_cache
-        patches.prepare()  # otherwise each child would search the modules that fixtures have imported
+        # The simulator searches all loaded modules for functions to replace, such as ``time.time``. Do that
+        # once here, or each child would repeat it.
+        patches.prepare()
         serve(connection, self._run_in_child, self._inherit)
 
     def _run_in_child(self, request: _Request) -> tuple[_Outcome, _Inherited]:
         """Make a run in a forked child. Return the response, and the state that the server inherits."""
-        assert self._session is not None
         # This process exits after one run, so the simulator may skip its cleanup.
         Kernel.is_disposable = True
-        # With ``@given``, the server was started from inside a Hypothesis example of its own. Drop that, and
-        # use the generated arguments from the request instead.
+        # With ``@given``, the server was started from inside a Hypothesis example of its own. Drop that,
+        # because the request brings the generated arguments.
         leave_example()
         # Do not preempt at the lines at which that has hung an earlier run.
         Preemptor.unsafe_sites.update(request.unsafe_sites)
+        outcome = self._run_for_request(request)
+        # The server keeps the result of the set-up and the new imports, so that later children have them.
+        saved_world = self._saved_world if request.plan == _SET_UP_PLAN else None
+        return outcome, _Inherited(saved_world, warm_up=self._import_cache.added)
+
+    def _run_for_request(self, request: _Request) -> _Outcome:
+        """Make the requested run, and return its result, error, trace, log and warnings in picklable form."""
         arguments = self._arguments | pickle.loads(request.generated)
         log = _capture_log()
         trace_chunks: list[bytes] = []
@@ -392,25 +426,21 @@ class Runner:
                 result = self._run(arguments, request.plan, trace, request.records_calls)
                 error = result.error
                 result = replace(result, error=None)  # pickle cannot transfer the error
-            # A failing test returns a result. This is an error that aborts the run, such as a hang. It is
-            # sent without a result, and the user's process raises it.
             except BaseException as raised:
+                # A failing test returns a result, so this error has aborted the run, as a hang does. It is
+                # sent without a result, and the user's process raises it.
                 error = raised
-        described_error = None
-        if error is not None:
-            described_error = describe_error(
-                error, self._shared_classes, shows_locals=self._session.shows_locals
-            )
-        outcome = _Outcome(
+        return _Outcome(
             result=result,
-            error=described_error,
+            error=None if error is None else self._describe_error(error),
             trace=b"".join(trace_chunks),
             log=log.getvalue(),
             warnings=[self._describe_warning(warning) for warning in caught],
         )
-        # The server keeps the result of the set-up and the new imports, so that later children have them.
-        saved_world = self._saved_world if request.plan == _SET_UP_PLAN else None
-        return outcome, _Inherited(saved_world, self._import_cache.added)
+
+    def _describe_error(self, error: BaseException) -> ErrorDescription:
+        assert self._session is not None
+        return describe_error(error, self._shared_classes, shows_locals=self._session.shows_locals)
 
     def _describe_warning(self, warning: warnings.WarningMessage) -> _Warning:
         category = describe_class(warning.category, self._shared_classes)
@@ -423,6 +453,14 @@ class Runner:
         self._import_cache.preload(inherited.warm_up)
         if inherited.warm_up.shared_modules:  # the simulator has not searched these new modules yet
             patches.prepare()
+
+
+def _require_no_generated_parameters(set_up_function: AsyncTest, generated: tuple[str, ...]) -> None:
+    """Raise ``TypeError`` if the set-up function takes one of the arguments that ``@given`` generates."""
+    parameters = inspect.signature(set_up_function).parameters
+    names = [name for name in generated if name in parameters]
+    if names:
+        raise TypeError(f"the set-up runs only once, so it cannot receive {min(names)} from @given")
 
 
 def _capture_log() -> io.StringIO:

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import re
 import warnings
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from traceback import walk_tb
 from typing import NamedTuple, TypeAlias
 
@@ -36,8 +37,9 @@ __all__ = [
     "SimulationResult",
     "TimedOut",
     "avoiding_hangs",
+    "create_world",
     "raise_if_timeout",
-    "run_once",
+    "run_in_world",
     "run_test",
 ]
 
@@ -151,7 +153,12 @@ def run_test(
     ``trace`` receives the trace of all members and does not affect the run. ``records_calls`` fills in
     ``timeline_with_calls``, which is slow.
     """
-    return avoiding_hangs(plan, lambda: run_once(test, setup, plan, trace, records_calls))
+
+    def run_in_new_world() -> SimulationResult:
+        world = create_world(setup, plan, trace)
+        return run_in_world(test, world, setup, plan, records_calls=records_calls)
+
+    return avoiding_hangs(plan, run_in_new_world)
 
 
 def avoiding_hangs(plan: TestPlan, run: Callable[[], SimulationResult]) -> SimulationResult:
@@ -177,7 +184,7 @@ def avoiding_hangs(plan: TestPlan, run: Callable[[], SimulationResult]) -> Simul
             Preemptor.unsafe_sites.update(hung.preempted_at)
 
 
-def _create_world(setup: Setup, plan: TestPlan, trace: Callable[[bytes], None] | None) -> SimulatedWorld:
+def create_world(setup: Setup, plan: TestPlan, trace: Callable[[bytes], None] | None) -> SimulatedWorld:
     """Return the world for one run. ``trace`` receives the binary trace of its members, if it is not None."""
     world = SimulatedWorld(
         plan.seed,
@@ -199,32 +206,18 @@ def _create_world(setup: Setup, plan: TestPlan, trace: Callable[[bytes], None] |
     return world
 
 
-def run_once(
-    test: SimulatedTest,
-    setup: Setup,
-    plan: TestPlan,
-    trace: Callable[[bytes], None] | None,
-    records_calls: bool,
-    prepare: Callable[[SimulatedWorld], None] = lambda world: None,
+def run_in_world(
+    test: SimulatedTest, world: SimulatedWorld, setup: Setup, plan: TestPlan, *, records_calls: bool
 ) -> SimulationResult:
-    """Run the test once in a new world, like ``run_test`` but without repeating a run that hangs.
-
-    An error of the test is returned in the result, not raised.
+    """Run the test once. An error of the test is returned in the result, not raised.
 
     Args:
-        trace: Receives the binary trace of the cluster's members, if it is not None.
+        world: A new world that ``create_world`` has made from ``setup`` and ``plan``.
         records_calls: Also record the programs' file, lock and SQL calls, which is slow.
-        prepare: Called with the world before the test starts.
     """
-    world = _create_world(setup, plan, trace)
-    prepare(world)
     call_log = world._record_calls() if records_calls else None
     error: BaseException | None = None
-    with observe_calls() as calls, warnings.catch_warnings(record=True) as caught:
-        # A forgotten ``await`` fails the test below, so catch that warning even if it was shown before.
-        warnings.filterwarnings("always", message=_NEVER_AWAITED, category=RuntimeWarning)
-        # urllib3 warns if the date is long ago, as that of a simulated host may be.
-        warnings.filterwarnings("ignore", message=_OLD_DATE)
+    with observe_calls() as hypothesis_calls, _recording_warnings() as caught_warnings:
         try:
             world.run(test)
         except (KeyboardInterrupt, SystemExit, ProgramHung):
@@ -238,17 +231,40 @@ def run_once(
     if is_rejected:
         error = None
     elif not error:
-        error = _find_unawaited(caught)
+        # A forgotten ``await`` fails a test that would otherwise pass.
+        error = _find_unawaited(caught_warnings)
+    return replace(
+        _observations(world, setup, plan),
+        error=error,
+        is_rejected=is_rejected,
+        timeline_with_calls=None if call_log is None else fold_repeated_calls(call_log.merged()),
+        notes=tuple(hypothesis_calls.notes),
+        has_drawn=hypothesis_calls.has_drawn,
+    )
+
+
+@contextmanager
+def _recording_warnings() -> Iterator[list[warnings.WarningMessage]]:
+    """Collect the warnings of the body in the yielded list, instead of showing them."""
+    with warnings.catch_warnings(record=True) as caught:
+        # A forgotten ``await`` fails the test, so record that warning even if it was shown before.
+        warnings.filterwarnings("always", message=_NEVER_AWAITED, category=RuntimeWarning)
+        # urllib3 warns if the date is long ago, as that of a simulated host may be.
+        warnings.filterwarnings("ignore", message=_OLD_DATE)
+        yield caught
+
+
+def _observations(world: SimulatedWorld, setup: Setup, plan: TestPlan) -> SimulationResult:
+    """Return what a world has recorded during its run, as a result without an error."""
     # These are the time until the test began to wait for faults to heal, and the programs' I/O.
     active_seconds, activity = world._activity()
     return SimulationResult(
         plan=plan,
-        error=error,
+        error=None,
         digest=world.digest,
         seconds=world.now,
         hosts=(*world.members, *world.hosts),
         timeline=world.timeline,
-        timeline_with_calls=None if call_log is None else fold_repeated_calls(call_log.merged()),
         names=world._names(),
         shared_hosts=tuple(name for name, host in world.hosts.items() if host.is_shared),
         servers=tuple(setup.servers),
@@ -262,7 +278,4 @@ def run_once(
         trusted=world._trusted(),
         # Only writes and syncs have a call site.
         uses_files=any(io.site is not None for io in activity),
-        notes=tuple(calls.notes),
-        is_rejected=is_rejected,
-        has_drawn=calls.has_drawn,
     )

@@ -18,7 +18,7 @@ from tercet.sim.cluster import member_names
 from tercet.sim.faults.catalog import KINDS, Fault, Schedule, describe_schedule
 from tercet.sim.faults.client_faults import client_names
 from tercet.sim.faults.knobs import generate_knobs
-from tercet.sim.violation import PropertyViolation
+from tercet.sim.violation import PropertyViolation, Violation
 
 from ..campaign.explanations import explain_verdict
 from ..campaign.failure_timeline import FailureTimeline
@@ -69,14 +69,10 @@ class ClusterConfig:
         """
         client_count = len(workload) + 1  # one more client makes the final reads
         schedule = tuple(_wrap_targets(faults, self.members, client_count))
-        # The run lasts until shortly after the last fault has ended and the last step is due.
-        end_times_ms = [fault.at + fault.duration for fault in schedule]
-        for steps in workload:
-            end_times_ms += [step.at for step in steps]
         plan = Plan(
             seed=self.seed,
             nodes=self.members,
-            seconds=(max(end_times_ms, default=0) + _TAIL_MS) / 1000,
+            seconds=_duration_seconds(workload, schedule),
             script=Script(tuple(map(tuple, workload)), self.lease_reads),
             schedule=schedule,
             # Knobs override the members' internal limits, such as the size of a log segment.
@@ -86,6 +82,14 @@ class ClusterConfig:
         # ``points`` names the notable places in the members' code that the run has reached.
         target_coverage(outcome.points)
         return Run(outcome, record)
+
+
+def _duration_seconds(workload: Workload, schedule: Schedule) -> float:
+    """Return the length of a run: until shortly after the last fault has ended and the last step is due."""
+    end_times_ms = [fault.at + fault.duration for fault in schedule]
+    for steps in workload:
+        end_times_ms += [step.at for step in steps]
+    return (max(end_times_ms, default=0) + _TAIL_MS) / 1000
 
 
 def _wrap_targets(faults: Iterable[Fault], members: int, clients: int) -> Iterator[Fault]:
@@ -138,24 +142,24 @@ class Run:
             PropertyViolation: A check failed. The message names the property and shows the timeline.
             RuntimeError: The checker reached its limits without a verdict.
         """
-        # The checks have already run. ``verdict`` is that of the linearizability checker alone, and
-        # ``_outcome.violations`` has the findings of all checks.
-        verdict = self._timeline.verdict
-        if internals:
-            violations = self._outcome.violations
-        elif verdict.verdict == "invalid":
-            violations = self._outcome.violations[:1]  # the history's violation comes first
-        else:
-            violations = []
+        # All checks have already been made at the end of the run, so this only reports their findings.
+        violations = self._outcome.violations if internals else self._history_violations()
         if not violations:
-            # Finding no violation is not a pass if the checker has given up.
-            require_decided(verdict)
+            # Finding no violation is not a pass if the linearizability checker has given up.
+            require_decided(self._timeline.verdict)
             return
-        # This is a sentence that describes the first violated property.
+        # ``guarantee`` is a sentence that describes the first violated property.
         _, guarantee = explain_verdict("invalid", violations)
         timeline = replace(self._timeline, found=violations)
         details = [guarantee, *map(str, violations), self._describe(timeline)]
         raise PropertyViolation(violations[0].property, "\n".join(details))
+
+    def _history_violations(self) -> list[Violation]:
+        """Return the violation that the linearizability checker has found in the history, if there is one."""
+        linearizability = self._timeline.verdict
+        if linearizability.verdict != "invalid":
+            return []
+        return self._outcome.violations[:1]  # it comes before the violations of all other checks
 
     def __str__(self) -> str:
         return self._describe(self._timeline)

@@ -32,7 +32,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import combinations, count, cycle, islice
 from math import ceil, inf
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, NoReturn, TypeVar
 
 import hypothesis
 from hypothesis import (
@@ -100,8 +100,10 @@ _ATTEMPTS_PER_FAULT: Final = 5
 #: The shrinker tries this many other seeds to reproduce a failure on a common file system.
 _COMMON_FILE_SYSTEM_SEEDS: Final = 50
 _TRIGGER_SHIFT_MAX: Final = 3  # the shrinker moves a trigger by at most this many operations
-_SHRINK_RUNS_PER_PREEMPTION: Final = 4
 _SHRINK_RUNS: Final = 60  # for each pass
+#: The first pass gets extra runs for each preemption, up to this many preemptions.
+_PREEMPTIONS_WITH_EXTRA_RUNS: Final = 60
+_SHRINK_RUNS_PER_PREEMPTION: Final = 4
 #: A run that polls until the time limit takes seconds, and shrinking makes hundreds of runs.
 _SHRINK_CPU_SECONDS: Final = 60.0
 #: With more preemptions left, ``_with_fewer_faults`` would take too many runs.
@@ -157,8 +159,9 @@ class _Budget:
     def spent(self) -> float:
         """The fraction that has been spent of the runs or of the time, whichever is larger. 1 is all."""
         elapsed = self._clock() - self._started_at
-        # The second term keeps this below 1 until ``runs_min`` runs have been made.
-        time_spent = min(elapsed / self._seconds, self.runs_made / self._runs_min)
+        # The time does not count as used up (1 or more) until the minimum number of runs has been made.
+        progress_to_minimum = self.runs_made / self._runs_min
+        time_spent = min(elapsed / self._seconds, progress_to_minimum)
         runs_spent = self.runs_made / self.runs
         return max(runs_spent, time_spent)
 
@@ -235,7 +238,9 @@ class Search:
     def with_hypothesis(
         self, user_settings: settings, name: str, seed: object = None, seconds: float | None = None
     ) -> SimulationResult | None:
-        """Let Hypothesis generate the random runs.
+        """Search for a failure at crash points, and with random runs that Hypothesis generates.
+
+        Return the shrunk failure, or None if all runs have passed.
 
         Args:
             user_settings: The user's settings, such as the number of examples.
@@ -255,14 +260,21 @@ class Search:
                 return self._shrink(failure) if may_shrink else failure
 
         # A search that collects its failures gets here even if runs have failed.
+        return self._first_collected_failure(may_shrink=may_shrink)
+
+    def _first_collected_failure(self, *, may_shrink: bool) -> SimulationResult | None:
+        """Return the first of the failures that the search has collected, or None if there are none.
+
+        The caller raises that one and lists the others, so all of them are shrunk in place.
+        """
         if self._failures is None or not self._failures.by_signature:
             return None
         failures = list(self._failures.by_signature.values())
         if may_shrink:
-            for distinct in failures:
-                # If only the types of errors were compared, one failure could shrink into another.
-                distinct.result = self._shrink(distinct.result, signature)
-        # The caller raises the first failure, and lists the others from ``_failures`` in a note.
+            for failure in failures:
+                # ``signature`` includes the line that raised the error. If only the types of errors were
+                # compared, one failure could shrink into another.
+                failure.result = self._shrink(failure.result, kind_of=signature)
         return failures[0].result
 
     def _choose_budget(self, max_examples: int, seconds: float | None) -> _Budget:
@@ -284,12 +296,13 @@ class Search:
         return _Budget(runs=max_examples)
 
     def with_seeds(self, seeds: Iterable[int], *, tries_crash_points: bool) -> SimulationResult | None:
-        """Make one random run for each seed, and at most as many at crash points. Odd seeds use PCT.
+        """Search for a failure with one random run for each of the given seeds, without Hypothesis.
 
-        A failure that depends on drawn data is not shrunk here, because each run would draw other values.
+        Return the shrunk failure, or None if all runs have passed.
 
         Args:
-            tries_crash_points: Whether each stage begins with runs at crash points.
+            tries_crash_points: Whether each stage begins with runs at crash points. In all, there are at most
+                as many of those as there are seeds.
         """
         own_seeds = self._shard.share_of(list(seeds))
         stage_of = {seed: self._stage_for_seed(seed) for seed in own_seeds}
@@ -304,17 +317,13 @@ class Search:
                 stage_seeds = [seed for seed in own_seeds if stage_of[seed] is stage]
                 failure = self._try_seeds(stage, stage_seeds)
             if failure is not None:
+                # A run that has called ``data.draw`` cannot be shrunk: each attempt would draw other values.
                 return failure if failure.has_drawn else self._shrink(failure)
 
-        # The summary counts only runs that ``assume`` has not discarded. If there are none, the test has
-        # checked nothing, and must not pass.
-        were_all_runs_discarded = self._baseline.is_rejected and self._summary.runs == runs_before
-        if were_all_runs_discarded:
-            if currently_in_test_context():
-                reject()  # discards the current example of ``@given``
-            raise Unsatisfiable(
-                "assume() discarded the test's run in every world, or no recorded call succeeded"
-            )
+        # The summary counts only the runs that ``hypothesis.assume`` has not discarded.
+        has_valid_run = not self._baseline.is_rejected or self._summary.runs > runs_before
+        if not has_valid_run:
+            _reject_unchecked_test()
         return None
 
     def _stage_for_seed(self, seed: int) -> Stage:
@@ -358,25 +367,34 @@ class Search:
     def _try_crash_points(self, stage: Stage, budget: _Budget, stage_end: float) -> SimulationResult | None:
         """Crash the programs at their crash points, and then fail their file calls. Return the first failure.
 
+        This uses only a share of the stage's budget, and leaves the rest for the random runs.
+
         Args:
-            stage_end: The value of ``budget.spent`` at which the stage ends. This uses only a share of that.
+            stage_end: The value of ``budget.spent`` at which the stage ends.
         """
         points_by_kind = self._crash_points_by_kind(stage)
-        # Faults that fail a file call, such as a full disk, do not depend on what a power cut loses. So only
-        # one stage tries them: the one that kills processes.
-        call_faults = []
-        if stage.crash == "kill":
-            call_faults = [kind for kind in CALL_FAULTS if kind in stage.kinds]
+        call_fault_kinds = _call_fault_kinds(stage)
+        left_in_stage = stage_end - budget.spent
+        allowance = left_in_stage * self._crash_share()  # a fraction of the whole budget
+        allowance_end = budget.spent + allowance
 
-        # ``allowance`` is the fraction of the whole budget that goes to crashes, and ``end`` is the value of
-        # ``budget.spent`` at which this method stops. If there are calls to fail, the crashes get less, and
-        # the calls get whatever is left until ``end``.
-        allowance = (stage_end - budget.spent) * self._crash_share()
-        end = budget.spent + allowance
-        if call_faults and self._baseline.uses_files:
-            allowance *= 1 - _FAILED_CALL_SHARE
+        crash_allowance = allowance
+        if call_fault_kinds and self._baseline.uses_files:
+            crash_allowance *= 1 - _FAILED_CALL_SHARE
+        failure = self._sweep_crashes(stage, points_by_kind, budget, crash_allowance)
+        if failure is not None:
+            return failure
+        # The failing calls get their reserved share, and whatever the crashes have not used.
+        return self._try_failed_calls(stage, call_fault_kinds, budget, allowance_end)
 
-        # The kinds of crash share the allowance equally.
+    def _sweep_crashes(
+        self, stage: Stage, points_by_kind: dict[str, list[CrashPoint]], budget: _Budget, allowance: float
+    ) -> SimulationResult | None:
+        """Try each kind of crash at its crash points, and return the first failure.
+
+        Args:
+            allowance: The fraction of ``budget`` that the runs may spend. The kinds share it equally.
+        """
         for kind, points in points_by_kind.items():
             sweep = _CrashSweep(
                 stage._replace(crash=kind),
@@ -392,7 +410,7 @@ class Search:
             failure = sweep.find_failure()
             if failure is not None:
                 return failure
-        return self._try_failed_calls(stage, call_faults, budget, end)
+        return None
 
     def _crash_points_by_kind(self, stage: Stage) -> dict[str, list[CrashPoint]]:
         """Return the points to try for each kind of crash that the stage allows and that has any."""
@@ -425,7 +443,9 @@ class Search:
             kinds: The ways in which a call may fail, such as "no-space".
         """
         one_per_line, other_calls = self._list_failed_calls(kinds)
-        runs_required = min(len(one_per_line), _LINES_MAX) if self._covers_all_lines else 0
+        runs_required = 0  # even if the budget has been spent
+        if self._covers_all_lines:
+            runs_required = min(len(one_per_line), _LINES_MAX)
         seeds = PointSeeds(self._baseline.plan.seed)
         for runs_made, (kind, point) in enumerate(one_per_line + other_calls):
             is_in_budget = budget.spent < end
@@ -434,7 +454,8 @@ class Search:
             seed = seeds.choose(kind, [point])
             plan = _crash_plan(stage, [point.fault(kind)], seed)
             # Runs beyond ``end`` are not charged, so that the random runs keep their share of the runs.
-            result = self._count(plan, budget if is_in_budget else None)
+            charged_budget = budget if is_in_budget else None
+            result = self._count(plan, charged_budget)
             # With another seed than the baseline's, the run may not have reached the call.
             if kind in result.fired:
                 self._summary.add_tried(kind, _identity([point]))
@@ -446,7 +467,8 @@ class Search:
         """Return this shard's file calls to fail, and add them to the summary.
 
         Returns:
-            One call for each source line and kind of fault, and then all others. The kinds alternate in both.
+            Two lists. The first has one call for each source line and kind of fault, and the second has all
+            other calls. In both, the kinds alternate, so that a short search tries each of them.
         """
         one_per_line: list[list[_FailedCall]] = []  # a list for each kind
         other_calls: list[list[_FailedCall]] = []
@@ -459,7 +481,7 @@ class Search:
             one_per_line.append([_FailedCall(kind, point) for point in line_points])
             other_calls.append([_FailedCall(kind, point) for point in other_points])
             # The summary reports how many of these calls the search has had time to fail.
-            self._summary.add_seen(kind, [_identity([point]) for point in line_points + other_points])
+            self._summary.add_possible(kind, [_identity([point]) for point in line_points + other_points])
         return interleaved(one_per_line), interleaved(other_calls)
 
     # -- random runs ------------------------------------------------------------------------------
@@ -472,10 +494,11 @@ class Search:
         self, stage: Stage, placer: FaultPlacer, seed: int, rng: random.Random, *, pct: bool
     ) -> TestPlan:
         """Return the plan of a random run. ``rng`` chooses its faults, and ``seed`` everything else."""
+        # ``stream`` derives an independent random generator from the seed and a label.
         preempt = choose_preemption(stream(seed, "preemption"), stage.kinds, may_delay=bool(self._kinds))
         schedule = placer.schedule(rng)
         schedule = placer.with_dns_fault(schedule, seed)
-        return TestPlan(seed, schedule, pct, preempt, stage.file_system)
+        return TestPlan(seed=seed, schedule=schedule, pct=pct, preempt=preempt, file_system=stage.file_system)
 
     def _try_seeds(self, stage: Stage, seeds: list[int]) -> SimulationResult | None:
         """Make one random run for each seed, and return the first failure."""
@@ -557,27 +580,50 @@ class Search:
             else:
                 passed_seeds.add(plan.seed)
 
-        # Hypothesis derives the database key from the function's source, which is the same for all simulated
-        # tests, plus this attribute. Under a shared key, each passing test would delete the stored examples
-        # of the failing ones.
-        test._hypothesis_internal_add_digest = key.encode()  # type: ignore[attr-defined]
-        searched = given(plan=plans())(test)
-        if seed is not None:
-            searched = hypothesis.seed(seed)(searched)
-        # With a budget in seconds, ``budget.runs`` is infinite, so the size of a batch needs its own limit.
-        runs_left = budget.runs * end - budget.runs_made
-        batch_size = min(runs_left, _EXAMPLES_MAX)
-        examples = max(ceil(batch_size), 1)
-        # This attribute is where ``@settings`` stores its argument.
-        searched._hypothesis_internal_use_settings = _quiet(user_settings, examples)  # type: ignore[attr-defined]
+        batch_settings = _quiet(user_settings, _batch_size(budget, end))
+        run_batch = _as_hypothesis_test(test, plans(), batch_settings, key=key, seed=seed)
         try:
             with suppress(_StageEnded):
-                searched()
+                run_batch()
         except BaseException as error:  # ``pytest.fail`` raises no ``Exception``
             # The error of a failing run is expected here. The caller reports it after shrinking.
             if not failed or isinstance(error, KeyboardInterrupt | TimedOut):
                 raise
         return failed[0] if failed else None
+
+
+def _batch_size(budget: _Budget, end: float) -> int:
+    """Return how many runs Hypothesis should generate to bring ``budget.spent`` to ``end``; at least 1."""
+    runs_left = budget.runs * end - budget.runs_made
+    # With a budget in seconds, ``budget.runs`` is infinite, so the size of a batch needs its own limit.
+    size = min(runs_left, _EXAMPLES_MAX)
+    return max(ceil(size), 1)
+
+
+def _as_hypothesis_test(
+    test: Callable[[TestPlan], None],
+    plans: st.SearchStrategy[TestPlan],
+    test_settings: settings,
+    *,
+    key: str,
+    seed: str | None,
+) -> Callable[[], None]:
+    """Return a function that calls ``test`` with generated plans, as ``@given`` and ``@settings`` do.
+
+    Args:
+        key: Identifies the test in Hypothesis's database of failing examples.
+        seed: The argument for ``hypothesis.seed``, or None.
+    """
+    # Hypothesis derives the database key from the function's source, which is the same for all simulated
+    # tests, plus this attribute. Under a shared key, each passing test would delete the stored examples of
+    # the failing ones.
+    test._hypothesis_internal_add_digest = key.encode()  # type: ignore[attr-defined]
+    hypothesis_test = given(plan=plans)(test)
+    if seed is not None:
+        hypothesis_test = hypothesis.seed(seed)(hypothesis_test)
+    # This attribute is where ``@settings`` stores its argument.
+    hypothesis_test._hypothesis_internal_use_settings = test_settings  # type: ignore[attr-defined]
+    return hypothesis_test
 
 
 class _CrashSweep:
@@ -632,7 +678,7 @@ class _CrashSweep:
         """Make the runs, and return the first one that fails, or None."""
         # Tell the summary which points exist, so that it can report how many of them were tried: for this
         # kind of crash, and for all kinds together.
-        self._summary.add_seen(self._stage.crash, [_identity([point]) for point in self._own_points])
+        self._summary.add_possible(self._stage.crash, [_identity([point]) for point in self._own_points])
         self._summary.add_points(self._own_points)
         failure = None
         for result in self._runs():
@@ -640,7 +686,7 @@ class _CrashSweep:
                 failure = result
                 break
         # The points of recoveries are known only now, because the runs have revealed them.
-        self._summary.add_seen(self._recovery_label, self._double_crashes)
+        self._summary.add_possible(self._recovery_label, self._double_crashes)
         return failure
 
     def _runs(self) -> Iterator[SimulationResult]:
@@ -650,15 +696,9 @@ class _CrashSweep:
             for point in after_last_call(self._points):
                 yield self._crash_shortly_after(point)
 
-        # Crash once at each source line. The iterator yields one point per line first, and each step below
-        # continues where the previous one has stopped. Once the allowance has been spent, the required runs
-        # are not charged to the budget. Otherwise a large program would get no random runs.
+        # Each step below takes its points from this iterator, and so continues where the previous one ended.
         single_crashes = self._single_crashes()
-        for points in islice(single_crashes, self._runs_required):
-            yield self._crash_at(points, self._budget if self._has_allowance() else None)
-        remaining_lines = islice(single_crashes, self._line_count - self._runs_required)
-        yield from self._crash_at_each(remaining_lines)
-
+        yield from self._crash_at_each_line(single_crashes)
         # Go on with the other points, but reserve some of the allowance for crashes during the recovery.
         yield from self._crash_at_each(single_crashes, share=_FIRST_CRASH_SHARE)
         # The runs so far have collected the points of their recoveries in ``_double_crashes``.
@@ -666,6 +706,22 @@ class _CrashSweep:
         yield from self._crash_at_each(iter(double_crashes))
         # Spend whatever is left on more single crashes.
         yield from self._crash_at_each(single_crashes)
+
+    def _crash_at_each_line(
+        self, single_crashes: Iterator[tuple[CrashPoint, ...]]
+    ) -> Iterator[SimulationResult]:
+        """Crash once at each source line, and yield the results.
+
+        Args:
+            single_crashes: Begins with one point for each line. This consumes at most those.
+        """
+        for points in islice(single_crashes, self._runs_required):
+            # These runs are made even beyond the allowance, but are then not charged to the budget. Otherwise
+            # a large program would get no random runs.
+            charged_budget = self._budget if self._has_allowance() else None
+            yield self._crash_at(points, charged_budget)
+        optional_lines = islice(single_crashes, self._line_count - self._runs_required)
+        yield from self._crash_at_each(optional_lines)
 
     def _single_crashes(self) -> Iterator[tuple[CrashPoint, ...]]:
         """Return an iterator that passes over the points several times, with each point in a 1-tuple."""
@@ -703,20 +759,40 @@ class _CrashSweep:
         faults = [point.fault(kind) for point in points]
         seed = self._seeds.choose(kind, points)
         result = self._run(_crash_plan(self._stage, faults, seed), budget)
-
-        first_point = points[0]
-        is_single_crash = len(points) == 1
         fired_faults = [event for event in result.timeline if event.kind == "fault"]
         if len(fired_faults) >= len(points):  # with another seed, a run may not reach a point
-            label = kind if is_single_crash else self._recovery_label
-            # The summary counts the points both for each kind of crash and for all kinds together.
-            self._summary.add_tried(label, _identity(points))
-            self._summary.add_crash(first_point)
-        if is_single_crash:
-            for second_point in recovery_points(result, first_point.io.host, self._usual_sites):
-                pair = (first_point, second_point)
-                self._double_crashes[_identity(pair)] = pair
+            self._add_to_summary(points)
+        if len(points) == 1:
+            self._collect_recovery_points(points[0], result)
         return result
+
+    def _add_to_summary(self, points: tuple[CrashPoint, ...]) -> None:
+        """Record that a run has crashed at one point, or at one point and then at one in the recovery."""
+        label = self._stage.crash if len(points) == 1 else self._recovery_label
+        # The summary counts the points both for each kind of crash and for all kinds together.
+        self._summary.add_tried(label, _identity(points))
+        self._summary.add_crash(points[0])
+
+    def _collect_recovery_points(self, first_point: CrashPoint, result: SimulationResult) -> None:
+        """Remember where a second crash could interrupt the recovery of a run that crashed at one point."""
+        for second_point in recovery_points(result, first_point.io.host, self._usual_sites):
+            pair = (first_point, second_point)
+            self._double_crashes[_identity(pair)] = pair
+
+
+def _reject_unchecked_test() -> NoReturn:
+    """Keep a test from passing if all of its runs were discarded, because it has then checked nothing."""
+    if currently_in_test_context():
+        reject()  # raises, so that ``@given`` discards the current example and tries another one
+    raise Unsatisfiable("assume() discarded the test's run in every world, or no recorded call succeeded")
+
+
+def _call_fault_kinds(stage: Stage) -> list[str]:
+    """Return the kinds of fault that a stage tries at each file call, such as "no-space"."""
+    # These faults do not depend on what a power cut loses, so only the stage that kills processes tries them.
+    if stage.crash != "kill":
+        return []
+    return [kind for kind in CALL_FAULTS if kind in stage.kinds]
 
 
 def _crash_plan(stage: Stage, faults: Iterable[Fault], seed: int) -> TestPlan:
@@ -844,8 +920,9 @@ class _Shrinker:
     def make_preemptions_explicit(self) -> None:
         """Move the preemptions that the seed chose into the schedule, where they shrink like other faults.
 
-        ``plan.preempt`` lets the seed choose preemptions during the run, and ``preemptions`` lists those that
-        have fired. This turns the former off. If the failure then disappears, it schedules the latter.
+        If ``plan.preempt`` is set, the seed chooses preemptions during the run, so they are not in the
+        schedule. This first tries the plan without them. If that passes, it tries the plan with the
+        preemptions of the failing run as explicit faults.
         """
         failure = self.smallest
         if not failure.plan.preempt:
@@ -861,10 +938,9 @@ class _Shrinker:
 
     def remove_faults(self) -> None:
         """Remove and weaken faults by delta debugging. Then try to remove more with other seeds."""
-        # A run may have many preemptions, so allow more attempts for each, up to a limit.
-        extra_runs = _SHRINK_RUNS_PER_PREEMPTION * min(len(self.smallest.preemptions), _SHRINK_RUNS)
-        # ``try_plan`` stores each success in ``smallest``, so the return value is not needed.
-        shrink_schedule(self.smallest.plan, self.try_plan, runs=_SHRINK_RUNS + extra_runs)
+        # A run may have many preemptions, each of which takes attempts to remove.
+        preemption_count = min(len(self.smallest.preemptions), _PREEMPTIONS_WITH_EXTRA_RUNS)
+        self._delta_debug(runs=_SHRINK_RUNS + _SHRINK_RUNS_PER_PREEMPTION * preemption_count)
 
         size_before = len(self.smallest.plan.schedule)
         # This pass makes several runs for each fault, so it is skipped if many preemptions are left.
@@ -873,7 +949,12 @@ class _Shrinker:
             if not has_shrunk:
                 break
         if len(self.smallest.plan.schedule) < size_before:  # the remaining faults may now shrink further
-            shrink_schedule(self.smallest.plan, self.try_plan, runs=_SHRINK_RUNS)
+            self._delta_debug(runs=_SHRINK_RUNS)
+
+    def _delta_debug(self, *, runs: int) -> None:
+        """Remove and weaken the faults of the smallest plan, with at most this many runs."""
+        # ``try_plan`` stores each success in ``smallest``, so the return value is not needed.
+        shrink_schedule(self.smallest.plan, self.try_plan, runs=runs)
 
 
 def _with_fault_replaced(plan: TestPlan, old: Fault, new: Fault) -> TestPlan:
@@ -912,24 +993,27 @@ def _with_simpler_triggers(plan: TestPlan) -> Iterator[TestPlan]:
 def _with_fewer_faults(plan: TestPlan) -> Iterator[TestPlan]:
     """Yield plans that lack one fault, and have another seed or triggers that have moved a little.
 
-    A fault changes the task order and the number of messages, so it may be needed for that reason alone.
-    Even attempts compensate with another seed, and odd attempts move the triggers.
+    A fault shifts the order of tasks and the numbers of later messages. A failure may need it for that reason
+    alone, and then another seed or a moved trigger can take its place.
     """
     size = len(plan.schedule)
     for attempt in range(_ATTEMPTS_PER_FAULT * size):
         rng = stream(attempt, "shrink")
         # Leave out each fault in turn.
         for remaining in combinations(plan.schedule, size - 1):
-            if not remaining:  # there is no trigger to move, so every attempt takes a new seed
-                yield replace(plan, seed=attempt, schedule=())
-            elif attempt % 2 == 0:
-                # The even attempts try the seeds 0, 1, 2 and so on.
-                yield replace(plan, seed=attempt // 2, schedule=remaining)
-            else:
-                # Keep the seed in about half of these attempts.
-                seed = rng.choice((plan.seed, attempt))
-                moved = [_with_moved_trigger(rng, fault) for fault in remaining]
-                yield replace(plan, seed=seed, schedule=in_order(moved))
+            yield _perturbed(replace(plan, schedule=remaining), attempt, rng)
+
+
+def _perturbed(plan: TestPlan, attempt: int, rng: random.Random) -> TestPlan:
+    """Return a variation of a plan. Even attempts change its seed, and odd attempts move its triggers."""
+    if not plan.schedule:  # there is no trigger to move, so every attempt takes a new seed
+        return replace(plan, seed=attempt)
+    if attempt % 2 == 0:
+        return replace(plan, seed=attempt // 2)  # the seeds 0, 1, 2 and so on
+    # About half of the odd attempts also change the seed.
+    seed = rng.choice((plan.seed, attempt))
+    moved = [_with_moved_trigger(rng, fault) for fault in plan.schedule]
+    return replace(plan, seed=seed, schedule=in_order(moved))
 
 
 def _with_moved_trigger(rng: random.Random, fault: Fault) -> Fault:

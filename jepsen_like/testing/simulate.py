@@ -16,8 +16,8 @@ import inspect
 import os
 import re
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import wraps
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -37,7 +37,7 @@ from tercet.sim.host_os.servers.programs import require_valid_servers
 from tercet.sim.schedules import require_valid_schedule
 
 from .distinct_failures import DistinctFailures
-from .earlier_runs import find_leak
+from .earlier_runs import StateLeaked, find_leak
 from .failure_report import format_failure, format_failure_list, format_test_timeline
 from .plan import FileSystem, TestPlan, read_plan
 from .runner import AsyncTest, PytestSession, Runner
@@ -128,24 +128,15 @@ def simulate(
         ValueError: An argument is out of range, or ``faults`` names an unknown fault.
         TypeError: The test or ``setup`` is not async, or has the wrong parameters.
     """
-    if not 0 <= members <= 9 or clients < 0 or limit <= 0:
-        raise ValueError(
-            f"expected 0 to 9 members, clients >= 0 and limit > 0, got {members}, {clients} and {limit}"
-        )
-    if file_system not in ("common", "posix"):
-        raise ValueError(unknown_name_message("file system", file_system, ("common", "posix")))
-    # ``environment`` says what the test contains, which decides the kinds of fault that "all" stands for.
-    environment = Environment.SIMULATOR | Environment.PROGRAMS
-    if members:
-        environment |= Environment.MEMBERS
-    kinds = parse_kinds(faults, environment)
+    _require_valid_world(members, clients, limit, file_system)
+    kinds = _parse_fault_kinds(faults, has_members=members > 0)
     require_valid_servers(servers or {})
     # A string is iterable too, and each of its characters would count as a package.
     if isinstance(shared_packages, str):
         raise ValueError(f"shared_packages must be a list of names, such as [{shared_packages!r}]")
     if setup is not None and members:
         raise ValueError("a set-up does not keep the keys of members; write them at the start of the test")
-    world_setup = Setup(
+    world_config = Setup(
         members=members,
         clients=clients,
         limit=limit,
@@ -155,15 +146,39 @@ def simulate(
     )
 
     def decorate(test: AsyncTest) -> Callable[..., None]:
-        if not inspect.iscoroutinefunction(test):
-            raise TypeError(f"simulate requires an async function, but {test.__qualname__} is synchronous")
+        _require_valid_functions(test, setup)
         name = f"{test.__module__}.{test.__qualname__}"
-        if setup is not None:
-            _require_valid_set_up(setup, test)
-        simulation = DecoratedTest(name, world_setup, kinds, file_system, seeds, prepare_world=setup)
-        return _wrapped(test, simulation)
+        simulation = DecoratedTest(name, world_config, kinds, file_system, seeds, set_up_function=setup)
+        return _synchronous_wrapper(test, simulation)
 
     return decorate
+
+
+def _require_valid_world(members: int, clients: int, limit: float, file_system: str) -> None:
+    """Raise ``ValueError`` if one of these arguments of ``simulate`` is out of range."""
+    if not 0 <= members <= 9 or clients < 0 or limit <= 0:
+        raise ValueError(
+            f"expected 0 to 9 members, clients >= 0 and limit > 0, got {members}, {clients} and {limit}"
+        )
+    if file_system not in ("common", "posix"):
+        raise ValueError(unknown_name_message("file system", file_system, ("common", "posix")))
+
+
+def _parse_fault_kinds(faults: str, *, has_members: bool) -> tuple[str, ...]:
+    """Return the kinds of fault that the argument ``faults`` of ``simulate`` selects."""
+    # The flags say what the test contains, which decides the kinds of fault that "all" stands for.
+    environment = Environment.SIMULATOR | Environment.PROGRAMS
+    if has_members:
+        environment |= Environment.MEMBERS
+    return parse_kinds(faults, environment)
+
+
+def _require_valid_functions(test: AsyncTest, set_up: AsyncTest | None) -> None:
+    """Raise ``TypeError`` unless the test is async, and its set-up function, if it has one, is valid."""
+    if not inspect.iscoroutinefunction(test):
+        raise TypeError(f"simulate requires an async function, but {test.__qualname__} is synchronous")
+    if set_up is not None:
+        _require_valid_set_up(set_up, test)
 
 
 def _require_valid_set_up(set_up: AsyncTest, test: AsyncTest) -> None:
@@ -193,20 +208,20 @@ class DecoratedTest:
     def __init__(
         self,
         name: str,
-        setup: Setup,
+        world_config: Setup,
         kinds: tuple[str, ...],
         file_system: FileSystem,
         seeds: int | Iterable[int] | None,
-        prepare_world: AsyncTest | None,
+        set_up_function: AsyncTest | None,
     ) -> None:
         #: The name of the test. The pytest plugin replaces it with the test's ID, without the shard.
         self.name = name
 
         # These come from the arguments of ``simulate``.
         #: The hosts, the servers and the time limit of each run's world.
-        self.setup = setup
+        self.world_config = world_config
         #: The user's function that creates the data with which each run starts. It runs once, if given.
-        self.prepare_world = prepare_world
+        self.set_up_function = set_up_function
         #: The kinds of fault to inject.
         self.kinds = kinds
         #: The rules for what a power cut may lose.
@@ -249,116 +264,151 @@ class DecoratedTest:
         self.is_registered = False
 
     def run(self, test: AsyncTest, arguments: dict[str, Any], settings: hypothesis.settings) -> None:
-        """Search for a failure and raise its error, with the failure report in its notes.
+        """Execute the decorated test: run its set-up, and then search for a failure or replay one.
 
-        The fork server runs the same test, and so gets here too. It serves runs instead of searching.
+        A failure is raised as the test's own error, with the report in its notes.
 
         Args:
+            test: The user's async function.
             arguments: The test's fixtures and generated values, by name.
+            settings: The user's settings for Hypothesis, such as the number of examples.
         """
-        session = self.session
-        with ExitStack() as stack:
-            # Real servers need a real directory for their data. Under pytest, the fork server has one.
-            # Without pytest, this process makes the runs, so it creates one.
-            directory = None if session is None else session.directory
-            if session is None and self.setup.servers:
-                directory = Path(stack.enter_context(TemporaryDirectory(prefix="tercet-")))
+        with self._server_directory() as directory:
             runner = Runner(
-                test, self.prepare_world, self.setup, arguments, self.generated, session, directory
+                test=test,
+                set_up_function=self.set_up_function,
+                world_config=self.world_config,
+                arguments=arguments,
+                generated=self.generated,
+                session=self.session,
+                directory=directory,
             )
-            if session is not None and session.connection is not None:  # this process is the fork server
-                runner.serve(session.connection)
+            # The fork server is a second pytest process that executes the same test, so it gets here too. It
+            # does not search, but makes the runs that the user's process requests over this connection.
+            if self.session is not None and self.session.connection is not None:
+                runner.serve(self.session.connection)
                 # The user's process has disconnected, so end this pytest session. ``pytest.exit`` would not
                 # do that, because Hypothesis would catch it.
                 raise KeyboardInterrupt
-            failed_set_up = runner.set_up()
+            failed_set_up = runner.run_set_up()
             if failed_set_up is not None:
                 runner.show_output(failed_set_up)
                 raise _set_up_error(failed_set_up)
             self._search(runner, settings)
 
+    def _server_directory(self) -> AbstractContextManager[Path | None]:
+        """Return a context manager that provides a real directory for the data of servers such as PostgreSQL.
+
+        It provides None if this process does not start such servers.
+        """
+        # Under pytest, only the fork server starts them, and only its session has a directory.
+        if self.session is not None:
+            return nullcontext(self.session.directory)
+        if self.world_config.servers:
+            return _temporary_directory()
+        return nullcontext()
+
     def _search(self, runner: Runner, settings: hypothesis.settings) -> None:
         """Search for a failure. Return if there is none, and otherwise raise its error with the report."""
         runner.progress.phase = "searching"
         summary = self.summary or Summary()
-        failures = DistinctFailures()
+        failures = DistinctFailures()  # only a search with a time limit goes on after its first failure
         try:
             failure = self._find_failure(runner, settings, summary, failures)
         except BaseException as interruption:  # such as Ctrl-C, or a program that hangs
             # A long search may already have collected failures, which must not be lost.
             self._list_failures(failures, interruption)
             raise
-        is_example = hypothesis.currently_in_test_context()  # ``@given`` has called the test
         if failure is None:
-            # The pytest plugin prints the summary if it has supplied one. With ``@given``, there would be a
-            # line for each example.
-            if self.summary is None and not is_example:
-                print(f"{self.name} passed: {summary}", file=sys.stderr)
+            self._print_summary(summary)
             return
 
         runner.progress.phase = "reporting"
         error = self._error_with_report(runner, failure)
         self._list_failures(failures, error)
         error = error.with_traceback(_trim_traceback(error))
-        # Check whether the failure only comes from state that an earlier run has left in this interpreter. A
-        # replay or a forked run has no earlier run. With ``@given``, the check cannot work, because the new
-        # interpreter that it starts would generate another example.
-        if self.replay is None and not is_example and runner.fork_server is None:
-            # The first run is counted only if it has passed.
-            has_passed = summary.runs > 0
-            leak = find_leak(failure, has_passed, runner.play, self.pytest_command)
-            if leak is not None:
-                raise leak from error
+        leak = self._find_leaked_state(runner, failure, summary)
+        if leak is not None:
+            raise leak from error
         raise error
 
+    def _print_summary(self, summary: Summary) -> None:
+        """Print what a passing search has covered, unless the pytest plugin does that."""
+        # The plugin has set ``self.summary``. With ``@given``, there would be a line for each example.
+        if self.summary is None and not _is_called_by_given():
+            print(f"{self.name} passed: {summary}", file=sys.stderr)
+
+    def _find_leaked_state(
+        self, runner: Runner, failure: SimulationResult, summary: Summary
+    ) -> StateLeaked | None:
+        """Return an error if the failure comes from state that an earlier run has left in this interpreter.
+
+        Return None if nothing suggests that.
+        """
+        # A replay is the only run in its interpreter, and so is each run in a child of the fork server.
+        if self.replay is not None or runner.fork_server is not None:
+            return None
+        # The check repeats the run in a new interpreter, where ``@given`` would generate other arguments.
+        if _is_called_by_given():
+            return None
+        # The summary counts the first run only if that has passed.
+        has_first_run_passed = summary.runs > 0
+        return find_leak(failure, has_first_run_passed, runner.play, self.pytest_command)
+
     def _error_with_report(self, runner: Runner, failure: SimulationResult) -> BaseException:
-        """Reproduce a failure and show its output. Return its error, with the report in its notes."""
-        # ``shown`` is the run whose timeline the report shows. It usually repeats ``failure`` in more detail.
-        shown, trace, tries = self._reproduce(runner, failure)
-        # A nondeterministic test may have passed when it was repeated.
-        failed_run = shown if shown.error else failure
+        """Return the error to raise for a failing run, with the report for the user in its notes.
+
+        The run is repeated first, to record the details for the report. This also prints the output of the
+        run, and saves the files that the report refers to.
+        """
+        reproduction = self._reproduce(runner, failure)
+        repeated_run = reproduction.result
+        # A nondeterministic test may pass when it is repeated. The error and the output then come from the
+        # original run, and the report says that the two runs differ.
+        failed_run = repeated_run if repeated_run.error else failure
         error = failed_run.error
         assert error is not None
-        # The user may have mistyped the plan. Mention that, but do not let it replace the test's error.
         if self.replay is not None:
-            try:
-                _require_faults_can_fire(shown)
-            except ValueError as mistake:  # the test may have failed before it reached the fault
-                error.add_note(f"Also, {mistake}")
-        if tries > 1:
+            _note_unfired_fault(error, repeated_run)
+        if reproduction.tries > 1:
+            tries = reproduction.tries
             error.add_note(f"A real server does not always repeat a run: the report took {tries} tries.")
         runner.show_output(failed_run)
         # These come from the test's calls of ``hypothesis.note`` and ``data.draw``.
-        for note in shown.notes:
+        for note in repeated_run.notes:
             error.add_note(note)
-        commands = self._save_artifacts(shown, error, trace)
-        error.add_note(format_failure(shown, commands, failure))
+        commands = self._save_artifacts(repeated_run, error, reproduction.trace)
+        error.add_note(format_failure(repeated_run, commands, original=failure))
         return error
 
     def _reproduce(self, runner: Runner, failure: SimulationResult) -> _Reproduction:
-        """Run a failing plan again, to record the calls and the trace for its report."""
-        trace: list[bytes] = []
-        # Under ``@given``, do not repeat the run during a search, because many examples fail while Hypothesis
-        # shrinks. Do not repeat a run that has called ``data.draw`` either, because it would draw other
-        # values.
-        is_example = hypothesis.currently_in_test_context()
-        skips_repetition = is_example and (self.replay is None or failure.has_drawn)
-        result = failure if skips_repetition else _repeat(runner.play, failure, trace)
-        if not self.setup.servers:
-            return _Reproduction(result, trace)
+        """Run a failing plan again to record the details for its report, or else return the original run."""
+        original = _Reproduction(failure, trace=[])
+        reproduction = _repeat(runner, failure) if self._should_repeat(failure) else original
+        if not self.world_config.servers:
+            return reproduction
 
         # A real server, such as PostgreSQL, is not fully deterministic. Try a few times to get a run that
         # fails just like the original.
         tries = 1
         while tries < _SERVER_TRIES:
-            if result.error and result.repeats(failure):
+            if reproduction.result.error and reproduction.result.repeats(failure):
                 break
             tries += 1
-            trace.clear()
-            result = _repeat(runner.play, failure, trace)
-        if result.error is None:  # its timeline would not show the failure
-            return _Reproduction(failure, trace=[], tries=tries)
-        return _Reproduction(result, trace, tries)
+            reproduction = _repeat(runner, failure)
+        if reproduction.result.error is None:  # its timeline would not show the failure
+            reproduction = original
+        return reproduction._replace(tries=tries)
+
+    def _should_repeat(self, failure: SimulationResult) -> bool:
+        """Return whether to repeat a failing run for its report. Only a test with ``@given`` may skip it."""
+        if not _is_called_by_given():
+            return True
+        # Many examples fail while Hypothesis shrinks the data, and repeating each one would be slow.
+        if self.replay is None:
+            return False
+        # A run that has called ``data.draw`` would draw other values the second time.
+        return not failure.has_drawn
 
     def _list_failures(self, failures: DistinctFailures, error: BaseException) -> None:
         """Add the failures of a long search to the error that ends the test."""
@@ -399,14 +449,14 @@ class DecoratedTest:
         if self.folder is None:
             return commands
         _, _, name = self._test_id().rpartition("::")
-        if self.shard.total > 1:  # several shards can fail at the same time
+        if self.shard.total > 1:  # several shards can fail at the same time, and need different files
             name += f" shard {self.shard.number}"
-        file_name = re.sub(r"[^a-zA-Z0-9]+", "-", name).strip("-")
-        path = self.folder / file_name[:_FILE_NAME_MAX]
+        path = self.folder / _file_stem(name)
         if trace:
             path.with_suffix(".trace").write_bytes(b"".join(trace))
             commands.append(f"tercet trace play {os.path.relpath(path)}.trace")
         if self.render_page is not None:
+            # The page shows the commands so far, which do not include the one that opens the page.
             page = self.render_page(name, result, error, commands)
             path.with_suffix(".html").write_text(page, encoding="utf-8", errors="replace")
             commands.append(f"python -m webbrowser {path.resolve().as_uri()}.html")
@@ -427,20 +477,21 @@ class DecoratedTest:
         """
         if self.replay is not None:
             return self._replay_plan(runner, read_plan(self.replay), summary)
-        if hypothesis.currently_in_test_context():  # ``@given`` has called the test
-            return self._search_one_example(runner, summary)
-        return self._search_whole_test(runner, settings, summary, failures)
-
-    def _search_one_example(self, runner: Runner, summary: Summary) -> SimulationResult | None:
-        """Make the few runs of one example of ``@given``. Return a failing run, or None."""
-        # If ``assume`` discards this run without faults, the example's data is the likely reason, so other
-        # seeds are not tried for it.
-        baseline = runner.play(TestPlan())
+        # A search begins with a *baseline*: a run without faults, whose operations show where to put faults.
+        baseline = _run_baseline(runner)
         if baseline.error is not None:
             return baseline
         summary.add_run(baseline)
+        if _is_called_by_given():
+            return self._search_one_example(runner, baseline, summary)
+        return self._search_whole_test(runner, baseline, settings, summary, failures)
+
+    def _search_one_example(
+        self, runner: Runner, baseline: SimulationResult, summary: Summary
+    ) -> SimulationResult | None:
+        """Make a few runs with faults for one example of ``@given``. Return a failing run, or None."""
         # Hypothesis already gives each shard other examples, so the runs of one example are not divided.
-        all_runs = Shard()
+        all_runs = Shard(number=1, total=1)
         search = self._create_search(runner, baseline, summary, shard=all_runs, failures=None)
         # Hypothesis cannot search for faults inside its own search for data, so use a few fixed seeds.
         # Crash points are left out, because they would add runs to each of the many examples.
@@ -449,29 +500,26 @@ class DecoratedTest:
     def _search_whole_test(
         self,
         runner: Runner,
+        baseline: SimulationResult,
         settings: hypothesis.settings,
         summary: Summary,
         failures: DistinctFailures,
     ) -> SimulationResult | None:
-        """Make the search of a test without ``@given``. Return a failing run, or None.
+        """Search the runs with faults of a test without ``@given``. Return a failing run, or None.
 
         Args:
+            baseline: A run without faults that has passed.
             summary: Receives the runs.
             failures: Receives all failures if the search has a time limit, and so goes on after the first.
         """
-        baseline = _run_baseline(runner)
-        if baseline.error is not None:
-            return baseline
-        summary.add_run(baseline)
         has_time_limit = self.seconds is not None
-        search = self._create_search(
-            runner, baseline, summary, shard=self.shard, failures=failures if has_time_limit else None
-        )
+        collected_failures = failures if has_time_limit else None
+        search = self._create_search(runner, baseline, summary, shard=self.shard, failures=collected_failures)
         # A time limit from the command line overrides the test's list of seeds.
         if self.seeds is not None and not has_time_limit:
-            # A few random runs rarely crash a host right at a write or a sync, so also try crash points.
+            # A few random runs rarely crash a host right at a write or a sync, so also try those moments.
             return search.with_seeds(self.seeds, tries_crash_points=True)
-        # The test's own ``@seed`` takes precedence over ``--hypothesis-seed``.
+        # The test's own ``@seed`` takes precedence over the option ``--hypothesis-seed``.
         seed = self.forced_seed if self.hypothesis_seed is None else self.hypothesis_seed
         return search.with_hypothesis(settings, self.name, seed, self.seconds)
 
@@ -498,7 +546,7 @@ class DecoratedTest:
             run=runner.play,
             baseline=baseline,
             kinds=self.kinds,
-            members=self.setup.members,
+            members=self.world_config.members,
             file_system=self.file_system,
             shard=shard,
             summary=summary,
@@ -514,9 +562,9 @@ class DecoratedTest:
         """
         # Preemptions of threads are in the schedule too, but this validation knows only ordinary faults.
         faults = [fault for fault in plan.schedule if not isinstance(fault, Preemption)]
-        require_valid_schedule(faults, seconds=self.setup.limit)
+        require_valid_schedule(faults, seconds=self.world_config.limit)
         # A real server is not fully deterministic, so one pass does not show that the failure is gone.
-        tries_max = _SERVER_TRIES if self.setup.servers else 1
+        tries_max = _SERVER_TRIES if self.world_config.servers else 1
         for tries in range(1, tries_max + 1):
             result = runner.play(plan)
             if result.error is not None:
@@ -535,16 +583,38 @@ class DecoratedTest:
         if Hypothesis has a fixed seed.
         """
         seeds = _SEEDS_PER_EXAMPLE if self.seeds is None else self.seeds
-        block = self.repetition * self.shard.total + (self.shard.number - 1)
-        return [seed + block * len(seeds) for seed in seeds]
+        shard_index = self.shard.number - 1
+        block_index = self.repetition * self.shard.total + shard_index
+        offset = block_index * len(seeds)
+        return [seed + offset for seed in seeds]
+
+
+def _is_called_by_given() -> bool:
+    """Return whether the test has ``@given``, and so is now being called for one example."""
+    return hypothesis.currently_in_test_context()
+
+
+@contextmanager
+def _temporary_directory() -> Iterator[Path]:
+    with TemporaryDirectory(prefix="tercet-") as name:
+        yield Path(name)
+
+
+def _file_stem(test_name: str) -> str:
+    """Return a file name without a suffix for a test: its letters and digits, separated by hyphens."""
+    stem = re.sub(r"[^a-zA-Z0-9]+", "-", test_name).strip("-")
+    return stem[:_FILE_NAME_MAX]
 
 
 def _run_baseline(runner: Runner) -> SimulationResult:
-    """Run the test without faults. Try other seeds while ``assume`` discards it."""
-    baseline = runner.play(TestPlan())
+    """Run the test without faults, with seed 0. If ``hypothesis.assume`` discards the run, try more seeds."""
+    baseline = runner.play(TestPlan(seed=0))
+    # With ``@given``, the example's data is the likely reason for a discard, so other seeds would not help.
+    if _is_called_by_given():
+        return baseline
     # A discarded run may have stopped early, and would not show the test's duration.
     while baseline.is_rejected and baseline.plan.seed < _BASELINE_SEED_MAX:
-        baseline = runner.play(TestPlan(baseline.plan.seed + 1))
+        baseline = runner.play(TestPlan(seed=baseline.plan.seed + 1))
     return baseline
 
 
@@ -557,24 +627,20 @@ def _set_up_error(result: SimulationResult) -> BaseException:
     return error.with_traceback(_trim_traceback(error))
 
 
-def _repeat(
-    play: Callable[..., SimulationResult], failure: SimulationResult, trace: list[bytes]
-) -> SimulationResult:
-    """Run a failing plan again and record its calls, unless that changes the run. Fill in ``trace``.
+def _repeat(runner: Runner, failure: SimulationResult) -> _Reproduction:
+    """Run a failing plan again, and record the members' trace and the programs' file, lock and SQL calls.
 
-    Recording is too slow for the search, so only the report's run does it.
-
-    Args:
-        play: ``Runner.play``, which runs a plan.
-        trace: Receives the chunks of the cluster members' binary trace.
+    Recording is too slow for the search, so only the run for the report does it.
     """
-    result = play(failure.plan, trace.append, records_calls=True)
-    if result.repeats(failure) or Preempt.CODE not in failure.plan.preempt:
-        return result
-    # Preemption inside Python code stops after a fixed number of function calls. The recording has added
-    # calls, and so has changed the run. Repeat it without recording.
-    trace.clear()
-    return play(failure.plan, trace.append)
+    trace: list[bytes] = []
+    result = runner.play(failure.plan, trace.append, records_calls=True)
+    preempts_in_code = Preempt.CODE in failure.plan.preempt
+    if preempts_in_code and not result.repeats(failure):
+        # The simulator stops preempting threads inside Python code after a fixed number of function calls.
+        # Recording the programs' calls adds function calls, which can change the run. So do without it.
+        trace.clear()
+        result = runner.play(failure.plan, trace.append, records_calls=False)
+    return _Reproduction(result, trace)
 
 
 def _hash_seeds() -> str:
@@ -584,12 +650,30 @@ def _hash_seeds() -> str:
 
 
 def _require_faults_can_fire(result: SimulationResult) -> None:
-    """Reject a plan with an unknown host or a fault after the end. The test would only appear to be fixed."""
+    """Raise ``ValueError`` if a fault of a replayed run names an unknown host, or starts after the run's end.
+
+    Such a fault has no effect, so a passing replay would wrongly suggest that the bug is fixed.
+    """
+    known_hosts = result.names
     for fault in result.plan.schedule:
-        if not isinstance(fault, Preemption):
-            require_valid_schedule([fault], result.names, result.seconds)
-        elif fault.targets[0] not in result.names:
-            raise ValueError(f"preempt: {unknown_name_message('host', fault.targets[0], result.names)}")
+        if isinstance(fault, Preemption):
+            # A preemption starts at a line of code and not at a time, so only its host can be checked.
+            host = fault.targets[0]
+            if host not in known_hosts:
+                raise ValueError(f"preempt: {unknown_name_message('host', host, known_hosts)}")
+        else:
+            require_valid_schedule([fault], known_hosts, result.seconds)
+
+
+def _note_unfired_fault(error: BaseException, replayed: SimulationResult) -> None:
+    """Add a note to the error of a replay if one of its faults could not fire, as after a typo in the plan.
+
+    The note does not replace the error, because the test may simply have failed before it reached the fault.
+    """
+    try:
+        _require_faults_can_fire(replayed)
+    except ValueError as mistake:
+        error.add_note(f"Also, {mistake}")
 
 
 def _trim_traceback(error: BaseException) -> TracebackType | None:
@@ -620,7 +704,7 @@ def _is_internal_frame(trace: TracebackType) -> bool:
     return module.startswith(_INTERNAL_MODULES)
 
 
-def _wrapped(test: AsyncTest, simulation: DecoratedTest) -> Callable[..., None]:
+def _synchronous_wrapper(test: AsyncTest, simulation: DecoratedTest) -> Callable[..., None]:
     """Return the synchronous function that pytest calls. It has the test's parameters except ``world``.
 
     ``@settings`` and ``@seed`` are applied to the returned function, and store their arguments in its

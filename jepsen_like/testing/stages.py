@@ -45,7 +45,9 @@ class Stage(NamedTuple):
     crash: str = ""
 
 
-def stages_for(baseline: SimulationResult, kinds: Sequence[str], last: FileSystem) -> list[Stage]:
+def stages_for(
+    baseline: SimulationResult, kinds: Sequence[str], weakest_file_system: FileSystem
+) -> list[Stage]:
     """Return the stages that can affect the test, given its run without faults. There is at least one.
 
     Each stage gets a share of the search in proportion to its weight.
@@ -53,28 +55,34 @@ def stages_for(baseline: SimulationResult, kinds: Sequence[str], last: FileSyste
     Args:
         baseline: The run without injected faults.
         kinds: The kinds of fault that the user allows.
-        last: The file system of the last stage: "common" loses only what ext4 or XFS can lose in a power cut,
-            and "posix" everything that POSIX allows.
+        weakest_file_system: That of the last stage. In a power cut, "common" loses only what ext4 or XFS can
+            lose, and "posix" everything that POSIX allows.
     """
     kinds = tuple(kinds)
     # The test itself may cut the power, even if the search may not.
     has_power_cuts = not POWER_CUTS.isdisjoint({*kinds, *baseline.fired})
-    stages = []
     if baseline.uses_files and has_power_cuts:
-        without_power_cuts = tuple(name for name in kinds if name not in POWER_CUTS)
-        if without_power_cuts:
-            stages.append(Stage("kills", without_power_cuts, "common", weight=4, crash="kill"))
-        stages.append(Stage("power cuts", kinds, "common", weight=3, crash="power-cut"))
-        if last == "posix":
-            stages.append(Stage("POSIX", kinds, "posix", weight=2, crash="power-cut"))
+        stages = _stages_with_power_cuts(kinds, weakest_file_system)
     else:
-        # No power cut can lose data here, so one stage suffices. It has the weight of the three above.
-        stages.append(Stage("faults", kinds, last, weight=9, crash="kill"))
+        # No power cut can lose data here, so one stage suffices. It has the weight of the other three.
+        stages = [Stage("faults", kinds, weakest_file_system, weight=9, crash="kill")]
     if kinds and baseline.has_threads:
         # Look for races between threads first. A test that starts commands (simulated processes) takes
         # seconds per run, so keep this stage short there, or it would delay the crashes for long.
         weight = 0.5 if baseline.has_commands else 2
         stages.insert(0, Stage("no faults", kinds=(), file_system=stages[0].file_system, weight=weight))
+    return stages
+
+
+def _stages_with_power_cuts(kinds: tuple[str, ...], weakest_file_system: FileSystem) -> list[Stage]:
+    """Return up to three stages for a test whose files a power cut can damage, the mildest faults first."""
+    stages = []
+    without_power_cuts = tuple(name for name in kinds if name not in POWER_CUTS)
+    if without_power_cuts:
+        stages.append(Stage("kills", without_power_cuts, file_system="common", weight=4, crash="kill"))
+    stages.append(Stage("power cuts", kinds, file_system="common", weight=3, crash="power-cut"))
+    if weakest_file_system == "posix":
+        stages.append(Stage("POSIX", kinds, file_system="posix", weight=2, crash="power-cut"))
     return stages
 
 

@@ -217,15 +217,10 @@ class ClusterMachine(RuleBasedStateMachine):
         rule_error = sys.exception()
         error_to_report = rule_error
         try:
-            try:
-                if rule_error is None:
-                    self.run(self._read_everywhere)
-            finally:
-                self._stop()  # the simulation's thread must end even if the final reads have failed
             if rule_error is None:
-                self._history.check("kv")  # linearizability of the built-in rules' reads and writes
-                # Steer Hypothesis toward sequences of rules that reach more of the members' code.
-                target_coverage(self.world.coverage)
+                self._stop_and_check()
+            else:
+                self._stop()
         except Exception as teardown_error:
             error_to_report = teardown_error
             raise
@@ -233,6 +228,16 @@ class ClusterMachine(RuleBasedStateMachine):
             # Whichever error Hypothesis will report, attach the timeline of the run to it.
             if error_to_report is not None:
                 error_to_report.add_note("\n".join(format_test_timeline(self.world.timeline)))
+
+    def _stop_and_check(self) -> None:
+        """Make the final reads, stop the simulation, and check that the recorded calls are linearizable."""
+        try:
+            self.run(self._read_everywhere)
+        finally:
+            self._stop()  # the simulation's thread must end even if the final reads have failed
+        self._history.check("kv")
+        # Steer Hypothesis toward sequences of rules that reach more of the members' code.
+        target_coverage(self.world.coverage)
 
     def _stop(self) -> None:
         """Stop the simulation if it has started, and raise its error if it has failed."""

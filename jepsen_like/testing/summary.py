@@ -1,4 +1,4 @@
-"""Report what a passing search has covered, so that the user knows what the pass means (safety rule 12).
+"""Report what a passing search has covered, so that the user knows what the pass means.
 
 A *crash point* is the moment just before or after a write, sync or send in the test's run without faults. One
 source line may have many. No fault can start after the test has called ``wait_until_healed``, so the lines
@@ -18,7 +18,7 @@ from .stages import POWER_CUTS
 
 __all__ = ["Summary"]
 
-#: The line counts more kinds of fault than this, instead of naming them.
+#: If more kinds of fault have fired, the summary gives their number instead of their names.
 _FAULT_NAMES_MAX: Final = 4
 
 
@@ -35,13 +35,13 @@ class Summary:
         #: The file systems that runs with power cuts have assumed.
         self._file_systems: set[str] = set()
         #: For each kind of crash, the points at which it could be tried, and those at which it has happened.
-        self._seen: dict[str, set[Hashable]] = {}
-        self._tried: dict[str, set[Hashable]] = {}
+        self._possible_by_crash: dict[str, set[Hashable]] = {}
+        self._tried_by_crash: dict[str, set[Hashable]] = {}
         #: The crash points of the run without faults, and those at which any kind of crash has happened.
         self._points: set[CrashPoint] = set()
         self._crashed: set[CrashPoint] = set()
         #: The source lines that write or send after ``wait_until_healed``.
-        self._late: set[SourceLine] = set()
+        self._late_lines: set[SourceLine] = set()
 
     def add_run(self, result: SimulationResult) -> None:
         """Count a run, unless ``hypothesis.assume`` has discarded it."""
@@ -55,13 +55,13 @@ class Summary:
         if result.uses_files and POWER_CUTS & result.fired:
             self._file_systems.add(result.plan.file_system)
 
-    def add_seen(self, crash: str, points: Iterable[Hashable]) -> None:
+    def add_possible(self, crash: str, points: Iterable[Hashable]) -> None:
         """Record the points at which ``crash``, such as "kill during recovery", could be tried."""
-        self._seen.setdefault(crash, set()).update(points)
+        self._possible_by_crash.setdefault(crash, set()).update(points)
 
     def add_tried(self, crash: str, point: Hashable) -> None:
         """Record that ``crash`` has happened at a point."""
-        self._tried.setdefault(crash, set()).add(point)
+        self._tried_by_crash.setdefault(crash, set()).add(point)
 
     def add_points(self, points: Iterable[CrashPoint]) -> None:
         """Record crash points of the run without faults."""
@@ -69,7 +69,7 @@ class Summary:
 
     def add_late_points(self, points: Iterable[CrashPoint]) -> None:
         """Record the crash points that follow ``wait_until_healed``, and so cannot be tried."""
-        self._late |= _lines_of(points)
+        self._late_lines |= _lines_of(points)
 
     def add_crash(self, point: CrashPoint) -> None:
         """Record that some kind of crash has happened at one of the points of ``add_points``."""
@@ -78,17 +78,7 @@ class Summary:
     def __str__(self) -> str:
         """Return the number of runs, the coverage of crash points, the faults and any caveats in one line."""
         parts = ["1 run" if self.runs == 1 else f"{self.runs:,} runs"]
-        points = f"{len(self._crashed):,} of {len(self._points):,} crash points"
-        source_lines = _lines_of(self._points)
-        # A point has no source line if none of the user's own code has led to it.
-        if source_lines:
-            crashed = f"{len(_lines_of(self._crashed)):,} of {len(source_lines):,}"
-            parts.append(f"crashed at {crashed} lines of your code that write or send ({points})")
-        elif self._points:
-            parts.append(f"crashed at {points}")
-        only_late_lines = self._late - source_lines
-        if only_late_lines:
-            parts.append(f"lines that run only after wait_until_healed: {len(only_late_lines):,}")
+        parts += self._describe_crash_coverage()
         if len(self._fired) > _FAULT_NAMES_MAX:
             parts.append(f"{len(self._fired)} kinds of fault fired")
         else:
@@ -100,17 +90,32 @@ class Summary:
             parts.append(f"trusted, not simulated: {', '.join(sorted(self._trusted))}")
         return "; ".join(parts)
 
+    def _describe_crash_coverage(self) -> list[str]:
+        """Return phrases that say at how many source lines and crash points the search has crashed."""
+        phrases = []
+        point_coverage = f"{len(self._crashed):,} of {len(self._points):,} crash points"
+        source_lines = _lines_of(self._points)
+        if source_lines:
+            line_coverage = f"{len(_lines_of(self._crashed)):,} of {len(source_lines):,} lines of your code"
+            phrases.append(f"crashed at {line_coverage} that write or send ({point_coverage})")
+        elif self._points:  # only libraries have led to them, and no line of the user's own code
+            phrases.append(f"crashed at {point_coverage}")
+        untestable_lines = self._late_lines - source_lines
+        if untestable_lines:
+            phrases.append(f"lines that run only after wait_until_healed: {len(untestable_lines):,}")
+        return phrases
+
     def details(self) -> list[str]:
         """Return the lines for verbose output, which list the crash points, source lines and faults."""
         lines = []
         counts = []
-        for crash, seen in self._seen.items():
-            if seen:
-                tried = self._tried.get(crash, ())
-                counts.append(f"{crash} {len(tried):,} of {len(seen):,}")
+        for crash, possible in self._possible_by_crash.items():
+            if possible:
+                tried = self._tried_by_crash.get(crash, ())
+                counts.append(f"{crash} {len(tried):,} of {len(possible):,}")
         if counts:
             lines.append(f"crash points tried: {', '.join(counts)}")
-        source_lines = _lines_of(self._points) | self._late
+        source_lines = _lines_of(self._points) | self._late_lines
         missed_lines = source_lines - _lines_of(self._crashed)
         if missed_lines:
             lines.append(f"lines without a crash: {', '.join(map(str, sorted(missed_lines)))}")

@@ -187,7 +187,7 @@ def test_long_search_lists_each_distinct_failure_with_a_plan_that_repeats_it(
     )
     assert sorted(message for message, _ in listed) == ["first", "second"]
     for message, plan in listed:
-        result = run_test(body, test.tercet_simulation.setup, read_plan(plan))
+        result = run_test(body, test.tercet_simulation.world_config, read_plan(plan))
         assert str(result.error).startswith(message)
 
 
