@@ -30,6 +30,9 @@ __all__ = [
 
 CLIENTS = 3  # in the fault phase
 _OPERATION_WEIGHTS = (4, 5, 1)  # of get, append and put
+_P_SECOND_KEY = 0.2  # the probability that a call uses the second key
+_P_LOSE_RESPONSES = 0.2  # the probability that a call gets no response until it is retried
+_P_OLD_MESSAGES = 0.6  # the probability that a run has REPLAY actions; and separately, REPEAT actions
 _CALL_WEIGHT = 3  # a client's call is this many times as likely as each of the lab's other actions
 
 
@@ -123,8 +126,8 @@ def node_mask(servers: Iterable[int]) -> int:
 def random_call(rng: random.Random, at: int, node: int) -> ClientCall:
     """Return a random call. Most are appends to one key, whose value then shows the order of all of them."""
     (operation,) = rng.choices(OPERATIONS, _OPERATION_WEIGHTS)
-    key = KEYS[1] if rng.random() < 0.2 else KEYS[0]
-    loses_responses = rng.random() < 0.2
+    key = KEYS[1] if rng.random() < _P_SECOND_KEY else KEYS[0]
+    loses_responses = rng.random() < _P_LOSE_RESPONSES
     client = rng.randint(1, CLIENTS)
     return ClientCall(
         at=at, node=node, client=client, operation=operation, key=key, loses_responses=loses_responses
@@ -138,13 +141,14 @@ class LabChoices(RandomChoices):
         super().__init__(settings, acts)
         # The kinds of the lab's actions that this run uses. A repeated kind is more likely.
         self._lab_kinds = self._choose_lab_kinds(acts)
+        # The base class takes planned actions at their times, between its own random faults.
         self._plan(self._initial_actions())
 
     def _choose_lab_kinds(self, acts: Collection[int]) -> list[LabAction]:
         """Select from the kinds of action that the part allows. Only some runs deliver old messages."""
         kinds = []
         for kind in (LabAction.REPLAY, LabAction.REPEAT):
-            if kind in acts and self._rng.random() < 0.6:
+            if kind in acts and self._rng.random() < _P_OLD_MESSAGES:
                 kinds.append(kind)
         if LabAction.CALL in acts:
             # The kind of each action is drawn from this list, so repeating a kind makes it more likely.
@@ -158,10 +162,11 @@ class LabChoices(RandomChoices):
         rng = self._rng
         settings = self.settings
         # ``voters`` is the size of the first configuration, or 0 if all nodes are members.
-        first_candidate = rng.randint(1, settings.voters or settings.nodes)
+        member_count = settings.voters or settings.nodes
+        first_candidate = rng.randint(1, member_count)
         # HURRY lets a timer expire early, so the run does not begin by waiting for an election timeout.
         actions = [Action(ActionKind.HURRY, at=1, node=first_candidate, amount=1)]
-        actions_per_kind = rng.choice((4, 12))
+        actions_per_kind = rng.choice((4, 12))  # a quiet run or a busy one
         for _ in range(actions_per_kind * len(self._lab_kinds)):
             at = rng.randrange(settings.duration_us)
             node = rng.randint(1, settings.nodes)
@@ -174,7 +179,9 @@ class LabChoices(RandomChoices):
         node_count = self.settings.nodes
         kind = rng.choice(self._lab_kinds)
         if kind == LabAction.REPLAY:
-            sender = (node + rng.randrange(node_count - 1)) % node_count + 1  # any other node
+            # Any other node may be the sender. IDs start at 1, and wrap around after the last one.
+            skipped_nodes = rng.randrange(node_count - 1)
+            sender = (node + skipped_nodes) % node_count + 1
             return Replay(at=at, sender=sender, receiver=node, sent_by=rng.randint(0, at))
         if kind == LabAction.CALL:
             return random_call(rng, at, node)
@@ -184,18 +191,23 @@ class LabChoices(RandomChoices):
 
     def _change(self, at: int, leader: int) -> Action:
         """Return a random membership change. The lab changes one server at a time, unlike the base class."""
-        node = self._node(leader)
+        node = self._node(leader)  # often the leader, and otherwise a random node
         server = self._rng.randint(1, self.settings.nodes)
         return Reconfigure(at=at, node=node, server=server)
 
     def elected(self, now: int, leader: int) -> tuple[Action, ...]:
-        """Also send requests and old messages to the new leader while its first entries are in flight."""
-        # The base class may already plan faults for the new leader.
+        """Return the actions that react to the election of a leader.
+
+        Besides the faults of the base class, these are up to 3 requests or old messages, which reach the new
+        leader while its first entries are in flight.
+        """
         reactions = list(super().elected(now, leader))
-        if self._lab_kinds:
-            for _ in range(self._rng.randint(0, 3)):
-                delay_us = self._rng.randint(0, 3 * self.settings.latency_us)
-                # No two actions may have the same time, and ``_take`` records the action for a replay.
-                action = self._lab_action(self._unique_time(now + delay_us), leader)
-                reactions.append(self._take(action))
+        if not self._lab_kinds:
+            return tuple(reactions)
+        for _ in range(self._rng.randint(0, 3)):
+            delay_us = self._rng.randint(0, 3 * self.settings.latency_us)
+            at = self._unique_time(now + delay_us)  # no two actions may have the same time
+            action = self._lab_action(at, leader)
+            self._take(action)  # records it, so that the run can be replayed
+            reactions.append(action)
         return tuple(reactions)

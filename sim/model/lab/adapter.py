@@ -71,8 +71,9 @@ _HANDLERS = {
 class Envelope(msgspec.Struct, gc=False):
     """A message in flight.
 
-    ``step`` is the step that sent it. ``echo`` is the ``step`` of the newest message that its sender had
-    received from ``to``.
+    ``step`` is the number of the step that sent it. ``echo`` is the ``step`` of the newest message that its
+    sender had received from ``to``. With that, the lab can tell whether a reply confirms a leader for a read,
+    however the student's solution numbers its heartbeats.
     """
 
     sender: int
@@ -129,17 +130,17 @@ class Incarnation:
         me: The server's ID.
         applied: The highest index that its state machine has applied.
         state: The equivalent ``RaftState``, as of the last ``observe``.
-        seen: The persistent attributes in memory, as of the last ``observe``.
+        in_memory: The persistent attributes in memory, as of the last ``observe``.
         saved: The persistent attributes on disk.
-        members: The latest configuration in ``seen``.
+        members: The latest configuration in ``in_memory``.
         configurations: Every value that ``members`` has had, in order.
         received: The message of the current step, or None.
         outbox: The messages that were sent and not yet handed to the network.
         saves, timer_resets: The number of such calls so far.
-        echoes: By peer, the ``step`` of the newest message that the peer is known to have received.
-        silence: By peer, the heartbeat timeouts since the last message to it, while it is a member.
+        confirmed_steps: By peer, the ``step`` of the newest message that the peer is known to have received.
+        missed_heartbeats: By peer, the heartbeat timeouts since the last message to it, while it is a member.
         idle_timeouts: The election timeouts since the last message to any peer, while it is a member itself.
-        voters: By term, the peers whose votes have arrived.
+        votes_received: By term, the peers whose votes have arrived.
         acknowledged: By term and peer, the highest ``match_index`` that has arrived.
         previous_next_index: The ``next_index`` for the sender of the latest AppendReply, before its handler.
         has_saved_without_prefix: The latest handler saved a log without its first entry, and no new snapshot.
@@ -151,7 +152,7 @@ class Incarnation:
     def __init__(self, host: Host, config: Config, servers: tuple[int, ...], saved: Persistent) -> None:
         self.me = config.node_id
         self.saved = saved
-        self.seen = saved
+        self.in_memory = saved
         self.members = members_in(saved.log, saved.snapshot)
         self.configurations = [self.members]
         self.applied = 0
@@ -159,10 +160,10 @@ class Incarnation:
         self.outbox: list[Envelope] = []
         self.saves = 0
         self.timer_resets = 0
-        self.echoes = [0] * (len(servers) + 1)  # IDs start at 1
-        self.silence = [0] * (len(servers) + 1)
+        self.confirmed_steps = [0] * (len(servers) + 1)  # IDs start at 1
+        self.missed_heartbeats = [0] * (len(servers) + 1)
         self.idle_timeouts = 0
-        self.voters: dict[int, set[int]] = {}
+        self.votes_received: dict[int, set[int]] = {}
         self.acknowledged: dict[tuple[int, int], int] = {}
         self.previous_next_index = 1
         self.has_saved_without_prefix = False
@@ -181,19 +182,19 @@ class Incarnation:
         """Return the ``RaftState`` of a follower that has just loaded ``saved``."""
         snapshot = saved.snapshot
         log = self._extended(empty_log(snapshot.last_index, snapshot.last_term), saved.log)
-        meta = None
-        if snapshot.last_index:
-            meta = raft.SnapshotMeta(snapshot.last_index, snapshot.last_term, snapshot.members)
+        snapshot_meta = None
+        if snapshot.last_index:  # the initial snapshot at index 0 is only a placeholder
+            snapshot_meta = raft.SnapshotMeta(snapshot.last_index, snapshot.last_term, snapshot.members)
         # A snapshot holds only committed and applied entries, so both indexes start at its end.
         return RaftState(
-            replace(config, voters=self.members),
-            _NO_VOTERS,
-            log,
+            config=replace(config, voters=self.members),
+            configuration=_NO_VOTERS,
+            log=log,
             current_term=saved.term,
-            voted_for=saved.vote or 0,
+            voted_for=saved.vote or 0,  # the core uses 0 for "no vote"
             commit_index=snapshot.last_index,
             applied_index=snapshot.last_index,
-            snapshot=meta,
+            snapshot=snapshot_meta,
         )
 
     # --- events -------------------------------------------------------------------------------------------
@@ -233,9 +234,9 @@ class Incarnation:
             # Count this heartbeat as missed for every member. ``_send`` resets the count of each receiver.
             for peer in self._servers:
                 if peer != self.me and peer in self.members:
-                    self.silence[peer] += 1
+                    self.missed_heartbeats[peer] += 1
                 else:
-                    self.silence[peer] = 0
+                    self.missed_heartbeats[peer] = 0
             self.call("on_heartbeat_timeout")
         else:
             self._election_timeouts += 1
@@ -258,7 +259,7 @@ class Incarnation:
         self.call(handler, sender, message)
         # The student's server need not track its leader, but the checks and the trace need to know it.
         is_from_leader = handler in ("on_append_entries", "on_install_snapshot")
-        if is_from_leader and message.term >= self.seen.term:
+        if is_from_leader and message.term >= self.in_memory.term:
             if self._known_leader != (message.term, sender):
                 self._known_leader = _KnownLeader(message.term, sender)
 
@@ -267,35 +268,35 @@ class Incarnation:
         sender = envelope.sender
         message = envelope.message
         kind = type(message)
-        # The server's next message to this peer carries this step as its ``echo``.
+        # Remember the newest message from this peer, so that the server's next message to it can echo that.
         if envelope.step > self._newest_received[sender]:
             self._newest_received[sender] = envelope.step
-        # An echo proves that the peer has heard from this server since that step. The rules for reads use
-        # that as the confirmation of a leader.
-        # A message from a later term refutes the server's leadership, so it must not count as a confirmation.
-        is_from_later_term = kind in _HANDLERS and message.term > self.seen.term
-        if envelope.echo > self.echoes[sender] and not is_from_later_term:
-            self.echoes[sender] = envelope.echo
+
+        # The peer's own echo says which of this server's messages it had received. For a read, that confirms
+        # the server's leadership as of that message, unless the peer is already in a later term.
+        is_from_later_term = kind in _HANDLERS and message.term > self.in_memory.term
+        if envelope.echo > self.confirmed_steps[sender] and not is_from_later_term:
+            self.confirmed_steps[sender] = envelope.echo
+
         if kind is AppendReply:
-            # The rules compare this with the value after the handler, to see whether the leader has backed
-            # up.
+            # After the handler, the rules use this to see whether the leader has lowered ``next_index``.
             self.previous_next_index = self.next_index(sender)
             if message.match_index > self.acknowledged.get((message.term, sender), 0):
                 self.acknowledged[message.term, sender] = message.match_index
         elif kind is VoteReply and message.vote_granted:
-            self.voters.setdefault(message.term, set()).add(sender)
+            self.votes_received.setdefault(message.term, set()).add(sender)
 
     def apply_next(self) -> None:
         """Apply the entry after ``applied``, which must be committed."""
         self.applied += 1
         self.server.last_applied = self.applied
-        self.call("on_apply", self.applied, self.seen.command_at(self.applied))
+        self.call("on_apply", self.applied, self.in_memory.command_at(self.applied))
 
     def restore(self) -> None:
         """Load the snapshot, which must be beyond ``applied``, into the state machine."""
-        self.applied = self.seen.snapshot.last_index
+        self.applied = self.in_memory.snapshot.last_index
         self.server.last_applied = self.applied
-        self.call("on_restore", self.seen.snapshot.data)
+        self.call("on_restore", self.in_memory.snapshot.data)
 
     def call(self, name: str, *arguments: object) -> None:
         """Call a handler.
@@ -360,7 +361,7 @@ class Incarnation:
             # Raise it after the handler has returned, so that the student's code cannot catch it.
             self._defer(violation)
         # The server has shown that it is active, so the counts of timeouts without a message start again.
-        self.silence[to] = 0
+        self.missed_heartbeats[to] = 0
         self.idle_timeouts = 0
         self.outbox.append(Envelope(self.me, to, message, self._host.steps, self._newest_received[to]))
 
@@ -391,17 +392,22 @@ class Incarnation:
         self.saves += 1
 
     def _check_atomic_compaction(self) -> None:
-        """Detect a server that saves a new snapshot without the shortened log, or the reverse."""
+        """During a ``save``, check that a new snapshot and the shortened log are saved together.
+
+        A crash between two separate saves would leave a snapshot and a log that do not fit each other.
+        """
         server = self.server
-        seen = self.seen
-        # ``seen`` is the state from before the running handler.
-        has_newer_snapshot = server.snapshot.last_index > seen.snapshot.last_index
-        if has_newer_snapshot and server.log and server.log == seen.log:
+        before_handler = self.in_memory  # it is updated only when the running handler has returned
+        has_newer_snapshot = server.snapshot.last_index > before_handler.snapshot.last_index
+        if has_newer_snapshot and server.log and server.log == before_handler.log:
             text = f"n{self.me} saves a new snapshot, but its log still has the entries that it covers"
             self._defer(RuleViolation("compaction", text))
-        # A conflict can remove the first entry too, so this is a mistake only if a new snapshot follows.
-        if server.snapshot is seen.snapshot and seen.log and server.log[:1] != seen.log[:1]:
-            self.has_saved_without_prefix = True
+        # The reverse order cannot be judged yet, because a conflict with the leader can remove the first
+        # entry too. The rules report it if the same handler goes on to set a new snapshot.
+        if server.snapshot is before_handler.snapshot and before_handler.log:
+            has_lost_first_entry = server.log[:1] != before_handler.log[:1]
+            if has_lost_first_entry:
+                self.has_saved_without_prefix = True
 
     def _reset_timer(self) -> None:
         """Implement ``Server.restart_election_clock``."""
@@ -434,7 +440,7 @@ class Incarnation:
         return True
 
     def observe(self) -> tuple[raft.Entry, ...] | None:
-        """Update ``state``, ``seen`` and ``members`` after a handler.
+        """After a handler, read the student's attributes into ``state``, ``in_memory`` and ``members``.
 
         Returns:
             The entries that were appended or replaced, or None if nothing has changed.
@@ -443,9 +449,9 @@ class Incarnation:
             RuleViolation: An attribute has the wrong type, or the log cannot be represented.
         """
         server = self.server
-        seen = self.seen
+        previous = self.in_memory
         # These three keep their values unless the handler has changed the log or the snapshot.
-        log_copy = seen.log
+        log_copy = previous.log
         core_log = self.state.log
         new_entries: tuple[raft.Entry, ...] = ()
         try:
@@ -453,19 +459,22 @@ class Incarnation:
             if self._state_inputs(server.log, server.match_index) == self._observed:
                 return None
             snapshot = server.snapshot
-            check_attributes(server, self._servers, deep=snapshot is not seen.snapshot)
-            if snapshot is not seen.snapshot or server.log != seen.log:
+            has_new_snapshot = snapshot is not previous.snapshot
+            # For speed, the types of the snapshot and of all entries are checked only with a new snapshot.
+            check_attributes(server, self._servers, deep=has_new_snapshot)
+            if has_new_snapshot or server.log != previous.log:
                 core_log, new_entries = self._changed_log(snapshot, server.log)
                 self._update_members()
                 log_copy = server.log.copy()
         except (TypeError, ValueError, AttributeError) as error:
             # The student's attributes may hold anything, or may have been deleted.
             raise RuleViolation("invalid state", f"n{self.me}: {error}") from error
-        if snapshot.last_index > seen.snapshot.last_index:  # a snapshot holds only committed entries
+        if snapshot.last_index > previous.snapshot.last_index:
+            # A snapshot holds only committed entries. The lab raises the commit index for the student.
             server.commit_index = max(server.commit_index, snapshot.last_index)
         # Keep copies of the mutable values, because the next handler may change them in place.
         match_index_copy = dict(server.match_index)
-        self.seen = Persistent(server.current_term, server.voted_for, snapshot, log_copy)
+        self.in_memory = Persistent(server.current_term, server.voted_for, snapshot, log_copy)
         self._observed = self._state_inputs(log_copy, match_index_copy)
         self.state = self._raft_state(core_log, match_index_copy)
         return new_entries
@@ -519,16 +528,18 @@ class Incarnation:
         Returns:
             The new log, and its entries from the first one that differs from the old log.
         """
-        log = self.state.log
-        old_entries = self.seen.log
-        base_index = snapshot.last_index
+        log = self.state.log  # the old log, in the core's format
+        old_entries = self.in_memory.log  # the same entries, in the student's format
+        base_index = snapshot.last_index  # the log starts after this index
         if base_index < log.base_index:
             text = f"n{self.me} replaces its snapshot at index {log.base_index} with one at {base_index}"
             raise RuleViolation("old snapshot", text)
-        if log.term_at(base_index) != snapshot.last_term:  # the snapshot replaces the whole log
+        if log.term_at(base_index) != snapshot.last_term:
+            # The old log lacks the snapshot's last entry, so the snapshot replaces all of it.
             log = empty_log(base_index, snapshot.last_term)
             old_entries = []
-        elif base_index > log.base_index:  # the snapshot replaces a prefix
+        elif base_index > log.base_index:
+            # The snapshot is new, and replaces a prefix of the old log.
             old_entries = old_entries[base_index - log.base_index :]
             log = log.compacted(base_index)
         # No correct server appends this many entries. The lab calls such runaway activity a storm.

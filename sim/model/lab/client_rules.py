@@ -71,15 +71,17 @@ class ClientRules:
         self._reads.setdefault((node, request), read)  # a retry keeps the moment of the first attempt
 
     def responding(self, node: Incarnation, request: Request, result: str) -> None:
-        """Check that a response does not belong to the entry that has replaced its request.
+        """Detect a server that responds to a request with the result of another entry at the same index.
 
-        Every run makes this check, because the damage would look like a stale read or a lost write.
+        This happens if a leader remembers its pending requests only by their indexes, and another leader
+        overwrites them. Runs that are not strict check it too, because the damage would be misleading: it
+        looks like a stale read or a lost write.
         """
         index = node.applied
         # The mistake is possible only while the server applies an index at which it had appended the request.
         if node.handler != "on_apply" or (node, index, request) not in self._appended:
             return
-        was_replaced = node.seen.command_at(index) != request
+        was_replaced = node.in_memory.command_at(index) != request
         # The response is still right if a retry of the request was committed with this result.
         if was_replaced and self._results.get(request) != result:
             text = f"{_responds(node, request)} when it applies entry {index}. It had appended the request"
@@ -106,20 +108,12 @@ def _check_read(node: Incarnation, request: Request, read: _Read) -> None:
 
     A majority has confirmed its leadership since the get arrived, it has committed an entry of its term, and
     it has applied every entry that was committed when the get arrived.
+
+    Args:
+        read: The moment at which the get arrived at this server.
     """
+    _check_leadership_confirmed(node, request, read)
     response = _responds(node, request)
-    # ``echoes`` has, by peer, the step of the newest message from this server that the peer is known to have
-    # received. A peer confirms the leader if that message was sent after the get arrived.
-    confirming_peers = [peer for peer, step in enumerate(node.echoes) if step >= read.step]
-    confirmed_by = [node.me, *confirming_peers]
-    # The configuration may have changed between the round of heartbeats and the response.
-    configurations = node.configurations[read.configuration :]
-    if not any(is_majority(confirmed_by, members) for members in configurations):
-        raise RuleViolation(
-            "unconfirmed read",
-            f"{response}, but since the get arrived, its leadership was confirmed only by "
-            f"{names(confirmed_by)}; the members are {names(node.members)}",
-        )
     if node.state.log.term_at(node.state.commit_index) < read.term:
         raise RuleViolation("read index", f"{response} before it has committed an entry of term {read.term}")
     if node.applied < read.committed:
@@ -127,6 +121,23 @@ def _check_read(node: Incarnation, request: Request, read: _Read) -> None:
             "read index",
             f"{response} with last_applied {node.applied}, but entry {read.committed} was committed "
             "when the get arrived",
+        )
+
+
+def _check_leadership_confirmed(node: Incarnation, request: Request, read: _Read) -> None:
+    """Check that a majority has replied to messages that the server sent after a get had arrived."""
+    confirmed_by = [node.me]
+    # This is the step in which the server sent the newest message that the peer has confirmed.
+    for peer, confirmed_step in enumerate(node.confirmed_steps):
+        if confirmed_step >= read.step:
+            confirmed_by.append(peer)
+    # The members may have changed while the get was pending. A majority of any of those sets suffices.
+    configurations = node.configurations[read.configuration :]
+    if not any(is_majority(confirmed_by, members) for members in configurations):
+        raise RuleViolation(
+            "unconfirmed read",
+            f"{_responds(node, request)}, but since the get arrived, its leadership was confirmed only by "
+            f"{names(confirmed_by)}; the members are {names(node.members)}",
         )
 
 

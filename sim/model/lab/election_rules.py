@@ -1,4 +1,6 @@
-"""The rules for terms, votes and the election timer. ``rules`` describes strict runs.
+"""The rules for terms, votes and the election timer.
+
+A *strict* run reports a broken rule at once. Other runs let it pass, to show the damage that it causes.
 
 The checks allow two extensions. With PreVote, an election starts some time after the timeout, or not at all.
 A server that may have a live leader can ignore RequestVote.
@@ -44,8 +46,9 @@ class ElectionRules:
         self._election_terms: dict[Incarnation, int] = {}
         # By server, the latest term that it has adopted from RequestVote.
         self._terms_from_vote_request: dict[Incarnation, int] = {}
-        # A solution may never reset the timer, and instead skip the timeout that follows a heartbeat or vote.
-        self._resets_timer = False  # the solution has shown that it is not of that style
+        # A solution either resets its election timer after a heartbeat or a vote, or never resets it and
+        # ignores the next timeout instead. This becomes True once it has shown the first style.
+        self._resets_timer = False
         self._must_skip: set[Incarnation] = set()  # the servers that must ignore their next timeout
 
     # --- sending --------------------------------------------------------------------------------------------
@@ -66,20 +69,23 @@ class ElectionRules:
     def granting(self, node: Incarnation, candidate: int, term: int) -> None:
         """Check a vote at the moment when a server sends it."""
         request = node.received.message if node.received else None
-        state = node.state
-        # A solution may send its vote in another step than that of the request. Then only the vote is
-        # checked.
+        # If a solution sends its vote in a later step, the request is unknown and cannot be checked.
         if self._strict and isinstance(request, RequestVote):
-            if request.term < state.current_term:
-                text = f"n{node.me} in term {state.current_term} grants a request from term {request.term}"
-                raise RuleViolation("stale request", text)
-            # A voter may repeat its vote for a duplicate request, even if its log has grown since.
-            is_repeated = self._votes.get((node.me, request.term)) == candidate
-            if not _is_up_to_date(request, state) and not is_repeated:
-                end = f"index {state.log.last_index}, term {state.log.last_term}"
-                text = f"n{node.me}, whose log ends at {end}, grants {request}"
-                raise RuleViolation("election restriction", text)
+            self._check_request_deserves_vote(node, candidate, request)
         self._check_vote(node, candidate, term)
+
+    def _check_request_deserves_vote(self, node: Incarnation, candidate: int, request: RequestVote) -> None:
+        """Check that a request that a server grants is not from an earlier term, and has a recent log."""
+        state = node.state
+        if request.term < state.current_term:
+            text = f"n{node.me} in term {state.current_term} grants a request from term {request.term}"
+            raise RuleViolation("stale request", text)
+        # A voter may repeat its vote for a duplicate request, even if its log has grown since.
+        is_repeated = self._votes.get((node.me, request.term)) == candidate
+        if not _is_up_to_date(request, state) and not is_repeated:
+            end = f"index {state.log.last_index}, term {state.log.last_term}"
+            text = f"n{node.me}, whose log ends at {end}, grants {request}"
+            raise RuleViolation("election restriction", text)
 
     def _check_vote(self, node: Incarnation, candidate: int, term: int) -> None:
         """Record a vote. Check that it is the server's only one in the term, and that it has been saved."""
@@ -114,7 +120,7 @@ class ElectionRules:
                 return
             self._check_majority_wins(node)
         elif message.term < before.current_term:
-            # The remaining kinds are requests.
+            # It is no reply, so it is a request: RequestVote, AppendEntries or InstallSnapshot.
             _check_stale_request(node, before, message, timer_reset)
         elif kind is RequestVote:
             self._check_voter(node, before, message, timer_reset)
@@ -133,8 +139,8 @@ class ElectionRules:
         is_campaigning = node.state.role == _CANDIDATE and self._election_terms.get(node) == term
         if not is_campaigning or node.me not in node.members:
             return
-        # ``node.voters`` has the votes that the lab has delivered, however the server counts them.
-        voters = {node.me, *node.voters.get(term, ())}
+        # ``node.votes_received`` has the votes that the lab has delivered, however the server counts them.
+        voters = {node.me, *node.votes_received.get(term, ())}
         if is_majority(voters, node.members):
             text = f"n{node.me} has the votes of {names(voters)} in term {term}, but remains a candidate"
             raise RuleViolation("election won", f"{text}; the members are {names(node.members)}")
@@ -142,15 +148,20 @@ class ElectionRules:
     def _check_voter(
         self, node: Incarnation, before: RaftState, request: RequestVote, timer_reset: bool
     ) -> None:
-        """Check the vote and the election timer of a server that has handled a current RequestVote."""
+        """Check how a server has handled a RequestVote from its own term or a later one.
+
+        It must reset its election timer if it grants its vote, and may deny the vote only for a good reason.
+        """
         after = node.state
         has_adopted_term = before.current_term < request.term and after.current_term == request.term
         if has_adopted_term:
             self._terms_from_vote_request[node] = request.term
-        # A vote from an earlier term does not count in the new one.
+        # A vote or a leader from an earlier term does not count in the new one.
         had_not_voted = has_adopted_term or not before.voted_for
+        knew_no_leader = has_adopted_term or not before.leader_id
 
-        if any(reply.vote_granted for reply in node.sent(VoteReply)):
+        has_granted = any(reply.vote_granted for reply in node.sent(VoteReply))
+        if has_granted:
             if not after.voted_for:
                 raise RuleViolation("one vote", f"n{node.me} grants its vote, but voted_for is None")
             # Only the first vote in a term must reset the timer, not its repetition for a duplicate request.
@@ -161,10 +172,15 @@ class ElectionRules:
         # The server has denied its vote. A reset is tolerated only if the request has a later term.
         if timer_reset and request.term == before.current_term:
             raise RuleViolation("election timer", f"n{node.me} resets its timer, but denies its vote")
-        knows_no_leader = has_adopted_term or not before.leader_id
-        # A server that has adopted this term from a candidate has shown that it trusts no earlier leader.
-        takes_part = self._terms_from_vote_request.get(node) == request.term
-        if had_not_voted and knows_no_leader and takes_part and _is_up_to_date(request, before):
+        if had_not_voted and knew_no_leader:
+            self._check_denial(node, before, request)
+
+    def _check_denial(self, node: Incarnation, before: RaftState, request: RequestVote) -> None:
+        """Check that a server that was free to vote has denied its vote only to a less up-to-date log."""
+        # A server may ignore candidates while it trusts a leader of an earlier term. It has certainly stopped
+        # doing so only if it has adopted this term from a candidate.
+        takes_part_in_election = self._terms_from_vote_request.get(node) == request.term
+        if takes_part_in_election and _is_up_to_date(request, before):
             text = f"n{node.me} does not vote for {request}, although its own log is not more up-to-date"
             raise RuleViolation("vote denied", text)
 
@@ -198,7 +214,8 @@ class ElectionRules:
         if node.state.current_term == before.current_term:
             self._election_terms.pop(node, None)  # a candidate that returns to PreVote may discard its votes
         if node in self._must_skip and node.outbox:
-            # The server has omitted a reset of its timer, which is correct only if it ignores this timeout.
+            # Earlier, the server did not reset its timer when it should have. That is correct only if it
+            # ignores this timeout, but it has sent messages.
             text = f"n{node.me} acts on a timer that it did not reset for its vote or its leader's request"
             raise RuleViolation("election timer", text)
         self._must_skip.discard(node)
@@ -224,22 +241,27 @@ class ElectionRules:
 
     def _check_new_term(self, node: Incarnation, before: RaftState) -> None:
         """Check a server that has entered a new term: it has either started an election or adopted a term."""
-        after = node.state
-        received = node.received
         vote_request_receivers = {sent.to for sent in node.outbox if type(sent.message) is RequestVote}
+        received = node.received
         if received is not None:
-            # With PreVote, one of the student's own messages starts the election.
-            has_won_pre_vote = type(received.message) not in MESSAGES and bool(vote_request_receivers)
+            # A message starts an election only with PreVote, whose messages the student defines.
+            is_own_message = type(received.message) not in MESSAGES
+            has_won_pre_vote = is_own_message and bool(vote_request_receivers)
             if not has_won_pre_vote:
-                # The server has adopted the message's term. It can have voted only for the sender so far, so
-                # any other vote is left over from the previous term.
-                if after.role == _FOLLOWER and after.voted_for not in (0, received.sender):
-                    text = f"n{node.me} enters term {after.current_term} with a vote for n{after.voted_for}"
-                    raise RuleViolation("old vote", text)
+                _check_vote_cleared(node, received.sender)
                 return
         # A timeout or a successful PreVote has raised the term, so the server has started an election.
-        self._election_terms[node] = after.current_term
+        self._election_terms[node] = node.state.current_term
         _check_election_start(node, before, vote_request_receivers)
+
+
+def _check_vote_cleared(node: Incarnation, sender: int) -> None:
+    """Check that a server that has adopted the term of a message has not kept its vote of the old term."""
+    state = node.state
+    # In the new term, it can so far have voted only for the sender of that message. 0 means no vote.
+    if state.role == _FOLLOWER and state.voted_for not in (0, sender):
+        text = f"n{node.me} enters term {state.current_term} with a vote for n{state.voted_for}"
+        raise RuleViolation("old vote", text)
 
 
 def _check_election_start(node: Incarnation, before: RaftState, vote_request_receivers: set[int]) -> None:
@@ -268,7 +290,7 @@ def _check_elected(node: Incarnation, before: RaftState, persistent_before: Pers
         raise RuleViolation("not candidate", text)
     # The new leader may already have appended a change, so use the configuration from before the step.
     members = members_in(persistent_before.log, persistent_before.snapshot)
-    voters = set(node.voters.get(term, ()))
+    voters = set(node.votes_received.get(term, ()))
     if node.state.voted_for == node.me:
         voters.add(node.me)
     if not is_majority(voters, members):

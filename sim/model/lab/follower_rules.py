@@ -5,8 +5,8 @@ depend on the damage that a mistake happens to cause. Only strict runs make thes
 
 A ``node`` is the follower, a student's server. ``before`` is its state before the request, and ``node.state``
 the state after it. The consistency check is the test that the follower has the entry at ``prev_log_index``
-with ``prev_log_term``. A log's ``base_index`` is the last index that its snapshot covers. ``shown`` holds
-what all requests of the current leader have proved to this follower so far.
+with ``prev_log_term``. A log's ``base_index`` is the last index that its snapshot covers. ``known`` holds
+what the follower has learned from all requests of the current leader so far.
 
 Source: Ongaro and Ousterhout 2014, "Receiver implementation" in figures 2 and 13.
 """
@@ -34,12 +34,36 @@ class _EntryId(NamedTuple):
 
 
 class _LeaderRequests:
-    """The facts that the requests of one leader have shown to one follower."""
+    """What one follower has learned from the requests of one leader. It may rely on no more than this."""
 
     def __init__(self) -> None:
         self.matched = 0  # the highest index up to which the logs are known to match
         self.leader_commit = 0  # the highest index that is known to be committed
-        self.rejected_ends: set[_EntryId] = set()  # of the requests that failed the consistency check
+        # The last entry of each request that has failed the consistency check.
+        self.rejected_ends: set[_EntryId] = set()
+
+    def add_accepted(self, request: AppendEntries, *, old_log: Log, new_log: Log) -> None:
+        """Record a request that has passed the consistency check, given the log before and after it."""
+        self.leader_commit = max(self.leader_commit, request.leader_commit)
+        self.matched = max(self.matched, request.prev_log_index + len(request.entries))
+        if new_log is old_log:  # logs are immutable, so this one has not changed
+            return
+        # A follower may keep a request that overtook another, and handle it now that the gap is gone.
+        for end in self.rejected_ends:
+            if _holds(new_log, end.log_index, end.term):
+                self.matched = max(self.matched, end.log_index)
+
+    def add_rejected(self, request: AppendEntries) -> None:
+        """Record a request that has failed the consistency check. The follower may keep it for later."""
+        self.leader_commit = max(self.leader_commit, request.leader_commit)
+        last_index = request.prev_log_index + len(request.entries)
+        last_term = request.entries[-1].term if request.entries else request.prev_log_term
+        self.rejected_ends.add(_EntryId(last_index, last_term))
+
+    def add_snapshot(self, last_index: int) -> None:
+        """Record a snapshot, which proves that the entries up to its index are committed, and so match."""
+        self.matched = max(self.matched, last_index)
+        self.leader_commit = max(self.leader_commit, last_index)
 
 
 class FollowerRules:
@@ -63,22 +87,12 @@ class FollowerRules:
             text = f"n{node.me} appends entries, but had no entry {request.prev_log_index} of term "
             raise RuleViolation("consistency check", f"{text}{request.prev_log_term}")
 
-        # Record what this request has proved. A follower may also use what it has learned from earlier ones.
-        shown = self._requests[node.me, request.term]
-        shown.leader_commit = max(shown.leader_commit, request.leader_commit)
-        last_index = request.prev_log_index + len(request.entries)
+        known = self._requests[node.me, request.term]
         if is_consistent:
-            shown.matched = max(shown.matched, last_index)
-            if log is not before.log:
-                # A follower may keep a request that overtook another, and handle it now that the gap is gone.
-                for end in shown.rejected_ends:
-                    if _holds(log, end.log_index, end.term):
-                        shown.matched = max(shown.matched, end.log_index)
+            known.add_accepted(request, old_log=before.log, new_log=log)
         else:
-            # Remember where the request ends, in case the follower has kept it for later.
-            last_term = request.entries[-1].term if request.entries else request.prev_log_term
-            shown.rejected_ends.add(_EntryId(last_index, last_term))
-        _check_limits(node, before, replies, shown)
+            known.add_rejected(request)
+        _check_limits(node, before, replies, known)
 
     def installed(self, node: Incarnation, before: RaftState, request: InstallSnapshot) -> None:
         """Check the reaction to InstallSnapshot, at the end of its step."""
@@ -93,21 +107,27 @@ class FollowerRules:
             # leader would keep sending it.
             text = f"n{node.me} has all entries up to index {index}, but does not acknowledge the snapshot"
             raise RuleViolation("snapshot reply", text)
+        _check_log_after_snapshot(node, before.log, index, term)
 
-        # Figure 13: a log that has the snapshot's last entry keeps what follows. Any other log is discarded.
-        if _holds(before.log, index, term):
-            if log.last_index != before.log.last_index:
-                text = f"n{node.me} had the snapshot's last entry {index}, but its log now ends at "
-                raise RuleViolation("installation", f"{text}{log.last_index}, not {before.log.last_index}")
-        elif log.base_index == index and log.last_index > index:
-            text = f"n{node.me} did not have the snapshot's last entry {index}, but keeps entries after it"
-            raise RuleViolation("installation", text)
+        known = self._requests[node.me, request.term]
+        known.add_snapshot(index)
+        _check_limits(node, before, replies, known)
 
-        # A snapshot proves that the entries up to its index are committed, and match the leader's.
-        shown = self._requests[node.me, request.term]
-        shown.matched = max(shown.matched, index)
-        shown.leader_commit = max(shown.leader_commit, index)
-        _check_limits(node, before, replies, shown)
+
+def _check_log_after_snapshot(node: Incarnation, old_log: Log, index: int, term: int) -> None:
+    """Check which entries a follower keeps after a snapshot whose last entry has this index and term.
+
+    By figure 13, a log that has that entry keeps what follows it, and any other log is discarded.
+    """
+    log = node.state.log
+    has_installed = log.base_index == index
+    if _holds(old_log, index, term):
+        if log.last_index != old_log.last_index:
+            text = f"n{node.me} had the snapshot's last entry {index}, but its log now ends at "
+            raise RuleViolation("installation", f"{text}{log.last_index}, not {old_log.last_index}")
+    elif has_installed and log.last_index > index:
+        text = f"n{node.me} did not have the snapshot's last entry {index}, but keeps entries after it"
+        raise RuleViolation("installation", text)
 
 
 def _check_acceptance(
@@ -126,11 +146,10 @@ def _check_acceptance(
 def _check_rejection(
     node: Incarnation, before: RaftState, request: AppendEntries, reply: AppendReply
 ) -> None:
-    """Check that a follower rejects a request that starts within its snapshot only with a hint.
+    """Check that a follower does not simply reject a request whose previous entry is in its snapshot.
 
-    Without a hint, the leader would back up even further.
-
-    A hint is any field of the reply that tells the leader where to continue.
+    The leader would back up even further, and never succeed. The rejection is allowed if it has a hint: any
+    field that tells the leader where to continue.
     """
     has_hint = any((reply.conflict_index, reply.conflict_term, reply.match_index))
     if request.prev_log_index < before.log.base_index and not has_hint:
@@ -139,44 +158,60 @@ def _check_rejection(
 
 
 def _check_limits(
-    node: Incarnation, before: RaftState, replies: list[AppendReply], shown: _LeaderRequests
+    node: Incarnation, before: RaftState, replies: list[AppendReply], known: _LeaderRequests
 ) -> None:
     """Check that the follower acknowledges and commits only entries that it knows to match the leader's."""
-    shown.matched = max(shown.matched, before.commit_index)  # committed entries match in any case
+    known.matched = max(known.matched, before.commit_index)  # committed entries match in any case
     commit_index = node.state.commit_index
     # A new commit index is limited by the leader's, and by the prefix that is known to match.
     if commit_index > before.commit_index:
         text = f"n{node.me} commits entry {commit_index}, but "
-        if commit_index > shown.leader_commit:
-            raise RuleViolation("follower commit", f"{text}leader_commit is {shown.leader_commit}")
-        if commit_index > shown.matched:
-            text += f"its log is known to match the leader's only up to index {shown.matched}"
+        if commit_index > known.leader_commit:
+            raise RuleViolation("follower commit", f"{text}leader_commit is {known.leader_commit}")
+        if commit_index > known.matched:
+            text += f"its log is known to match the leader's only up to index {known.matched}"
             raise RuleViolation("follower commit", text)
     for reply in replies:
-        if reply.success and reply.match_index > shown.matched:
+        if reply.success and reply.match_index > known.matched:
             text = f"n{node.me} acknowledges index {reply.match_index}, but its log is known to match"
-            raise RuleViolation("match index", f"{text} the leader's only up to index {shown.matched}")
+            raise RuleViolation("match index", f"{text} the leader's only up to index {known.matched}")
 
 
 def check_removal(node: Incarnation, before: RaftState, first: int) -> None:
-    """Raise ``RuleViolation`` unless a conflict justifies the removal of the entries from ``first`` on."""
+    """Raise ``RuleViolation`` unless a conflict with the leader justifies a follower's removal of entries.
+
+    Args:
+        first: The index of the first entry that the follower has removed or replaced in this step.
+    """
     request = node.received.message if node.received else None
     if isinstance(request, InstallSnapshot):
-        return  # see ``installed``
+        return  # ``FollowerRules.installed`` checks the log after a snapshot
     if isinstance(request, AppendEntries):
-        if first <= node.state.log.last_index:
-            return  # the entry was replaced; the Log Matching property covers it and all that follow it
-        # A failed consistency check is a conflict too, for the entries from prev_log_index on. So it is for
-        # an earlier entry with a term above prev_log_term, because terms in the leader's log never decrease.
-        if not _holds(before.log, request.prev_log_index, request.prev_log_term):
-            if first >= request.prev_log_index or before.log.term_at(first) > request.prev_log_term:
-                return
+        is_replaced = first <= node.state.log.last_index
+        if is_replaced:
+            return  # the check of the Log Matching property covers the new entry and all that follow it
+        if _is_refuted_by_rejection(before.log, first, request):
+            return
     raise RuleViolation("truncation", f"n{node.me} removes entry {first}, which no request conflicts with")
+
+
+def _is_refuted_by_rejection(log: Log, index: int, request: AppendEntries) -> bool:
+    """Return whether a request fails the consistency check, and so shows that an entry is not the leader's.
+
+    Args:
+        index: The position of that entry in ``log``, the follower's log.
+    """
+    if _holds(log, request.prev_log_index, request.prev_log_term):
+        return False
+    if index >= request.prev_log_index:
+        return True
+    # Terms in the leader's log never decrease, so it has no earlier entry with a term above prev_log_term.
+    return log.term_at(index) > request.prev_log_term
 
 
 def _check_stored(node: Incarnation, index: int, term: int) -> None:
     """Check that a follower has the entry that it acknowledges."""
-    if not node.seen.holds(index, term):
+    if not node.in_memory.holds(index, term):
         text = f"n{node.me} acknowledges index {index}, but does not have the leader's entry of term {term}"
         raise RuleViolation("match index", text)
 

@@ -17,6 +17,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
+from tercet.core.raft.log import Log
 from tercet.sim.checkers.invariants import RuleViolation
 
 from ..random.schedule import ActionKind, members_of
@@ -33,6 +34,7 @@ _MAX_TERMS = 150  # for one goal; a voter whose log is too short to win can rais
 _RETRY_TICKS = 3  # the shortest interval between the attempts of a request
 _STEP_DOWN_TICKS = 5  # for a leader whose removal is committed
 _STABILITY_ATTEMPTS = 3  # elections that began during the fault phase may still replace two leaders
+_STABILITY_MARGIN_TICKS = 3  # how long a leader must last beyond the longest election timeout
 _READER = CLIENTS + 1  # a client that has no call pending
 
 
@@ -40,23 +42,24 @@ def check_liveness(world: LabWorld) -> None:
     """Run the liveness phase. Raise ``RuleViolation`` if the cluster misses a goal."""
     phase = _Phase(world)
     acts = world.acts
-    phase.wait("liveness", "elect no leader that all of them follow", phase.has_leader)
+    phase.wait_for_leader()
     if ActionKind.PROPOSE not in acts:
         # The first part has only elections, so all that remains is that the leader keeps its role.
-        phase.stay_stable()
+        phase.check_stable_leader()
         return
     if LabAction.READ in acts:  # before any write commits an entry of the new term
         phase.read_without_writes()
-    phase.wait("replication", "do not all commit the leader's last entry", phase.is_replicated)
+    phase.wait(
+        rule="replication", failure="do not all commit the leader's last entry", is_done=phase.is_replicated
+    )
     if LabAction.CALL in acts:
         phase.serve_clients()
     if LabAction.RECONFIGURE in acts:
         phase.reconfigure()
-        # All members of the new configuration must commit a command. The last ``commit`` then needs to
-        # succeed with a bare majority of them.
-        phase.commit()
-        phase.keep_majority()
-    phase.commit()
+        # First all members of the new configuration must commit a command, and then a bare majority of them.
+        phase.commit_new_command()
+        phase.stop_minority()
+    phase.commit_new_command()
 
 
 def _is_retry_due(ticks: int) -> bool:
@@ -66,6 +69,59 @@ def _is_retry_due(ticks: int) -> bool:
     """
     is_power_of_two = ticks.bit_count() == 1
     return ticks in (0, _RETRY_TICKS) or (ticks > _RETRY_TICKS and is_power_of_two)
+
+
+def _has_appended_no_op(old_log: Log, new_log: Log) -> bool:
+    """Return whether a leader's log has gained an entry without a command."""
+    # Entries that a snapshot has replaced meanwhile (up to ``base_index``) can no longer be read.
+    first_added = max(new_log.base_index, old_log.last_index) + 1
+    added = new_log.entries(first_added, new_log.last_index)
+    return any(not entry.data for entry in added)
+
+
+class _Change:
+    """A membership change that the liveness phase requests: it adds ``server``, or removes it.
+
+    Args:
+        old_members: The committed configuration before the change.
+    """
+
+    def __init__(self, world: LabWorld, old_members: tuple[int, ...], server: int) -> None:
+        self.is_addition = server not in old_members
+        self._world = world
+        self._old_members = old_members
+        self._server = server
+        #: The terms in which the server has been asked, as the leader, to remove itself.
+        self._self_removal_terms: list[int] = []
+
+    def request(self, leader: int) -> None:
+        """Ask a leader for the change, unless it has already appended it."""
+        world = self._world
+        is_member = self._server in world.servers[leader].members
+        is_appended = is_member if self.is_addition else not is_member
+        # A request toggles the server's membership, so a second one would undo the change.
+        if is_appended:
+            return
+        world.reconfigure(leader, self._server)
+        if leader == self._server:
+            self._self_removal_terms.append(world.servers[leader].state.current_term)
+
+    def check_committed(self) -> bool:
+        """Return whether the change is committed.
+
+        Raises:
+            RuleViolation: A leader that removes itself has stepped down before that.
+        """
+        world = self._world
+        if world.rules.configurations[-1].members != self._old_members:
+            return True
+        node = world.servers[self._server]
+        was_asked_in_this_term = node.state.current_term in self._self_removal_terms
+        is_removing_itself = was_asked_in_this_term and self._server not in node.members
+        if is_removing_itself and self._server not in world.leaders():
+            text = f"leader n{self._server} steps down before the configuration without it is committed"
+            raise RuleViolation("removed leader", text)
+        return False
 
 
 class _Phase:
@@ -116,8 +172,7 @@ class _Phase:
                 is_member = node.node_id in self._configuration
                 world.shut_down(node, "a majority must suffice" if is_member else "it is not a member")
             elif node.state is None:
-                # The server is down. A new incarnation number cancels the restart that its crash has
-                # scheduled.
+                # The server is down. A new incarnation number cancels its scheduled restart.
                 node.incarnation += 1
                 world.start(node)
 
@@ -194,14 +249,20 @@ class _Phase:
             text = f"n{leader} still leads although the configuration {names(members)} is committed"
             raise RuleViolation("removed leader", text)
 
-    def keep_majority(self) -> None:
+    def stop_minority(self) -> None:
         """Stop all but a majority of the members. No change may be in progress."""
         members = self._members()
         rng = random.Random(self._world.settings.seed)
         majority = rng.sample(members, len(members) // 2 + 1)
         self._run_only(tuple(sorted(majority)))
 
-    def has_leader(self) -> bool:
+    def wait_for_leader(self) -> None:
+        """Run the cluster until all running servers follow one leader."""
+        self.wait(
+            rule="liveness", failure="elect no leader that all of them follow", is_done=self._has_leader
+        )
+
+    def _has_leader(self) -> bool:
         """Return whether all running servers follow one of them."""
         leader = self._leader()
         if not leader:
@@ -213,18 +274,17 @@ class _Phase:
         states = [servers[server].state for server in self._running]
         return all(state.leader_id == leader and state.current_term == term for state in states)
 
-    def stay_stable(self) -> None:
+    def check_stable_leader(self) -> None:
         """Check that a leader keeps its role for longer than the longest election timeout."""
         world = self._world
         longest_timeout_ticks = 2 * world.settings.election_ticks
         # An election from the fault phase may still replace a leader, so one failure proves nothing.
         for _ in range(_STABILITY_ATTEMPTS):
-            self.wait("liveness", "elect no leader that all of them follow", self.has_leader)
+            self.wait_for_leader()
             leader = self._leader()
             term = self._term()
-            # Without heartbeats, every follower would start an election in this time. The 3 ticks are a
-            # margin.
-            world.run_until(world.now + (longest_timeout_ticks + 3) * TICK_US)
+            # Without heartbeats, every follower would start an election in this time.
+            world.run_until(world.now + (longest_timeout_ticks + _STABILITY_MARGIN_TICKS) * TICK_US)
             if self._leader() == leader and self._term() == term:
                 return
         raise RuleViolation(
@@ -250,13 +310,14 @@ class _Phase:
                 had not yet committed an entry of its term, or a later term has begun.
         """
         world = self._world
-        self.wait("liveness", "elect no leader", lambda: bool(self._leader()))
+        self.wait(rule="liveness", failure="elect no leader", is_done=lambda: bool(self._leader()))
         first_leader = world.servers[self._leader()].state
-        # If this equals the current term, the leader was ready for the first attempt and is still in office.
-        last_committed_term = first_leader.log.term_at(first_leader.commit_index)
+        term_of_last_commit = first_leader.log.term_at(first_leader.commit_index)
 
         def retry(leader: int) -> None:
-            if retries or last_committed_term != self._term():
+            # This holds if the first leader had committed an entry of its term, and has not been replaced.
+            first_attempt_must_suffice = term_of_last_commit == self._term()
+            if retries or not first_attempt_must_suffice:
                 world.call(leader, client, operation, key)
 
         def has_response() -> bool:
@@ -271,75 +332,52 @@ class _Phase:
         uses_read_index = request.operation == "get" and LabAction.READ in world.acts
         rule = "no read response" if uses_read_index else "no response"
         failure = f"do not respond to client {client}'s {describe_request(request)}"
-        self.wait(rule, failure, has_response, retry)
+        self.wait(rule, failure, is_done=has_response, send_request=retry)
 
     def read_without_writes(self) -> None:
         """Check that gets succeed, and that a leader needs at most one entry for any number of them."""
         world = self._world
         # The first get may make the leader append a no-op entry, because ReadIndex needs a committed entry of
         # the leader's term. The second get must not, unless the term has changed.
-        self._call(_READER, "get", KEYS[0])
+        self._call(client=_READER, operation="get", key=KEYS[0])
         leader = self._leader()
         if not leader:
             return
         before = world.servers[leader].state
-        self._call(_READER, "get", KEYS[1])
+        self._call(client=_READER, operation="get", key=KEYS[1])
         after = world.servers[leader].state
         had_entry_of_term = before.log.last_term == before.current_term
         is_same_term = before.current_term == after.current_term == self._term()
-        # Entries that a snapshot has replaced meanwhile (up to ``base_index``) can no longer be read.
-        first_added = max(after.log.base_index, before.log.last_index) + 1
-        added = after.log.entries(first_added, after.log.last_index)
-        has_added_no_op = any(not entry.data for entry in added)
-        if had_entry_of_term and is_same_term and has_added_no_op:
+        if had_entry_of_term and is_same_term and _has_appended_no_op(before.log, after.log):
             raise RuleViolation("read in log", f"leader n{leader} appends another no-op entry to serve a get")
 
     def serve_clients(self) -> None:
         """Complete all pending calls, and append to each key, whose value then reveals lost writes."""
         # A client with a pending call retries that call, so the operation given here is not used.
         for client in sorted(self._world.clients.pending):
-            self._call(client, "get", KEYS[0])
-        self._call(1, "append", KEYS[0])
+            self._call(client=client, operation="get", key=KEYS[0])
+        self._call(client=1, operation="append", key=KEYS[0])
         # No message is lost now. A retry would hide a server that responds only when the next request comes.
-        self._call(2, "append", KEYS[1], retries=False)
-        self._call(CLIENTS, "get", KEYS[0], retries=False)
+        self._call(client=2, operation="append", key=KEYS[1], retries=False)
+        self._call(client=CLIENTS, operation="get", key=KEYS[0], retries=False)
 
     def reconfigure(self) -> None:
         """Check that a server can be added or removed."""
-        world = self._world
-        self.commit()  # resolves a change that is in progress
+        self.commit_new_command()  # resolves a change that is in progress
         members = self._members()
         server = self._server_to_change(members)
-        is_addition = server not in members
-        if is_addition:
+        change = _Change(self._world, members, server)
+        if change.is_addition:
             self._run_only((*members, server))
-        self._running = members  # the new server runs too, but need not reach a goal yet
-        # A leader that removes itself must keep leading until that change is committed.
-        self_removal_terms: list[int] = []  # the terms in which the server was asked to remove itself
-
-        def request_change(leader: int) -> None:
-            # The leader's latest configuration shows whether it has appended the change. A second request
-            # would then ask for the opposite change.
-            is_member = server in world.servers[leader].members
-            is_appended = is_member if is_addition else not is_member
-            if not is_appended:
-                world.reconfigure(leader, server)
-                if leader == server:
-                    self_removal_terms.append(world.servers[leader].state.current_term)
-
-        def check_committed() -> bool:
-            """Return whether the change is committed. Until then, a leader that removes itself must lead."""
-            if self._members() != members:
-                return True
-            node = world.servers[server]
-            is_removing_itself = node.state.current_term in self_removal_terms and server not in node.members
-            if is_removing_itself and server not in world.leaders():
-                text = f"leader n{server} steps down before the configuration without it is committed"
-                raise RuleViolation("removed leader", text)
-            return False
-
-        verb = "add" if is_addition else "remove"
-        self.wait("no change", f"do not {verb} n{server}", check_committed, request_change)
+        # ``_running`` lists the servers that must reach each goal, which a new server need not do yet.
+        self._running = members
+        verb = "add" if change.is_addition else "remove"
+        self.wait(
+            rule="no change",
+            failure=f"do not {verb} n{server}",
+            is_done=change.check_committed,
+            send_request=change.request,
+        )
 
     def _server_to_change(self, members: tuple[int, ...]) -> int:
         """Return the server to add or remove. Every third seed adds one. Odd seeds remove the leader."""
@@ -353,7 +391,7 @@ class _Phase:
             return leader
         return members[0]
 
-    def commit(self) -> None:
+    def commit_new_command(self) -> None:
         """Check that a new command is committed, and that every running server learns this."""
         world = self._world
         commands: dict[tuple[int, int], bytes] = {}  # by leader and term, the command that it was given
@@ -369,7 +407,12 @@ class _Phase:
         def is_committed() -> bool:
             return any(entry.data in commands.values() for entry in committed[committed_before:])
 
-        self.wait("replication", "commit no new command", is_committed, propose_once_per_term)
+        self.wait(
+            rule="replication",
+            failure="commit no new command",
+            is_done=is_committed,
+            send_request=propose_once_per_term,
+        )
         # ``committed`` starts at index 1, so its length is the highest committed index.
         goal = len(committed)
 
@@ -378,4 +421,6 @@ class _Phase:
 
         # A new leader without a no-op entry needs another command before it can commit.
         failure = f"do not all learn that entry {goal} is committed"
-        self.wait("replication", failure, is_known_to_all, propose_once_per_term)
+        self.wait(
+            rule="replication", failure=failure, is_done=is_known_to_all, send_request=propose_once_per_term
+        )

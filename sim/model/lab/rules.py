@@ -6,10 +6,9 @@ Every rule here is stated in a handout, and must hold for every correct style of
 leaders, logs and snapshots, and calls ``election_rules``, ``follower_rules`` and ``client_rules``.
 
 A ``node`` or ``sender`` is a student's server, and a step is one call of one of its handlers. ``before`` is
-its state before the step, and ``node.state`` the state after it. ``node.seen`` has its term, vote, snapshot
-and log in memory, and ``node.saved`` the same on disk; ``persistent_before`` is ``seen`` before the step.
-Their ``log`` is a list that starts after the snapshot, so ``log[0]`` has the index ``snapshot.last_index +
-1``.
+its state before the step, and ``node.state`` the state after it. ``node.in_memory`` has its term, vote,
+snapshot and log, and ``node.saved`` the same on disk; ``persistent_before`` is ``in_memory`` before the step.
+Their ``log`` is a list that starts after the snapshot: ``log[0]`` has the index ``snapshot.last_index + 1``.
 
 Source: Ongaro and Ousterhout 2014, figures 2 and 13; sections 4.1 and 6.4 of Ongaro's thesis.
 """
@@ -89,20 +88,23 @@ class Rules:
         self._elections = ElectionRules(strict=strict, crashes=crashes)
         self._followers = FollowerRules()
         self._strict = strict
-        self._strict_log = strict and replicates  # the rules for log replication are strict too
+        self._strict_replication = strict and replicates  # and this part of the lab has a log
         self._crashes = crashes
         self._acknowledged: dict[tuple[int, int], int] = {}  # the highest index, by follower and term
-        self._acknowledging: dict[tuple[int, int], int] = {}  # joins ``_acknowledged`` after the step
+        # The acknowledgments of the current step, which move to ``_acknowledged`` at its end.
+        self._acknowledging: dict[tuple[int, int], int] = {}
         self._valid_snapshots: set[Snapshot] = set()  # already compared with the committed log
-        self._overdue = Counter[int]()  # by term, the heartbeats at which its leader could have committed
+        # By term, the heartbeats at which its leader could have committed its first entry, but has not.
+        self._missed_commits = Counter[int]()
 
     # --- messages -------------------------------------------------------------------------------------------
 
     def sending(self, sender: Incarnation, to: int, message: Any) -> None:
         """Check a message at the moment when the server sends it."""
         kind = type(message)
-        if kind is InstallSnapshot:  # a leader may build a snapshot only to send it, as etcd does
-            self._check_contents(sender, message.snapshot, "sends", sender.applied)
+        if kind is InstallSnapshot:
+            # A leader may build a snapshot only to send it, as etcd does. No other check would see that one.
+            self._check_contents(sender, message.snapshot, verb="sends", max_index=sender.applied)
         if kind is AppendReply:
             if message.success:
                 self._check_acknowledgment(sender, message)
@@ -158,11 +160,11 @@ class Rules:
             # The student has defined this message, so the lab has no rules for it.
             return
         self._elections.received(node, before, message, timer_reset)
-        if not self._strict_log:
+        if not self._strict_replication:
             return
         if kind is AppendReply:
             is_stale = message.term < before.current_term
-            # ``_check_reply`` has rules only for rejections and for replies from an earlier term.
+            # Only rejections and replies from an earlier term have rules of their own.
             if node.state.role == _LEADER and (is_stale or not message.success):
                 _check_reply(node, before, node.received.sender, message)
         elif message.term >= before.current_term:
@@ -182,11 +184,11 @@ class Rules:
             return
         # In the liveness phase, an election would hide that a leader neglects a member.
         for member in node.members:
-            # ``silence`` counts the heartbeat timeouts since the leader's last message to that member.
-            if node.silence[member] > MAX_SILENCE:
+            # This counts the heartbeat timeouts since the leader's last message to that member.
+            if node.missed_heartbeats[member] > MAX_SILENCE:
                 text = f"leader n{node.me} has sent nothing to n{member}"
                 raise RuleViolation("heartbeat", f"{text} for {MAX_SILENCE} heartbeat intervals")
-        if self._strict_log:
+        if self._strict_replication:
             self._check_first_commit(node)
 
     def _check_first_commit(self, node: Incarnation) -> None:
@@ -205,10 +207,9 @@ class Rules:
         holders = {member for member in node.members if match_index.get(member, 0) >= first_of_term}
         holders.add(node.me)
         if is_majority(holders, node.members):
-            # The leader's own ``match_index`` shows a majority, so this is a heartbeat at which it could
-            # commit.
-            self._overdue[term] += 1
-        if self._overdue[term] > MAX_SILENCE:
+            # The leader's own ``match_index`` shows a majority, so it could have committed by now.
+            self._missed_commits[term] += 1
+        if self._missed_commits[term] > MAX_SILENCE:
             raise RuleViolation(
                 "replication",
                 f"leader n{node.me} knows that {names(holders)} store entry {first_of_term} of its term, "
@@ -228,12 +229,12 @@ class Rules:
 
         Args:
             before: Its ``state`` before the step.
-            persistent_before: Its ``seen`` before the step.
+            persistent_before: Its ``in_memory`` before the step.
             entries: The entries that the step has appended or replaced.
         """
         after = node.state
         committed_before = len(self._invariants.committed)  # on any server
-        if node.seen.snapshot != persistent_before.snapshot:
+        if node.in_memory.snapshot != persistent_before.snapshot:
             self._check_snapshot(node, persistent_before)
         # Logs are immutable, so a changed log is another object.
         if after.log is not before.log:
@@ -244,12 +245,12 @@ class Rules:
         if after.commit_index > committed_before:
             # This server is the first to commit these entries, so it must be able to justify that.
             self._check_commit(node, before, persistent_before)
-            self._record_commits(node, committed_before + 1)
+            self._record_commits(node, first=committed_before + 1)
         if after.leadership is not None:
             _check_match_indexes(node, after.leadership)
         if self._strict:
             self._elections.changed(node, before, persistent_before)
-        if self._strict_log and after.role == _LEADER and before.role != _LEADER:
+        if self._strict_replication and after.role == _LEADER and before.role != _LEADER:
             _check_new_leader(node)
 
     def _check_log(self, node: Incarnation, before: RaftState, entries: tuple[raft.Entry, ...]) -> None:
@@ -270,13 +271,14 @@ class Rules:
             text = f"n{node.me} removes entry {first}, which it acknowledged to its current leader"
             raise RuleViolation("acknowledgment undone", text)
         # A follower may remove only entries that conflict with its leader's request.
-        if self._strict_log and node.state.role != _LEADER:
+        if self._strict_replication and node.state.role != _LEADER:
             check_removal(node, before, first)
 
     def _check_leader_entries(self, node: Incarnation, first: int) -> None:
         """Check the entries that a leader has appended, from index ``first`` on."""
         current_term = node.state.current_term
-        new_entries = node.seen.log[first - node.state.log.base_index - 1 :]
+        first_position = first - node.state.log.base_index - 1  # the list starts after the snapshot
+        new_entries = node.in_memory.log[first_position:]
         for index, (term, command) in enumerate(new_entries, first):
             if term != current_term:
                 text = f"leader n{node.me} of term {current_term} appends an entry of term {term}"
@@ -292,9 +294,10 @@ class Rules:
         It may differ from the previous one by one server. The previous one must be committed, and so must an
         entry of the leader's term.
         """
-        snapshot = node.seen.snapshot
+        snapshot = node.in_memory.snapshot
         state = node.state
-        earlier_entries = node.seen.log[: index - snapshot.last_index - 1]
+        position = index - snapshot.last_index - 1  # the list starts after the snapshot
+        earlier_entries = node.in_memory.log[:position]
         previous = members_in(earlier_entries, snapshot)
         changed_servers = set(members) ^ set(previous)
         # An entry that repeats the previous configuration changes no majority, so it is always safe.
@@ -312,7 +315,7 @@ class Rules:
             raise RuleViolation("early change", f"{text} before it has committed an entry of its term")
 
     def _check_commit(self, node: Incarnation, before: RaftState, persistent_before: Persistent) -> None:
-        """Check that a server may commit the entry at its commit index, which no server has committed yet."""
+        """Check a step in which a server is the first to commit the entry at its new commit index."""
         after = node.state
         index = after.commit_index
         term = after.log.term_at(index)
@@ -320,49 +323,63 @@ class Rules:
         old_members = members_in(persistent_before.log, persistent_before.snapshot)
         servers = sorted({*node.members, *old_members})
         holders = [server for server in servers if self._disks(server).holds(index, term)]
-        text = f"n{node.me} commits entry {index} of term {term}"
 
         if before.role != _LEADER and after.role != _LEADER:
-            # A follower is the first to commit this entry. That is tolerated only if the entry is safe
-            # anyway: a majority stores it and, in a strict run, it is from the current term.
-            is_from_earlier_term = term != after.current_term
-            if not is_majority(holders, node.members) or (self._strict and is_from_earlier_term):
-                raise RuleViolation("follower commit", f"{text}, which no leader has committed")
+            self._check_commit_without_leader(node, holders)
             return
-
-        def require_quorum(replicas: list[int], claim: str) -> None:
-            if not is_majority(replicas, node.members) and not is_majority(replicas, old_members):
-                stored = "saved" if self._crashes else "stored"
-                raise RuleViolation(
-                    "commit quorum",
-                    f"{text}, which {claim} {stored} only on {names(replicas)}; "
-                    f"the members are {names(node.members)}",
-                )
-
-        # The second argument completes the violation's text: "which is stored only on ...".
-        require_quorum(holders, "is")
+        self._require_quorum(node, holders, old_members, claim="is")
         # An entry of an earlier term is safe to commit only if every server stores it (section 5.4.2).
         if self._strict and term != before.current_term and not set(node.members) <= set(holders):
-            raise RuleViolation("earlier term", f"{text} by counting replicas in term {after.current_term}")
-        if self._strict_log:
-            # A majority that happens to store the entry is not enough: the leader must have its
-            # acknowledgments.
+            text = f"{_commits(node)} by counting replicas in term {after.current_term}"
+            raise RuleViolation("earlier term", text)
+        if self._strict_replication:
+            # A majority that happens to store the entry is not enough. It must have acknowledged it too.
             known_holders = []
             for server in holders:
-                if server == node.me or node.acknowledged.get((before.current_term, server), 0) >= index:
+                acknowledged_index = node.acknowledged.get((before.current_term, server), 0)
+                if server == node.me or acknowledged_index >= index:
                     known_holders.append(server)
-            require_quorum(known_holders, "it knows to be")
+            self._require_quorum(node, known_holders, old_members, claim="it knows to be")
+
+    def _check_commit_without_leader(self, node: Incarnation, holders: list[int]) -> None:
+        """Check a follower or candidate that commits an entry before any leader has.
+
+        That is tolerated only if the entry is safe anyway: ``holders``, the servers that store it, are a
+        majority, and in a strict run, it is from the current term.
+        """
+        state = node.state
+        is_from_earlier_term = state.log.term_at(state.commit_index) != state.current_term
+        if not is_majority(holders, node.members) or (self._strict and is_from_earlier_term):
+            raise RuleViolation("follower commit", f"{_commits(node)}, which no leader has committed")
+
+    def _require_quorum(
+        self, node: Incarnation, holders: list[int], old_members: tuple[int, ...], *, claim: str
+    ) -> None:
+        """Check that the holders of the entry that a leader has just committed are a majority.
+
+        Args:
+            old_members: The leader's configuration before the step. A majority of that suffices too.
+            claim: Completes the violation's text: "..., which <claim> stored only on ...".
+        """
+        if is_majority(holders, node.members) or is_majority(holders, old_members):
+            return
+        stored = "saved" if self._crashes else "stored"
+        raise RuleViolation(
+            "commit quorum",
+            f"{_commits(node)}, which {claim} {stored} only on {names(holders)}; "
+            f"the members are {names(node.members)}",
+        )
 
     def _record_commits(self, node: Incarnation, first: int) -> None:
         """Record the configurations and requests from index ``first`` up to the server's commit index."""
         for index in range(first, node.state.commit_index + 1):
-            command = node.seen.command_at(index)
+            command = node.in_memory.command_at(index)
             if type(command) is Configuration:
                 self.configurations.append(CommittedConfiguration(index, command.members))
             elif type(command) is Request:
                 self.clients.committed(command)
 
-    def _check_contents(self, node: Incarnation, snapshot: Snapshot, verb: str, max_index: int) -> None:
+    def _check_contents(self, node: Incarnation, snapshot: Snapshot, *, verb: str, max_index: int) -> None:
         """Check the index, the term and the members of a snapshot against the committed log.
 
         Args:
@@ -389,30 +406,44 @@ class Rules:
 
     def _check_snapshot(self, node: Incarnation, persistent_before: Persistent) -> None:
         """Check a snapshot that a server has just taken or installed, and the log that remains after it."""
-        snapshot = node.seen.snapshot
+        snapshot = node.in_memory.snapshot
         index = snapshot.last_index
         request = node.received.message if node.received else None
         is_installed = isinstance(request, InstallSnapshot) and request.snapshot.last_index == index
         # A server's own snapshot may cover only applied entries. One from the leader may go further.
         max_index = index if is_installed else node.applied
-        self._check_contents(node, snapshot, "has", max_index)
+        self._check_contents(node, snapshot, verb="has", max_index=max_index)
+        _check_compaction(node, persistent_before)
 
-        text = f"n{node.me} has a snapshot at index {index}"
-        # A crash between those two saves would have lost the removed entries.
-        if node.has_saved_without_prefix:
-            raise RuleViolation("compaction", f"{text}, but saved the shortened log with the old snapshot")
-        log = node.seen.log
-        old_log = persistent_before.log
-        covered_count = index - persistent_before.snapshot.last_index  # entries of the old log
-        if 0 < covered_count <= len(old_log):
-            last_covered = old_log[covered_count - 1]
-            if log and log[0] is last_covered:  # an off-by-one error
-                raise RuleViolation("compaction", f"{text}, but its log still starts with that entry")
-        uncovered = old_log[covered_count:]
-        # Only a leader's request can justify the removal of entries that the snapshot does not cover.
-        if node.received is None and log[: len(uncovered)] != uncovered:
-            text += f", and its log should keep the {len(uncovered)} entries after it, but has {len(log)}"
-            raise RuleViolation("compaction", text)
+
+def _check_compaction(node: Incarnation, persistent_before: Persistent) -> None:
+    """Check that a server with a new snapshot has shortened its log correctly, and saved both together."""
+    index = node.in_memory.snapshot.last_index
+    text = f"n{node.me} has a snapshot at index {index}"
+    # A crash between the save of the log and that of the snapshot would have lost the removed entries.
+    if node.has_saved_without_prefix:
+        raise RuleViolation("compaction", f"{text}, but saved the shortened log with the old snapshot")
+
+    new_log = node.in_memory.log
+    old_log = persistent_before.log
+    covered_count = index - persistent_before.snapshot.last_index  # of the entries in the old log
+    if 0 < covered_count <= len(old_log):
+        # Compare by identity, because the next entry may have the same term and command.
+        last_covered = old_log[covered_count - 1]
+        if new_log and new_log[0] is last_covered:  # an off-by-one error
+            raise RuleViolation("compaction", f"{text}, but its log still starts with that entry")
+
+    # Only a leader's request can justify the removal of entries that the snapshot does not cover.
+    uncovered = old_log[covered_count:]
+    if node.received is None and new_log[: len(uncovered)] != uncovered:
+        text += f", and its log should keep the {len(uncovered)} entries after it, but has {len(new_log)}"
+        raise RuleViolation("compaction", text)
+
+
+def _commits(node: Incarnation) -> str:
+    """Return the beginning of a violation's text about the entry that a server has just committed."""
+    index = node.state.commit_index
+    return f"n{node.me} commits entry {index} of term {node.state.log.term_at(index)}"
 
 
 def _check_match_indexes(node: Incarnation, leadership: raft.Leadership) -> None:
@@ -442,17 +473,21 @@ def _check_new_leader(node: Incarnation) -> None:
 
 
 def _check_reply(node: Incarnation, before: RaftState, follower: int, reply: AppendReply) -> None:
-    """Check a leader's reaction to a rejection, or to a reply from an earlier term."""
-    index = node.next_index(follower)
+    """Check a leader's reaction to a rejection, or to a reply from an earlier term.
+
+    It must ignore a reply from an earlier term, and must never lower ``next_index`` below 1.
+    """
     term = before.current_term
+    next_index = node.next_index(follower)
     # ``previous_next_index`` is the value from before the leader handled this reply.
-    backs_up = index < node.previous_next_index
-    if reply.term < term and (backs_up or _raises_match(before, node.state)):
-        mistake = "lowers next_index" if backs_up else "raises match_index"
+    has_lowered_next_index = next_index < node.previous_next_index
+    if reply.term < term and (has_lowered_next_index or _raises_match(before, node.state)):
+        mistake = "lowers next_index" if has_lowered_next_index else "raises match_index"
         text = f"leader n{node.me} of term {term} {mistake} after a reply from term {reply.term}"
         raise RuleViolation("stale reply", text)
-    if backs_up and index < 1:
-        raise RuleViolation("next index", f"leader n{node.me} lowers next_index for n{follower} to {index}")
+    if has_lowered_next_index and next_index < 1:
+        text = f"leader n{node.me} lowers next_index for n{follower} to {next_index}"
+        raise RuleViolation("next index", text)
 
 
 def _raises_match(before: RaftState, after: RaftState) -> bool:

@@ -158,7 +158,7 @@ class Server:
         self.current_term = 0
         self.voted_for: int | None = None
         self.log: list[Entry] = []
-        self.snapshot = Snapshot(0, 0, tuple(sorted((me, *others))), "")
+        self.snapshot = Snapshot(last_index=0, last_term=0, members=tuple(sorted((me, *others))), data="")
         self.role = Role.FOLLOWER
         self.commit_index = 0
         self.last_applied = 0
@@ -209,8 +209,9 @@ class Server:
         """Handle an InstallSnapshot request."""
 
     def on_restore(self, data: Any) -> None:
-        """Replace the state machine with ``snapshot.data``. Called if the snapshot is beyond
-        ``last_applied``.
+        """Replace the state machine with ``snapshot.data``.
+
+        Called if the snapshot is beyond ``last_applied``.
         """
 
     def on_add_server(self, server: int) -> None:

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import deepcopy
 from enum import Enum
+from functools import partial
 from pathlib import Path
 from types import CodeType, FrameType, FunctionType
 from typing import Any, NamedTuple
@@ -59,31 +60,36 @@ def step_timeout(current_step: Callable[[], object]) -> Iterator[None]:
         current_step: Returns a value that identifies the running handler, or None between handlers.
     """
     done = threading.Event()
-    thread = threading.get_ident()
-
-    def watch() -> None:
-        watched_step = None
-        first_seen_at = 0.0  # the CPU time of the first poll that saw ``watched_step``
-        polls = 0  # since then
-        while not done.wait(_STEP_SECONDS / _POLLS_PER_LIMIT):
-            polls += 1
-            step = current_step()
-            if step is None or step != watched_step:
-                # The run has made progress since the last poll, so start measuring again.
-                watched_step = step
-                first_seen_at = time.process_time()
-                polls = 0
-            elif time.process_time() - first_seen_at >= _STEP_SECONDS or polls >= _MAX_POLLS:
-                # The limit on polls catches a handler that sleeps or blocks, and therefore uses no CPU time.
-                watched_step = None  # a handler that catches the exception gets another full period
-                raise_in_thread(thread, HandlerTimeout)
-
     # The body may never yield, so only another thread can interrupt it.
+    watch = partial(_interrupt_long_steps, threading.get_ident(), current_step, done)
     threading.Thread(target=watch, name="step timeout", daemon=True).start()
     try:
         yield
     finally:
         done.set()
+
+
+def _interrupt_long_steps(thread_id: int, current_step: Callable[[], object], done: threading.Event) -> None:
+    """Poll ``current_step`` until ``done`` is set, and interrupt the given thread if a step lasts too long.
+
+    Args:
+        current_step: Returns a value that identifies the running handler, or None between handlers.
+    """
+    watched_step = None
+    first_seen_at = 0.0  # the CPU time of the first poll that saw ``watched_step``
+    polls = 0  # since then
+    while not done.wait(_STEP_SECONDS / _POLLS_PER_LIMIT):
+        polls += 1
+        step = current_step()
+        if step is None or step != watched_step:
+            # The run has made progress since the last poll, so start measuring again.
+            watched_step = step
+            first_seen_at = time.process_time()
+            polls = 0
+        elif time.process_time() - first_seen_at >= _STEP_SECONDS or polls >= _MAX_POLLS:
+            # The limit on polls catches a handler that sleeps or blocks, and therefore uses no CPU time.
+            watched_step = None  # a handler that catches the exception gets another full period
+            raise_in_thread(thread_id, HandlerTimeout)
 
 
 class Output(io.StringIO):
@@ -152,16 +158,23 @@ def _student_namespaces(server_class: ServerClass) -> list[dict[str, Any]]:
         for method in vars(student_class).values():
             if inspect.isfunction(method):
                 namespaces[id(method.__globals__)] = method.__globals__
-    defining = list(namespaces.values())
-    directories = {Path(namespace["__file__"]).parent for namespace in defining if "__file__" in namespace}
-    # Add the modules that those import, or import functions from. A library is in another directory.
-    for namespace in defining:
+    for imported in _imported_siblings(list(namespaces.values())):
+        namespaces[id(imported)] = imported
+    return list(namespaces.values())
+
+
+def _imported_siblings(namespaces: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+    """Given the globals of some modules, yield those of the modules that they import, or import from.
+
+    Only modules in the same directories count, because any other one is a library and not the student's.
+    """
+    directories = {Path(namespace["__file__"]).parent for namespace in namespaces if "__file__" in namespace}
+    for namespace in namespaces:
         for value in namespace.values():
             imported = _globals_of(value)
             file = imported.get("__file__")
             if file and Path(file).parent in directories:
-                namespaces[id(imported)] = imported
-    return list(namespaces.values())
+                yield imported
 
 
 def _globals_of(value: object) -> dict[str, Any]:
@@ -177,8 +190,7 @@ def copy_class_attributes(server: Server) -> None:
         for name, value in vars(kind).items():
             # Names with these prefixes belong to Python and to ``abc``, not to the student.
             if isinstance(value, _CONTAINERS) and not name.startswith(("_abc", "__")):
-                # An attribute of the instance, or of a subclass, which comes earlier in this loop, takes
-                # precedence.
+                # Keep an existing attribute: it is the instance's own, or the copy from a subclass.
                 vars(server).setdefault(name, deepcopy(value))
 
 
@@ -223,8 +235,7 @@ class SharedState:
             if variable.owner_id in owners:  # not for a default argument, which changes only in place
                 self._restore_binding(owners[variable.owner_id], variable)
             self._restore_contents(variable)
-        # Some objects cannot be restored. Take their state as the new baseline, so the next run is not
-        # blamed.
+        # Some objects cannot be restored. Accept their current state, so that the next run is not blamed.
         self._fingerprints = self._current_fingerprints()
 
     def _restore_binding(self, owner: object, variable: _Variable) -> None:
@@ -290,17 +301,21 @@ class SharedState:
 
     def _fingerprint(self, value: Any) -> str:
         """Return a text that changes when a server changes the value or replaces it."""
-        # Containers, the student's objects and plain values are compared by ``repr``, and all else by
-        # identity.
         mutable_part = self._mutable_part(value)
         if mutable_part is not None:
-            value = mutable_part
-        elif not isinstance(value, int | float | str | bytes | tuple | frozenset | None):
-            return str(id(value))  # a logger or an open file may change internally
-        try:
-            return repr(value)
-        except Exception:  # from the student's ``__repr__``
-            return ""
+            return _safe_repr(mutable_part)
+        if isinstance(value, int | float | str | bytes | tuple | frozenset | None):
+            return _safe_repr(value)
+        # Other objects, such as a logger or an open file, may change internally. Only a replacement counts.
+        return str(id(value))
+
+
+def _safe_repr(value: object) -> str:
+    """Return ``repr(value)``, or "" if a ``__repr__`` of the student raises."""
+    try:
+        return repr(value)
+    except Exception:
+        return ""
 
 
 def _variables_in(owner_id: int, attributes: dict[str, Any]) -> Iterator[tuple[_Variable, Any]]:
@@ -335,6 +350,7 @@ class LineFinder:
     """Finds the student's line after which ``is_broken`` last became true. This slows a run 100 times.
 
     Args:
+        is_broken: Returns a true value while the state of the servers shows the mistake.
         first: Stop at the first such line.
     """
 

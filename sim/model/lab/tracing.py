@@ -2,7 +2,7 @@
 
 The core is Tercet's own Raft implementation, whose trace format the lab reuses. It describes a step as an
 ``Event`` (the cause), its ``Effects`` and the resulting state. In the lab, a step is one call of a handler of
-a student's server, and ``seen`` has that server's term, vote, snapshot and log.
+a student's server, and ``in_memory`` has that server's term, vote, snapshot and log.
 """
 
 from __future__ import annotations
@@ -56,19 +56,18 @@ class LabRecorder(ScheduleRecorder):
         Args:
             event: The cause of the step. None for a start.
             before: The server's ``state`` before the step.
-            persistent_before: Its ``seen`` before the step.
+            persistent_before: Its ``in_memory`` before the step.
             entries: The entries that the step has appended or replaced.
         """
         after = server.state
-        snapshot = server.seen.snapshot
+        snapshot = server.in_memory.snapshot
         has_new_snapshot = snapshot.last_index > persistent_before.snapshot.last_index
         # A server's own snapshot covers only applied entries, so any other one comes from the leader.
         has_installed = has_new_snapshot and snapshot.last_index > server.applied
 
         effects = self._effects(event, server, before, persistent_before, entries)
         if has_installed:
-            # In a trace, installing a snapshot discards the log, so record the entries that the server has
-            # kept.
+            # In a trace, installing a snapshot discards the log, so record the remaining entries again.
             whole_log = after.log.entries(after.log.base_index + 1, after.log.last_index)
             effects = replace(effects, install=_meta(snapshot), entries=whole_log)
         if isinstance(event, raft.Receive):
@@ -76,18 +75,22 @@ class LabRecorder(ScheduleRecorder):
             event = raft.Receive(self._message(cast(Envelope, event.message)))
         if event is not None:
             self.step(now_us, event, effects, after)
-        elif effects != raft.NO_EFFECTS:  # the core has no event for ``on_start``
+        elif effects != raft.NO_EFFECTS:
+            # The student's ``on_start`` has done something. The core has no such event, so it becomes a tick.
             self.step(now_us, raft.Tick(), effects, after)
         if has_new_snapshot and not has_installed:
             # The server has taken a snapshot within its handler. For the core, that is a step of its own.
             compaction = raft.SnapshotReady(_meta(snapshot), snapshot.last_index)
             self.step(now_us, compaction, raft.NO_EFFECTS, after)
+        self._record_output(now_us, server.me)
 
+    def _record_output(self, now_us: int, server_id: int) -> None:
+        """Record what a server has printed in its step, and its responses to clients."""
         printed = self.output.take().rstrip()
         if printed:
-            self.annotate(now_us, f"prints: {_printable(printed)}", server.me)
+            self.annotate(now_us, f"prints: {_printable(printed)}", server_id)
         for text in self._responses:
-            self.client(now_us, text, server.me)
+            self.client(now_us, text, server_id)
         self._responses.clear()
 
     def _effects(
@@ -98,14 +101,18 @@ class LabRecorder(ScheduleRecorder):
         persistent_before: Persistent,
         entries: tuple[raft.Entry, ...],
     ) -> Effects:
-        """Express a step as the core's ``Effects``, without a snapshot. The arguments are ``handled``'s."""
+        """Return what a step has done, except for snapshots, in the form of the core's ``Effects``.
+
+        The arguments are those of ``handled``.
+        """
         after = server.state
         applied: tuple[raft.Entry, ...] = ()
         if self._applies and isinstance(event, raft.Applied):
             applied = before.log.entries(event.index, event.index)
         # The core reports a new set of members in the form of a snapshot's metadata.
         configuration = None
-        if set(server.members) != set(members_in(persistent_before.log, persistent_before.snapshot)):
+        old_members = members_in(persistent_before.log, persistent_before.snapshot)
+        if set(server.members) != set(old_members):
             members = tuple(sorted(server.members))
             configuration = raft.SnapshotMeta(after.log.last_index, after.log.last_term, members)
         # ``Effects`` has these only if they have changed. The hard state is the term, the vote and the commit
@@ -146,8 +153,10 @@ class LabRecorder(ScheduleRecorder):
             self._note(now_us, "fault", text)
         elif action.act == ActionKind.HURRY:
             # HURRY can affect a second server, whose ID is in ``extra``.
-            second_node = f" and n{action.extra}" if action.extra not in (0, node) else ""
-            self._note(now_us, "fault", f"the timer of n{node}{second_node} expires early")
+            servers = f"n{node}"
+            if action.extra not in (0, node):
+                servers += f" and n{action.extra}"
+            self._note(now_us, "fault", f"the timer of {servers} expires early")
         elif action.act in (ActionKind.CRASH, ActionKind.CRASH_WRITE):
             # ``amount`` is the downtime in microseconds.
             text = f"n{node} crashes for {action.amount / 1000:g} ms"
@@ -200,13 +209,17 @@ class LabRecorder(ScheduleRecorder):
                 )
             case InstallSnapshot(term, snapshot):
                 return raft.SnapshotRequest(**link, term=term, meta=_meta(snapshot))
-        try:
-            text = repr(message)[:_MAX_TEXT]
-        except Exception:  # from the student's ``__repr__``
-            text = type(message).__name__
-        # The core has no such message, so the text travels in a ``ProposeRequest``, marked by a prefix.
-        data = OWN_MESSAGE + text.encode(errors="replace")
+        # The core has no such message, so its text travels in a ``ProposeRequest``, marked by a prefix.
+        data = OWN_MESSAGE + _describe_own_message(message).encode(errors="replace")
         return raft.ProposeRequest(**link, term=0, entries=(data,))
+
+
+def _describe_own_message(message: object) -> str:
+    """Return the beginning of the ``repr`` of a student's message, or its class name if that raises."""
+    try:
+        return repr(message)[:_MAX_TEXT]
+    except Exception:
+        return type(message).__name__
 
 
 def _hard_state(state: RaftState) -> raft.HardState:

@@ -89,7 +89,7 @@ def _own_message(message: Any) -> Any:
         raise TypeError(f"{type(message).__name__} must not be a subclass of one of the lab's messages")
     # A NamedTuple has ``_fields``.
     is_record = hasattr(message, "_fields") or dataclasses.is_dataclass(message)
-    # A class passes that test like its instances. So do ``Entry`` and ``Snapshot``, which are no messages.
+    # Also reject a class that is sent instead of an instance, and the lab's records that are no messages.
     if not is_record or isinstance(message, type | Entry | Snapshot):
         raise TypeError(
             "a message must be one of the lab's messages, or your own NamedTuple or dataclass, "
@@ -164,10 +164,10 @@ def check_attributes(server: Server, servers: tuple[int, ...], *, deep: bool) ->
     _require(type(server.role) is Role, "self.role", roles, server.role)
     _require(_is_natural(server.commit_index), "self.commit_index", "an int >= 0", server.commit_index)
     _require(type(server.log) is list, "self.log", "a list of entries", server.log)
-    matches = server.match_index
+    match_index = server.match_index
     # This tests that every value is an int, and is faster than a generator.
-    are_indexes = isinstance(matches, dict) and {int}.issuperset(map(type, matches.values()))
-    _require(are_indexes, "self.match_index", "a dict from server ID to int", matches)
+    is_dict_of_ints = isinstance(match_index, dict) and {int}.issuperset(map(type, match_index.values()))
+    _require(is_dict_of_ints, "self.match_index", "a dict from server ID to int", match_index)
     if deep:
         _check_snapshot("self.snapshot", server.snapshot, servers)
         for entry in server.log:

@@ -90,7 +90,8 @@ class LabWorld(World):
         self.clients = Clients(check_history)
         self.history: dict[tuple[int, int], list[SentMessage]] = {}
         first_members = self.ids[: settings.voters] if settings.voters else self.ids
-        self._first_snapshot = Snapshot(0, 0, first_members, "")  # on the disk of a new server
+        # The snapshot on the disk of a new server.
+        self._first_snapshot = Snapshot(last_index=0, last_term=0, members=first_members, data="")
         self._server_class = server_class  # the student's solution
         self._trace = recorder  # None unless the run is recorded
         self._crashes = ActionKind.CRASH in acts  # servers must save their state
@@ -129,8 +130,8 @@ class LabWorld(World):
         """Return what a server would restart with. In a part without crashes, nothing needs saving."""
         incarnation = self.servers.get(server)
         if incarnation is None:
-            return Persistent(0, None, self._first_snapshot, [])
-        return incarnation.saved if self._crashes else incarnation.seen
+            return Persistent(term=0, vote=None, snapshot=self._first_snapshot, log=[])
+        return incarnation.saved if self._crashes else incarnation.in_memory
 
     # --- steps ----------------------------------------------------------------------------------------------
 
@@ -156,14 +157,14 @@ class LabWorld(World):
         """Stop a server until it is started explicitly."""
         if self._trace is not None and node.state is not None:
             self._trace.stopped(self.now, node.node_id, reason)
-        self.stop(node, 0)
+        # ``extra`` selects what survives of a write in flight. The lab's saves are atomic, so there is none.
+        self.stop(node, extra=0)
 
     def step(self, node: Node, event: Event) -> None:
         """Deliver a message or a clock tick to a server. Other events do not concern lab servers."""
         if type(event) is Receive:
             self._delivered += 1
-            # Servers that answer each other's messages forever would never let the run end. That is a
-            # "storm".
+            # Servers that reply to each other's messages forever (a "storm") would never let the run end.
             idle_messages = self._delivered - self._delivered_at_change
             if self._delivered > _MAX_MESSAGES or idle_messages > _MAX_IDLE_MESSAGES:
                 text = f"{self._delivered} messages so far, the last one to n{node.node_id}"
@@ -175,17 +176,18 @@ class LabWorld(World):
                 self._run(node, event, Incarnation.expire_timer)
 
     def _run(self, node: Node, event: Event | None, method: Callable[..., None], *arguments: object) -> None:
-        """Take one step of a running server: call a method of its ``Incarnation``, check it, and do its I/O.
+        """Take one step of a running server: call one of its handlers, check the result, and do its I/O.
 
         Args:
             event: The equivalent event of the Raft core, for the trace. None for a start.
+            method: The method of ``Incarnation`` that calls the handler. It receives ``arguments``.
         """
         server = self.servers[node.node_id]
         self.current = server
         self.steps += 1
         # Remember the state and the counters, so that the rules can tell what this step has done.
         before = server.state
-        persistent_before = server.seen
+        persistent_before = server.in_memory
         resets_before = server.timer_resets
         saves_before = server.saves
 
@@ -214,20 +216,27 @@ class LabWorld(World):
 
         # Every step that has saved is an opportunity for a crash, until the fault phase ends.
         if server.saves != saves_before and self.faults:
-            fault = self.choices.write(node.node_id, self.now)
-            if fault is not None and fault.act == ActionKind.CRASH_WRITE:
-                # The server crashes after it has saved, and before its messages leave.
-                self.note(fault)
-                self._crash(node, fault)
-                return
+            has_crashed = self._maybe_crash_after_save(node)
+            if has_crashed:
+                return  # its messages are never sent
         if server.outbox:
             self._send_all(server)
         if new_entries is not None:
             self._react_to_change(node, server, before, after)
 
+    def _maybe_crash_after_save(self, node: Node) -> bool:
+        """Crash a server that has just saved, if a crash is due. Return whether it has crashed."""
+        fault = self.choices.write(node.node_id, self.now)
+        # The fault may also be a slow write, which does not apply, because the lab's saves take no time.
+        if fault is None or fault.act != ActionKind.CRASH_WRITE:
+            return False
+        self.note(fault)
+        self._crash(node, fault)
+        return True
+
     def _react_to_change(self, node: Node, server: Incarnation, before: RaftState, after: RaftState) -> None:
         """Restore an installed snapshot, schedule committed entries for applying, and announce a leader."""
-        snapshot_index = server.seen.snapshot.last_index
+        snapshot_index = server.in_memory.snapshot.last_index
         if snapshot_index > server.applied:
             # A server's own snapshot covers only applied entries, so this one has come from the leader.
             self._run(node, raft.SnapshotInstalled(snapshot_index), Incarnation.restore)
@@ -249,16 +258,19 @@ class LabWorld(World):
         self._send(sender.me, cast(Any, envelopes))  # the network reads only ``to``
 
     def _applied(self, node: Node, index: int) -> None:
-        """Apply the entries up to ``index`` one by one, and check that the server compacts its log."""
+        """Apply the entries up to ``index`` one by one, and check that the server compacts its log.
+
+        The model checker calls this some time after the server has committed those entries.
+        """
         server = self.servers[node.node_id]
         limit = self._log_limit(node.node_id)
         # The server may crash in any of these steps.
         while server.applied < index and node.state is not None:
             self._run(node, Applied(server.applied + 1), Incarnation.apply_next)
-            kept = server.applied - server.seen.snapshot.last_index
-            if limit and kept > limit:
-                text = f"the log of n{server.me} holds {kept} applied entries; max_log_entries is {limit}"
-                raise RuleViolation("log size", text)
+            applied_in_log = server.applied - server.in_memory.snapshot.last_index
+            if limit and applied_in_log > limit:
+                text = f"the log of n{server.me} holds {applied_in_log} applied entries"
+                raise RuleViolation("log size", f"{text}; max_log_entries is {limit}")
 
     def _jump_clock(self, node: Node, ticks: int) -> None:
         """Let the server's timer expire now, however far its clock jumps."""
@@ -294,12 +306,10 @@ class LabWorld(World):
         if self._trace is not None:
             self._trace.client(self.now, text, leader)
         node = self.nodes[leader]
-        # From the part on ReadIndex onward, gets have their own handler. Before that, they go through the
-        # log.
+        # In the parts of the lab that require ReadIndex, gets have their own handler and bypass the log.
         if request.operation == "get" and LabAction.READ in self.acts:
-            # ``_run`` is about to increment ``steps``, so this is the number of the step that handles the
-            # get.
-            self.rules.clients.reading(self.servers[leader], request, self.steps + 1)
+            next_step = self.steps + 1  # the one that is about to handle the get
+            self.rules.clients.reading(self.servers[leader], request, next_step)
             self._run(node, raft.ReadIndex(self.steps), Incarnation.call, "on_read", request)
         else:
             self._run(node, raft.Propose((label(request),)), Incarnation.call, "on_client_request", request)
@@ -377,6 +387,7 @@ class LabWorld(World):
     def _next_leader(self, first: int) -> int | None:
         """Return the first leader that is not paused, searching the IDs cyclically from ``first``."""
         available = [leader for leader in self.leaders() if self.nodes[leader].paused_until <= self.now]
+        # The key is the distance from ``first``, counting upward and wrapping around after the last ID.
         return min(available, key=lambda leader: (leader - first) % len(self.ids), default=None)
 
     def _repeat_write(self, leader: int, writes_ago: int) -> None:
@@ -394,15 +405,16 @@ class LabWorld(World):
         for side in action.sides(self.ids):
             for sender in side:
                 for receiver in self.ids:
-                    self.links.cut_until[_link_number(sender, receiver)] = 0 if receiver in side else _FOREVER
+                    # ``cut_until`` is the time until which a link is cut, so 0 heals it.
+                    link = _link_number(sender, receiver)
+                    self.links.cut_until[link] = 0 if receiver in side else _FOREVER
 
     def _replay(self, action: Replay) -> None:
         """Deliver an old message. To its receiver, this is a message or a duplicate with a long delay."""
         messages = self.history.get((action.sender, action.receiver), [])
-        # The messages are sorted by time. Take the last one up to ``sent_by``, or one ``skip`` places
-        # earlier.
-        sent_in_time = bisect_right(messages, action.sent_by, key=lambda message: message.sent_at)
-        position = sent_in_time - 1 - action.skip
+        # The messages are sorted by time. Find the last one that was sent by the time ``sent_by``.
+        last_position = bisect_right(messages, action.sent_by, key=lambda message: message.sent_at) - 1
+        position = last_position - action.skip
         if position >= 0:
             self._deliver(action, messages[position].envelope)
 
@@ -416,31 +428,35 @@ class LabWorld(World):
             return  # the shrinker has changed the run
         request = self._leader_request(action.leader, action.prev_log_index, action.max_entries)
         if request is not None:
-            # The leader has not sent this message, so it has no step, and the reply confirms nothing for a
-            # read.
+            # No step of the leader has sent this message, so the reply must not count as a confirmation of
+            # its leadership for a read. Step 0 precedes all reads.
             self._deliver(action, Envelope(action.leader, action.follower, request, step=0, echo=0))
 
     def _leader_request(
         self, leader: int, prev_log_index: int, max_entries: int
     ) -> AppendEntries | InstallSnapshot | None:
-        """Return the request with a leader's entries after ``prev_log_index``.
+        """Return the request in which a leader would send up to ``max_entries`` after ``prev_log_index``.
 
         It is InstallSnapshot if the leader has discarded those entries, and None if its log ends earlier.
         """
         state = self.servers[leader].state
-        term, _, snapshot, log = self.servers[leader].seen
+        term, _, snapshot, log = self.servers[leader].in_memory
         if prev_log_index < snapshot.last_index:
             return InstallSnapshot(term, snapshot)
-        # A leader may rely on saving its entries before it sends them, so use only the saved ones.
+        # A solution may rely on saving its entries before it sends them, so use only the saved ones.
         disk = self._disk(leader)
-        numbered = enumerate(log, snapshot.last_index + 1)
-        saved_log = [entry for index, entry in numbered if disk.holds(index, entry.term)]
-        start = prev_log_index - snapshot.last_index
-        if start > len(saved_log):
+        numbered_log = enumerate(log, start=snapshot.last_index + 1)
+        saved_log = [entry for index, entry in numbered_log if disk.holds(index, entry.term)]
+        first_position = prev_log_index - snapshot.last_index  # in the list, which starts after the snapshot
+        if first_position > len(saved_log):
             return None
-        entries = tuple(saved_log[start : start + max_entries])
-        prev_log_term = state.log.term_at(prev_log_index)
-        return AppendEntries(term, prev_log_index, prev_log_term, entries, state.commit_index)
+        return AppendEntries(
+            term=term,
+            prev_log_index=prev_log_index,
+            prev_log_term=state.log.term_at(prev_log_index),
+            entries=tuple(saved_log[first_position : first_position + max_entries]),
+            leader_commit=state.commit_index,
+        )
 
     def _deliver(self, action: Action, envelope: Envelope) -> None:
         """Deliver a message now. A link that is cut works for this one message, and the trace shows that."""
@@ -448,15 +464,17 @@ class LabWorld(World):
         # The message is lost if its receiver is down or paused.
         if node.state is None or node.paused_until > self.now:
             return
-        if self._trace is not None:  # an earlier partition must be recorded with this link cut
-            self._trace.update(self.now)
-        # Open the link, deliver the message, and restore the link. ``cut_until`` is the time until which a
-        # link is cut, and each ``update`` records the current state of the links in the trace.
+        # The trace must show the link as cut before this message, and again after it.
+        self._trace_link_states()
         link = _link_number(envelope.sender, envelope.to)
-        cut_until = self.links.cut_until[link]
+        original_cut_until = self.links.cut_until[link]  # the time until which the link is cut
         self.links.cut_until[link] = 0
         self.note(action)
         self.step(node, Receive(cast(Any, envelope)))
-        self.links.cut_until[link] = cut_until
+        self.links.cut_until[link] = original_cut_until
+        self._trace_link_states()
+
+    def _trace_link_states(self) -> None:
+        """Record in the trace, if there is one, which links are cut now."""
         if self._trace is not None:
             self._trace.update(self.now)

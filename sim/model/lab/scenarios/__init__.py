@@ -140,16 +140,17 @@ def scenario_for(part: str, seed: int) -> Scenario | None:
     Of every 7 seeds, 3 have random faults, 3 a scenario that the part introduces, and 1 an earlier scenario.
     """
     cycle, position = divmod(seed, _SEED_CYCLE)
-    earlier = _scenarios_before(part)
+    earlier_scenarios = _scenarios_before(part)
     if position in _OWN_POSITIONS:
-        own = list(_SCENARIOS[part])
-        if earlier:  # the random script needs commands, which the first part does not have
-            own.append(Scenario(random_script))
+        own_scenarios = list(_SCENARIOS[part])
+        is_first_part = not earlier_scenarios
+        if not is_first_part:  # the random script needs commands, which the first part does not have
+            own_scenarios.append(Scenario(random_script))
         # The part's scenarios take turns, so count the lower seeds that have run one of them.
-        earlier_runs = cycle * len(_OWN_POSITIONS) + _OWN_POSITIONS.index(position)
-        return own[earlier_runs % len(own)]
-    if position == _EARLIER_POSITION and earlier:
-        return earlier[cycle % len(earlier)]
+        previous_runs = cycle * len(_OWN_POSITIONS) + _OWN_POSITIONS.index(position)
+        return own_scenarios[previous_runs % len(own_scenarios)]
+    if position == _EARLIER_POSITION and earlier_scenarios:
+        return earlier_scenarios[cycle % len(earlier_scenarios)]
     return None
 
 
@@ -173,12 +174,14 @@ def play(world: LabWorld, scenario: Scenario) -> None:
         # A script gives up if the servers do not reach the state that it needs. The run continues normally.
         with suppress(Abandoned):
             scenario.script(script)
-        next_even_time = (world.now // 2 + 1) * 2  # actions happen at odd times
+        # The script's actions have odd times, so the fault phase ends at the next even one, after them all.
+        next_even_time = (world.now // 2 + 1) * 2
         world.run_until(next_even_time)
         # The FINALE action starts the liveness phase, and names the servers that keep running in it.
-        world.choices.taken.append(Action(ActionKind.FINALE, world.now, node_mask(script.survivors)))
+        finale = Action(ActionKind.FINALE, at=world.now, node=node_mask(script.survivors))
+        world.choices.taken.append(finale)
     except BaseException:
-        # A violation has ended the script. The fault phase of a replay must include this moment.
+        # A violation has ended the script. The fault phase of a replay must last a little beyond this moment.
         world.settings = replace(world.settings, duration_us=world.now + 2)
         raise
     world.settings = replace(world.settings, duration_us=world.now)

@@ -7,17 +7,17 @@ The scenarios check nothing themselves; the lab's rules watch every step. They u
 - ``campaign`` runs elections until a voter votes for the server, and ``elect`` until it wins. Both then
   isolate all servers.
 - ``connect`` connects the given servers, and isolates all others. ``slow`` delays the messages to a server.
-- ``settle`` lets a leader replicate and commit its log with the given followers.
+- ``replicate_and_apply`` lets a leader replicate and commit its log with the given followers.
 - ``replay`` delivers old messages to a server again.
 
-Times are counted in message delays, the time that one message takes. ``HELD`` is the default for
+Times are counted in message delays, the time that one message takes. ``LONG_DELAY`` is the default for
 ``held_delays``, and is longer than an election.
 """
 
 from __future__ import annotations
 
 from ..server import VoteReply
-from .script import HELD, Script
+from .script import LONG_DELAY, Script
 
 __all__ = [
     "duplicate_votes",
@@ -43,81 +43,87 @@ def late_votes(script: Script) -> None:
     candidate, *voters = script.servers
     script.request_votes(candidate, voters)
     # One voter or all of them can reply, and their votes may be delayed beyond the next election's start.
-    script.slow([candidate], delays=script.rng.choice((0, 3 * HELD)))
+    script.slow([candidate], delays=script.rng.choice((0, 3 * LONG_DELAY)))
     replying_count = script.rng.choice((1, len(voters)))
     script.connect([candidate, *voters[:replying_count]])
     # Wait until the delayed requests have arrived and the voters have replied.
-    script.wait(delays=HELD + 3)
+    script.wait(delays=LONG_DELAY + 3)
     script.slow([candidate], delays=0)
     # In the next election, only the third voter can reply, if there is one.
-    script.request_votes(candidate, voters, held_delays=2 * HELD)
-    script.connect([candidate, *voters[2:3]])
+    script.request_votes(candidate, voters, held_delays=2 * LONG_DELAY)
+    third_voter_if_any = voters[2:3]
+    script.connect([candidate, *third_voter_if_any])
     # This is long enough for the late votes and the new one. Only the new one may count.
-    script.wait(delays=4 * HELD)
+    script.wait(delays=4 * LONG_DELAY)
 
 
 def late_vote_requests(script: Script) -> None:
     """A candidate's requests arrive after another election has begun, in the same term or a later one."""
     first, *others = script.servers
-    script.request_votes(first, others, held_delays=2 * HELD)
+    script.request_votes(first, voters=others, held_delays=2 * LONG_DELAY)
     # The same server or another one campaigns while those requests are in flight.
     second = script.rng.choice((first, others[0], others[0]))
+    voters = [server for server in others if server != second]
     for _ in range(script.rng.randint(1, 2)):
-        script.request_votes(second, [server for server in others if server != second], held_delays=0)
+        script.request_votes(second, voters, held_delays=0)
         script.wait(delays=2)
     # Heal the network, so that the replies to the late requests arrive too.
     script.connect(script.servers)
-    script.wait(delays=2 * HELD)
+    script.wait(delays=2 * LONG_DELAY)
 
 
 def returning_leader(script: Script) -> None:
     """A replaced leader reaches a server of the next term, which may be a follower or a candidate."""
     old, new, *rest = script.servers
-    script.elect(old, [new, *rest])
-    script.settle(old, [new, *rest])
+    script.elect(old, voters=[new, *rest])
+    script.replicate_and_apply(old, followers=[new, *rest])
     # ``old`` is isolated during this election, and still believes that it leads.
-    script.elect(new, rest)
+    script.elect(new, voters=rest)
     # In half of the runs, a follower of the new leader has an election timeout.
     if script.rng.random() < 0.5:
         script.expire_timer(rest[0])
     # The old leader's heartbeats must be rejected, and the rejection must make it step down.
-    script.settle(old, [script.rng.choice((new, rest[0]))])
+    script.replicate_and_apply(old, followers=[script.rng.choice((new, rest[0]))])
 
 
 def rival_candidates(script: Script) -> None:
     """A candidate receives a heartbeat from the winner of its term, and then the replies to its requests."""
     winner, loser, *rest = script.servers
     # Both campaign in the same term. The loser's requests are delayed until the winner leads.
-    script.request_votes(loser, rest, held_delays=2 * HELD)
-    script.elect(winner, rest)
-    script.settle(winner, [loser, *rest])
-    script.wait(delays=2 * HELD)
+    script.request_votes(loser, voters=rest, held_delays=2 * LONG_DELAY)
+    script.elect(winner, voters=rest)
+    script.replicate_and_apply(winner, followers=[loser, *rest])
+    script.wait(delays=2 * LONG_DELAY)
 
 
 def votes_between_logs(script: Script) -> None:
-    """Servers with different logs request each other's votes. Two empty logs let them all pass PreVote."""
+    """Three servers with different logs request each other's votes.
+
+    One log is the longest, one is the shortest, and one has the newest term. The two other servers keep empty
+    logs, so that each of the three can win a majority in PreVote and become a candidate.
+    """
     longest, shortest, newest, *empty = script.servers
     # The first leader replicates one command to ``shortest``, and appends more in isolation.
-    script.elect(longest, script.servers[1:])
+    script.elect(longest, voters=script.servers[1:])
     script.write(longest)
-    script.replicate(longest, [shortest])
+    script.replicate(longest, followers=[shortest])
     script.write(longest, count=3)
     script.expire_timer(longest)
     # The second leader appends a command with a later term in isolation.
-    script.elect(newest, empty)
+    script.elect(newest, voters=empty)
     script.write(newest)
     script.expire_timer(newest)
-    # ``shortest`` raises its term above those of both leaders.
+    # ``shortest`` raises its term above those of both leaders, so its rejections make them step down.
     for _ in range(2):
-        script.request_votes(shortest, empty, held_delays=0)
+        script.request_votes(shortest, voters=empty, held_delays=0)
         script.wait(delays=2)
     for leader in (longest, newest):
-        script.settle(leader, [shortest])  # the rejection deposes it
+        script.replicate_and_apply(leader, followers=[shortest])
     # Each of the three servers with entries campaigns twice.
     # A voter must compare the last terms of the logs first, and their lengths only if those are equal.
     candidates = script.rng.sample((longest, shortest, newest), 3)
-    for candidate in candidates + candidates:
-        script.request_votes(candidate, script.others(candidate), held_delays=0)
+    for candidate in candidates * 2:
+        script.request_votes(candidate, voters=script.others(candidate), held_delays=0)
         script.wait(delays=2)
 
 
@@ -132,20 +138,20 @@ def duplicate_votes(script: Script) -> None:
         script.replay_message(sender=voters[0], receiver=candidate, sent_by=script.world.now)
     # A restarted server is a follower, so the votes of its former election must not make it leader.
     script.restart(candidate)
-    script.replay(candidate, kinds=[VoteReply])
+    script.replay(to=candidate, kinds=[VoteReply])
 
 
 def stale_votes(script: Script) -> None:
     """Votes arrive twice, and again after their candidate has started the next election."""
     first, second, voter, *rest = script.servers
     # ``first`` gets one vote, which is too few, and then a duplicate of it.
-    script.campaign(first, [voter])
+    script.campaign(first, voters=[voter])
     script.wait(delays=2)
-    script.replay(first, kinds=[VoteReply])
-    script.elect(second, rest)
+    script.replay(to=first, kinds=[VoteReply])
+    script.elect(second, voters=rest)
     # In a later term, it gets another server's vote, and the old votes again.
-    script.campaign(first, [rest[0]])
+    script.campaign(first, voters=[rest[0]])
     script.wait(delays=2)
-    script.replay(first, kinds=[VoteReply])
+    script.replay(to=first, kinds=[VoteReply])
     # If it has counted those, it may now be one of two leaders.
-    script.elect(second, [voter, rest[1]])
+    script.elect(second, voters=[voter, rest[1]])

@@ -1,17 +1,19 @@
 """Directed scenarios for membership changes.
 
 A change is a log entry that adds or removes one server. The scenarios check nothing themselves; the lab's
-rules watch every step. Most end with ``_use_configuration``, in which a server campaigns and leads, so that
-the rules notice if it has the wrong members. They use these steps of ``Script``:
+rules watch every step. Most end with ``_exercise_configuration``, in which a server campaigns and leads, so
+that the rules notice if it has the wrong members. They use these steps of ``Script``:
 
 - ``reconfigure`` asks a leader to add a server or, if that is a member, to remove it.
 - ``elect`` makes a server leader with the given voters, and then isolates all servers.
 - ``write`` gives a leader commands. ``expire_timer`` makes it send heartbeats, and often follows ``write``,
   because a solution may act on new commands only then.
-- ``replicate`` copies a leader's log to the given followers. ``settle`` also lets them learn what is
-  committed. ``lead`` is ``elect``, ``write`` and ``settle``. ``compact`` commits until there is a snapshot.
-- ``probe`` delivers a request that the lab builds from a leader's state, even across a partition: the entries
-  after ``after_index``, or the snapshot if the leader has discarded them.
+- ``replicate`` copies a leader's log to the given followers. ``replicate_and_apply`` also lets them learn
+  what is committed, and ``replicate_exactly`` lets them store and acknowledge only some entries.
+- ``elect_and_commit`` elects a leader, and lets it commit one command. ``compact`` commits more commands
+  until the leader has taken a snapshot.
+- ``deliver_entries`` and ``deliver_snapshot`` deliver a request that the lab builds from a leader's state,
+  even across a partition.
 - ``replay`` delivers old messages to a server again.
 
 In ``script.servers``, the initial members come first, so any non-members are at the end. ``peers`` are the
@@ -47,17 +49,17 @@ def changed_majority(script: Script) -> None:
     rng = script.rng
     world = script.world
     leader = script.servers[0]
-    script.elect(leader, script.servers[1:])
+    script.elect(leader, voters=script.servers[1:])
     for _ in range(rng.randint(2, 5)):
         # A leader may start a change only after it has committed an entry of its term.
         script.write(leader, count=rng.randint(1, 3))
-        script.settle(leader, script.peers(leader))
+        script.replicate_and_apply(leader, followers=script.peers(leader))
         # The leader appends a change and a command, which reach a random subset of its peers.
         script.isolate_all()
-        script.reconfigure(leader, rng.choice([leader, *world.ids]))
+        script.reconfigure(leader, server=rng.choice([leader, *world.ids]))
         script.write(leader)
         peers = script.peers(leader)
-        script.replicate(leader, rng.sample(peers, rng.randint(0, len(peers))))
+        script.replicate(leader, followers=rng.sample(peers, rng.randint(0, len(peers))))
         if rng.random() < 0.3:
             script.restart(rng.choice(world.ids))
         # Usually another server takes over, which may or may not have the change.
@@ -83,54 +85,80 @@ def change_in_snapshot(script: Script) -> None:
 
 
 def _miss_entries(script: Script, *, is_overwritten: bool, by_snapshot: bool) -> None:
-    """Replace an isolated leader, bring it up to date, and let it show which configuration it then uses.
+    """Test whether a replaced leader has the right configuration after it has caught up with its successor.
 
     Args:
         is_overwritten: If True, the old leader appends a change that is lost. If False, the new leader
             commits a change that the old one misses.
         by_snapshot: The old leader catches up from a snapshot instead of from entries.
     """
-    rng = script.rng
-    member_count = len(script.world.rules.configurations[0].members)
+    member_count = len(script.world.rules.configurations[0].members)  # of the first configuration
     old, new, *rest = script.servers[:member_count]
-    script.lead(old, [new, *rest])
+    script.elect_and_commit(old, followers=[new, *rest])
     if member_count == MIN_MEMBERS and not by_snapshot:
-        # Add a member, so that the configuration to return to is in the log.
+        # Add a member first. When the old leader loses its change, it must then return to a configuration
+        # from its log, and not to the initial one.
         added = script.servers[member_count]
         rest.append(added)
-        script.reconfigure(old, added)
-        script.settle(old, [new, *rest])
+        script.reconfigure(old, server=added)
+        script.replicate_and_apply(old, followers=[new, *rest])
     # From here on, the old leader is isolated, and its log diverges after this index.
     last_common = script.state(old).log.last_index
     script.isolate_all()
 
-    # Choose the server that the change adds or removes. Only a lost change may remove the old leader.
-    changeable = [script.servers[-1]]
-    if len(rest) > 1:  # the cluster is large enough for a removal
-        changeable.append(rest[0])
-        changeable.append(old if is_overwritten else rest[0])
-    changed = rng.choice(changeable)
+    changed = _choose_changed_server(script, old, rest, may_remove_leader=is_overwritten)
     if is_overwritten:
         _append_lost_change(script, old, changed, by_snapshot=by_snapshot)
 
     # The other members elect a new leader.
-    script.elect(new, rest)
+    script.elect(new, voters=rest)
     script.write(new)
     if by_snapshot:
-        # It commits an entry of its term, which allows it to start the change that the old leader misses.
         if not is_overwritten:
-            script.settle(new, rest)
-            script.reconfigure(new, changed)
-        script.compact(new, [peer for peer in script.peers(new) if peer != old])
-        script.isolate_all()
-        script.probe(new, old, after_index=0)  # delivers the snapshot
-        last_common = script.state(new).log.base_index
-    # The old leader receives the entries that it lacks. A single one already truncates its log.
-    script.expire_timer(new)
-    if last_common < script.state(new).log.last_index:
-        count = ALL if by_snapshot else rng.choice((1, 1, ALL))
-        script.probe(new, old, after_index=last_common, count=count)
-    _use_configuration(script, old, changed)
+            # The new leader must commit an entry of its term before it may start the change.
+            script.replicate_and_apply(new, followers=rest)
+            script.reconfigure(new, server=changed)
+        _catch_up_from_snapshot(script, leader=new, follower=old)
+    else:
+        # Even a single entry truncates the old leader's log.
+        _deliver_missing_entries(script, leader=new, follower=old, after_index=last_common, may_send_one=True)
+    _exercise_configuration(script, server=old, changed=changed)
+
+
+def _choose_changed_server(script: Script, leader: int, rest: list[int], *, may_remove_leader: bool) -> int:
+    """Return a random server for a change to add or remove.
+
+    Args:
+        rest: The members other than the leader and its successor.
+    """
+    candidates = [script.servers[-1]]  # not a member, unless all servers are
+    if len(rest) > 1:  # the cluster is large enough for a removal
+        candidates.append(rest[0])
+        candidates.append(leader if may_remove_leader else rest[0])
+    return script.rng.choice(candidates)
+
+
+def _catch_up_from_snapshot(script: Script, *, leader: int, follower: int) -> None:
+    """Let a leader compact its log without a follower, and then give it the snapshot and the rest."""
+    script.compact(leader, followers=[peer for peer in script.peers(leader) if peer != follower])
+    script.isolate_all()
+    script.deliver_snapshot(leader, follower)
+    snapshot_index = script.state(leader).log.base_index
+    _deliver_missing_entries(script, leader, follower, after_index=snapshot_index, may_send_one=False)
+
+
+def _deliver_missing_entries(
+    script: Script, leader: int, follower: int, *, after_index: int, may_send_one: bool
+) -> None:
+    """Give a follower the leader's entries after ``after_index``, if there are any.
+
+    Args:
+        may_send_one: In two of three runs, deliver only the first of those entries.
+    """
+    script.expire_timer(leader)  # a solution may append new commands only with its heartbeats
+    if after_index < script.state(leader).log.last_index:
+        count = script.rng.choice((1, 1, ALL)) if may_send_one else ALL
+        script.deliver_entries(leader, follower, after_index=after_index, count=count)
 
 
 def _append_lost_change(script: Script, leader: int, changed: int, *, by_snapshot: bool) -> None:
@@ -146,78 +174,81 @@ def _append_lost_change(script: Script, leader: int, changed: int, *, by_snapsho
         command_count = script.rng.choice((0, 0, 2))
     for _ in range(command_count):
         script.write(leader)
-    script.reconfigure(leader, changed)
+    script.reconfigure(leader, server=changed)
 
 
 def change_after_snapshot(script: Script) -> None:
     """A server installs a snapshot, keeps a change that follows it in its log, and then campaigns."""
-    leader, follower, *rest = script.servers
-    script.lead(leader, script.peers(leader))
+    leader, follower, *others, changed = script.servers
+    script.elect_and_commit(leader, followers=script.peers(leader))
     script.isolate_all()
     last_common = script.state(leader).log.last_index
     # The isolated leader appends enough commands for a snapshot, and then a change.
     script.write(leader, count=script.world.settings.snapshot_every + 1)
     script.expire_timer(leader)
     command_count = script.state(leader).log.last_index - last_common
-    script.reconfigure(leader, rest[-1])
+    script.reconfigure(leader, server=changed)
     # The follower receives all of that, but the leader commits and compacts only the commands.
-    script.probe(leader, follower, after_index=last_common)
-    script.acknowledge(leader, [follower, *rest[:-1]], after_index=last_common, count=command_count)
-    # The follower receives the snapshot.
-    script.probe(leader, follower, after_index=0)
-    _use_configuration(script, follower, rest[-1])
+    script.deliver_entries(leader, follower, after_index=last_common)
+    script.replicate_exactly(
+        leader, followers=[follower, *others], after_index=last_common, count=command_count
+    )
+    # The snapshot ends before the change, which the follower must therefore keep.
+    script.deliver_snapshot(leader, follower)
+    _exercise_configuration(script, server=follower, changed=changed)
 
 
 def restart_after_change(script: Script) -> None:
     """A server restarts with a change in its log or in its snapshot, and then campaigns."""
     rng = script.rng
     leader, follower, *_ = script.servers
-    script.elect(leader, script.peers(leader))
+    script.elect(leader, voters=script.peers(leader))
     if len(script.peers(leader)) >= MIN_MEMBERS:  # the cluster is large enough for a removal
-        changed = rng.choice(script.servers[2:])
+        changed = rng.choice(script.servers[2:])  # any server but those two
     else:
-        changed = script.servers[-1]
-    script.reconfigure(leader, changed)  # too early: the leader has not committed an entry of its term
+        changed = script.servers[-1]  # not a member, so the change adds it
+    # The leader must ignore the first request, because it has not committed an entry of its term yet.
+    script.reconfigure(leader, server=changed)
     script.write(leader)
-    script.settle(leader, script.peers(leader))
-    script.reconfigure(leader, changed)
+    script.replicate_and_apply(leader, followers=script.peers(leader))
+    script.reconfigure(leader, server=changed)
     # The change either stays in the logs, or a snapshot of the leader covers it.
     replicate_or_compact = rng.choice((script.replicate, script.compact))
     replicate_or_compact(leader, script.peers(leader))
-    script.replay(leader, kinds=[AppendReply])  # also those of a removed server
+    script.replay(to=leader, kinds=[AppendReply])  # also those of a removed server
     server = rng.choice((leader, follower))
     script.restart(server)
-    _use_configuration(script, server, changed)
+    _exercise_configuration(script, server=server, changed=changed)
 
 
 def unknown_member(script: Script) -> None:
     """A new member campaigns and leads. One of the other members does not know that it has joined."""
     leader, behind, *_, joined = script.servers
-    script.lead(leader, script.peers(leader))
+    script.elect_and_commit(leader, followers=script.peers(leader))
     # The leader adds ``joined``, and commits that change without the member ``behind``.
     script.isolate_all()
-    script.reconfigure(leader, joined)
-    script.settle(leader, [peer for peer in script.peers(leader) if peer != behind])
+    script.reconfigure(leader, server=joined)
+    script.replicate_and_apply(leader, followers=[peer for peer in script.peers(leader) if peer != behind])
     script.restart(*script.servers)  # no server trusts the leader any longer
-    script.lead(joined, script.peers(joined))
+    script.elect_and_commit(joined, followers=script.peers(joined))
 
 
 def minority_becomes_majority(script: Script) -> None:
     """A minority confirms a get at a replaced leader. Two removals then make that minority a majority."""
     old, loyal, new, *rest = script.servers
-    script.lead(old, [loyal, new, *rest])
+    script.elect_and_commit(old, followers=[loyal, new, *rest])
     # A new leader completes a write. Only ``loyal`` then confirms a get at the old leader.
-    script.elect(new, rest)
+    script.elect(new, voters=rest)
     script.call(new, client=2, operation="append")
-    script.settle(new, rest)
+    script.replicate_and_apply(new, followers=rest)
     script.call(old, client=3, operation="get")
-    script.settle(old, [loyal])
+    script.replicate_and_apply(old, followers=[loyal])
     # The new leader removes the other two servers. The old leader learns of that while its get is pending.
     first_removed, second_removed = rest
-    script.reconfigure(new, first_removed)
-    script.settle(new, [loyal, second_removed])
-    script.reconfigure(new, second_removed)
-    script.settle(new, [old])
+    script.reconfigure(new, server=first_removed)
+    script.replicate_and_apply(new, followers=[loyal, second_removed])
+    script.reconfigure(new, server=second_removed)
+    script.replicate_and_apply(new, followers=[old])
 
 
 def leader_removes_itself(script: Script) -> None:
@@ -226,33 +257,34 @@ def leader_removes_itself(script: Script) -> None:
     It reaches one member too few for a read and for a commit. It then restarts and campaigns.
     """
     leader = script.servers[0]
-    script.lead(leader, script.peers(leader))
+    script.elect_and_commit(leader, followers=script.peers(leader))
     # The smallest cluster must grow before a member can leave.
     if len(script.peers(leader)) < MIN_MEMBERS:
-        script.reconfigure(leader, script.servers[-1])
-        script.settle(leader, script.peers(leader))
+        script.reconfigure(leader, server=script.servers[-1])
+        script.replicate_and_apply(leader, followers=script.peers(leader))
     # The leader appends its own removal in isolation, and receives a get.
     script.isolate_all()
-    script.reconfigure(leader, leader)
+    script.reconfigure(leader, server=leader)
     members = script.peers(leader)
     script.call(leader, client=1, operation="get")
     # These members would be a majority only if the leader still counted itself.
-    script.settle(leader, members[: len(members) // 2])
+    half_of_members = members[: len(members) // 2]
+    script.replicate_and_apply(leader, followers=half_of_members)
     script.restart(leader)
-    _use_configuration(script, leader, leader)
+    _exercise_configuration(script, server=leader, changed=leader)
 
 
 def duplicate_change(script: Script) -> None:
     """After two changes, a follower receives the request with the first one again. It then campaigns."""
     leader, follower, _, first_added, second_added = script.servers
-    script.lead(leader, script.peers(leader))
+    script.elect_and_commit(leader, followers=script.peers(leader))
     _commit_change(script, leader, first_added)
     between_changes = script.world.now
     _commit_change(script, leader, second_added)
     # The old request must not take the follower back to the configuration of the first change.
-    _drain(script)
-    script.replay(follower, kinds=[AppendEntries], limit=ALL, before=between_changes)
-    _use_configuration(script, follower, second_added)
+    _isolate_and_drain(script)
+    script.replay(to=follower, kinds=[AppendEntries], limit=ALL, before=between_changes)
+    _exercise_configuration(script, server=follower, changed=second_added)
 
 
 def rejected_change(script: Script, *, is_stale: bool) -> None:
@@ -261,20 +293,21 @@ def rejected_change(script: Script, *, is_stale: bool) -> None:
     If ``is_stale``, the request is from an earlier term. Otherwise, the follower lacks the entry before it.
     """
     leader, follower, removed, added, _ = script.servers
-    script.lead(leader, script.peers(leader))
+    script.elect_and_commit(leader, followers=script.peers(leader))
     _commit_change(script, leader, added)
-    _drain(script)
+    _isolate_and_drain(script)
     # Either the follower enters a later term, or the leader appends an entry that the follower lacks.
     if is_stale:
-        script.elect(removed, [follower, added])
+        script.elect(removed, voters=[follower, added])
     else:
         script.write(leader)
     # The isolated leader appends a second change. The follower must not use it, because it rejects it.
-    script.reconfigure(leader, removed)
+    script.reconfigure(leader, server=removed)
     script.expire_timer(leader)
     # The follower receives only the leader's last entry, which is the change.
-    script.probe(leader, follower, after_index=max(0, script.state(leader).log.last_index - 1))
-    _use_configuration(script, follower, removed)
+    change_index = script.state(leader).log.last_index
+    script.deliver_entries(leader, follower, after_index=max(0, change_index - 1))
+    _exercise_configuration(script, server=follower, changed=removed)
 
 
 def snapshot_before_change(script: Script, *, is_stale: bool) -> None:
@@ -284,57 +317,57 @@ def snapshot_before_change(script: Script, *, is_stale: bool) -> None:
     """
     leader, follower, other, added, _ = script.servers
     # The follower misses the first entries, and catches up from a snapshot.
-    script.lead(leader, [other])
-    script.compact(leader, [other])
-    script.settle(leader, [follower, other])
+    script.elect_and_commit(leader, followers=[other])
+    script.compact(leader, followers=[other])
+    script.replicate_and_apply(leader, followers=[follower, other])
     before_change = script.world.now
     # Enough commands follow the change for the next snapshot to cover it.
     _commit_change(script, leader, added)
     script.write(leader, count=script.world.settings.snapshot_every + 1)
-    script.settle(leader, script.peers(leader))
+    script.replicate_and_apply(leader, followers=script.peers(leader))
     # With another leader, the old InstallSnapshot is also from an earlier term.
     if is_stale:
-        _drain(script)
+        _isolate_and_drain(script)
         script.restart(*script.servers)  # no server trusts the leader any longer
-        script.lead(other, script.peers(other))
-    _drain(script)
+        script.elect_and_commit(other, followers=script.peers(other))
+    _isolate_and_drain(script)
     # The old snapshot must not take the follower back to the configuration without ``added``.
-    script.replay(follower, kinds=[InstallSnapshot], before=before_change)
-    _use_configuration(script, follower, added)
+    script.replay(to=follower, kinds=[InstallSnapshot], before=before_change)
+    _exercise_configuration(script, server=follower, changed=added)
 
 
 def truncation_after_change(script: Script) -> None:
     """A server loses the entry after an uncommitted change, but keeps the change. It then campaigns."""
     old, new, other, added, _ = script.servers
-    script.lead(old, [new, other])
-    _drain(script)
+    script.elect_and_commit(old, followers=[new, other])
+    _isolate_and_drain(script)
     last_common = script.state(old).log.last_index
     # The isolated leader appends a change and a command. Only the change reaches its successor.
-    script.reconfigure(old, added)
+    script.reconfigure(old, server=added)
     script.write(old)
     script.expire_timer(old)
-    script.probe(old, new, after_index=last_common, count=1)
-    script.elect(new, [other, added])
+    script.deliver_entries(leader=old, follower=new, after_index=last_common, count=1)
+    script.elect(new, voters=[other, added])
     script.write(new)
     script.expire_timer(new)
     # The successor's entries replace the command.
-    script.probe(new, old, after_index=last_common + 1)
-    _use_configuration(script, old, added)
+    script.deliver_entries(leader=new, follower=old, after_index=last_common + 1)
+    _exercise_configuration(script, server=old, changed=added)
 
 
 def _commit_change(script: Script, leader: int, server: int) -> None:
     """Add or remove a server, and let all members apply the change."""
-    script.reconfigure(leader, server)
-    script.settle(leader, script.peers(leader))
+    script.reconfigure(leader, server=server)
+    script.replicate_and_apply(leader, followers=script.peers(leader))
 
 
-def _drain(script: Script) -> None:
+def _isolate_and_drain(script: Script) -> None:
     """Isolate all servers and wait for the messages in flight, which could repair a wrong configuration."""
     script.isolate_all()
     script.wait(delays=2)
 
 
-def _use_configuration(script: Script, server: int, changed: int) -> None:
+def _exercise_configuration(script: Script, server: int, changed: int) -> None:
     """Make a server use its configuration, so that the rules notice if it is wrong about ``changed``.
 
     The server campaigns, commits a command, serves a get and starts another membership change.
@@ -344,23 +377,30 @@ def _use_configuration(script: Script, server: int, changed: int) -> None:
     script.isolate_all()
     other_leaders = [leader for leader in world.leaders() if leader != server]
     script.restart(*other_leaders)  # a leader may ignore candidates
-    # A server that is a member must send something within this many election timeouts.
-    for _ in range(MAX_IDLE_TIMEOUTS + 1):
-        script.expire_timer(server)
-        # ``idle_timeouts`` counts a member's election timeouts since it last sent a message.
-        if not world.servers[server].idle_timeouts:
-            break
-        script.wait(delays=1)
+    _time_out_until_campaign(script, server)
     # The replies of ``changed`` arrive first, so they decide at which moment the server has a majority.
     script.slow([other for other in others if other != changed], delays=0.05)
-    script.elect(server, others)
+    script.elect(server, voters=others)
     # A commit and a get each need a majority, which the rules compare with the true configuration.
     script.write(server)
     script.call(server, client=2, operation="get")
     script.connect(script.servers)
     script.expire_timer(server)
     script.wait(delays=3)
-    script.settle(server, script.peers(server))
+    script.replicate_and_apply(server, followers=script.peers(server))
     # The next configuration that the leader appends shows which members it started from.
     for other in script.rng.sample(world.ids, 3):  # the leader ignores all but the first possible change
-        script.reconfigure(server, other)
+        script.reconfigure(leader=server, server=other)
+
+
+def _time_out_until_campaign(script: Script, server: int) -> None:
+    """Let a server's election timer expire until it campaigns, or often enough for the rules to object.
+
+    A member that wrongly believes that it has been removed would never campaign.
+    """
+    for _ in range(MAX_IDLE_TIMEOUTS + 1):
+        script.expire_timer(server)
+        # ``idle_timeouts`` counts a member's election timeouts since it last sent a message.
+        if not script.world.servers[server].idle_timeouts:
+            break
+        script.wait(delays=1)

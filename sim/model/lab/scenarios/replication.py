@@ -5,10 +5,11 @@ The scenarios check nothing themselves; the lab's rules watch every step. They u
 - ``elect`` makes a server leader with the given voters, and then isolates all servers.
 - ``write`` gives a leader commands. ``expire_timer`` makes it send heartbeats, and often follows ``write``,
   because a solution may act on new commands only then.
-- ``replicate`` copies a leader's log to the given followers, and then isolates all servers. ``settle`` also
-  lets them learn what is committed. ``lead`` is ``elect``, ``write`` and ``settle``.
-- ``probe`` delivers a request that the lab builds from a leader's log, even across a partition.
-  ``acknowledge`` does that for several followers, and lets the leader receive their replies.
+- ``replicate`` copies a leader's log to the given followers, and then isolates all servers.
+  ``replicate_and_apply`` also lets them learn what is committed.
+- ``elect_and_commit`` elects a leader, and lets it commit one command with the given followers.
+- ``deliver_entries`` delivers a request that the lab builds from a leader's log, even across a partition.
+  ``replicate_exactly`` does that for several followers, and lets the leader receive their replies.
 - ``replay`` delivers old messages to a server again.
 - ``wait`` counts in message delays, the time that one message takes.
 
@@ -54,53 +55,54 @@ def figure_8(script: Script) -> None:
     """An entry of an earlier term reaches a majority, and is then overwritten."""
     s1, s2, s3, s4, s5 = script.servers
     # (a) S1 leads, and replicates its entries only to S2.
-    script.elect(s1, [s2, s3, s4, s5])
+    script.elect(s1, voters=[s2, s3, s4, s5])
     script.write(s1, count=script.rng.choice((1, 1, 4, 12)))
-    script.replicate(s1, [s2])
+    script.replicate(s1, followers=[s2])
     last_old_index = script.state(s1).log.last_index
     # (b) S5 leads, and appends a different entry in isolation.
-    script.elect(s5, [s3, s4])
+    script.elect(s5, voters=[s3, s4])
     script.write(s5)
     script.expire_timer(s5)
     # (c) S1 leads again, and replicates all or half of its old entries to a majority.
-    script.elect(s1, [s2, s3, s4])
-    script.replicate(s1, [s2])
-    script.replicate(s1, [s3], up_to_index=script.rng.choice((last_old_index, max(1, last_old_index // 2))))
+    script.elect(s1, voters=[s2, s3, s4])
+    script.replicate(s1, followers=[s2])
+    half_index = max(1, last_old_index // 2)
+    script.replicate(s1, followers=[s3], up_to_index=script.rng.choice((last_old_index, half_index)))
     # (d) S5 leads again and overwrites them, so S1 must not have committed them.
-    script.elect(s5, [s3, s4, s2])
-    script.settle(s5, [s1, s2, s3, s4])
+    script.elect(s5, voters=[s3, s4, s2])
+    script.replicate_and_apply(s5, followers=[s1, s2, s3, s4])
 
 
 def earlier_term_on_majority(script: Script) -> None:
     """As in figure 8, a majority acknowledges an old entry, but not the leader's no-op entry after it."""
     leader, rival, *rest = script.servers
     # The leader and its rival lead in turn, and each appends an entry in isolation.
-    script.elect(leader, [rival, *rest])
+    script.elect(leader, voters=[rival, *rest])
     script.write(leader)
     script.expire_timer(leader)
     last_old_index = script.state(leader).log.last_index
-    script.elect(rival, rest)
+    script.elect(rival, voters=rest)
     script.write(rival)
-    script.settle(leader, rest)  # the rejections depose it
+    script.replicate_and_apply(leader, followers=rest)  # the rejections depose it
     # The leader is elected again. The followers acknowledge only the entries of its first term.
-    script.elect(leader, rest)
+    script.elect(leader, voters=rest)
     script.write(leader)
-    script.acknowledge(leader, rest, after_index=0, count=last_old_index)
+    script.replicate_exactly(leader, followers=rest, after_index=0, count=last_old_index)
     # The rival's entry has a later term, so the rival can still win and overwrite them.
     # It first reaches the followers as a replaced leader, so that their rejections make it step down.
-    script.settle(rival, rest)
-    script.elect(rival, rest)
+    script.replicate_and_apply(rival, followers=rest)
+    script.elect(rival, voters=rest)
 
 
 def uneven_followers(script: Script) -> None:
     """A majority stores a leader's first entry, but no two of its logs have the same length."""
     leader, *followers = script.servers
-    script.elect(leader, followers)
+    script.elect(leader, voters=followers)
     script.write(leader, count=3)
     script.expire_timer(leader)
     # One follower acknowledges one entry, and another two.
     for count, follower in enumerate(followers[:2], 1):
-        script.acknowledge(leader, [follower], after_index=0, count=count)
+        script.replicate_exactly(leader, followers=[follower], after_index=0, count=count)
     # With the leader itself, three of five servers store the first entry. The lab's rules require that the
     # leader commits it within ``MAX_SILENCE`` heartbeats.
     for _ in range(MAX_SILENCE):
@@ -111,29 +113,21 @@ def partial_requests(script: Script) -> None:
     """A follower with stale entries gets short requests that start anywhere in the leader's log."""
     rng = script.rng
     old, new, *rest = script.servers
-    script.lead(old, [new, *rest])
+    script.elect_and_commit(old, followers=[new, *rest])
     last_common = script.state(old).log.last_index
     # The old leader appends entries in isolation, and the new leader commits others at their indexes.
     script.isolate_all()
     script.write(old, count=rng.randint(2, 5))
     script.expire_timer(old)
-    script.elect(new, rest)
+    script.elect(new, voters=rest)
     script.write(new, count=rng.randint(2, 4))
-    script.settle(new, rest)
+    script.replicate_and_apply(new, followers=rest)
     script.isolate_all()
     script.write(new, count=2)
     last_index = script.state(new).log.last_index
 
-    # The old leader is now a follower, whose entries after ``last_common`` are stale.
-    first_stale = last_common + 1
-    # None of these requests gives it a reason to delete them.
-    before_repair = [
-        _Request(after_index=last_common, entries=0),  # a heartbeat that matches before the stale entries
-        _Request(after_index=last_common - 1, entries=1),  # the last common entry, which it already has
-        _Request(after_index=first_stale, entries=0),  # a heartbeat that fails the consistency check
-        _Request(after_index=first_stale, entries=1),  # an entry that fails the consistency check
-        _Request(after_index=last_index, entries=0),  # a heartbeat for the end of the leader's log
-    ]
+    # The old leader becomes a follower, whose entries after ``last_common`` are stale.
+    before_repair = _requests_without_conflict(last_common, last_index)
     rng.shuffle(before_repair)
     repair = [
         _Request(after_index=last_common, entries=1),  # a conflicting entry, which removes all stale ones
@@ -147,30 +141,47 @@ def partial_requests(script: Script) -> None:
     ]
     for request in before_repair + repair + after_repair:
         after_index = max(0, request.after_index)  # ``last_common - 1`` is negative if no entry is common
-        script.probe(leader=new, follower=old, after_index=after_index, count=request.entries)
+        script.deliver_entries(leader=new, follower=old, after_index=after_index, count=request.entries)
+
+
+def _requests_without_conflict(last_common: int, last_index: int) -> list[_Request]:
+    """Return requests that do not replace a follower's stale entries, so it must not commit those either.
+
+    Args:
+        last_common: The last index at which the follower's log matches the leader's.
+        last_index: The end of the leader's log.
+    """
+    first_stale = last_common + 1
+    return [
+        _Request(after_index=last_common, entries=0),  # a heartbeat that matches before the stale entries
+        _Request(after_index=last_common - 1, entries=1),  # the last common entry, which it already has
+        _Request(after_index=first_stale, entries=0),  # a heartbeat that fails the consistency check
+        _Request(after_index=first_stale, entries=1),  # an entry that fails the consistency check
+        _Request(after_index=last_index, entries=0),  # a heartbeat for the end of the leader's log
+    ]
 
 
 def divergent_logs(script: Script) -> None:
     """One log is longer and another has a later term. The majority that remains includes both."""
     longer, newer, *rest = script.servers
-    script.elect(longer, [newer, *rest])
+    script.elect(longer, voters=[newer, *rest])
     script.write(longer)
-    script.settle(longer, [newer, *rest])
+    script.replicate_and_apply(longer, followers=[newer, *rest])
     # The first leader appends several entries in isolation.
     script.isolate_all()
     script.write(longer, count=script.rng.randint(2, 6))
     script.expire_timer(longer)
     # The second leader appends one entry, which it may or may not replicate.
-    script.elect(newer, rest)
+    script.elect(newer, voters=rest)
     script.write(newer)
-    script.replicate(newer, script.rng.choice((rest, [])))
+    script.replicate(newer, followers=script.rng.choice((rest, [])))
     majority_size = len(script.servers) // 2 + 1
     script.survivors = [longer, newer, rest[0]][:majority_size]
     # If this part of the lab has crashes, both logs must also survive a restart.
     if ActionKind.CRASH in script.world.acts:
         script.restart(longer, newer)
     # The longer log is less up-to-date, so ``newer`` must not vote for it.
-    script.elect(longer, script.rng.choice(([newer], [newer, *rest])))
+    script.elect(longer, voters=script.rng.choice(([newer], [newer, *rest])))
 
 
 def idle_leader(script: Script) -> None:
@@ -179,7 +190,7 @@ def idle_leader(script: Script) -> None:
     A leader that sends another request for every reply starts an endless exchange with each heartbeat.
     """
     leader, *followers = script.servers
-    script.lead(leader, followers)
+    script.elect_and_commit(leader, followers)
     for _ in range(20):
         script.expire_timer(leader)
     script.wait(delays=400)
@@ -189,18 +200,18 @@ def stale_replies(script: Script) -> None:
     """A leader's entries are overwritten. It leads again, and the replies from its first term arrive."""
     leader, follower, other, *rest = script.servers
     # One of four followers acknowledges the leader's entries, so they are not committed.
-    script.elect(leader, [follower, other, *rest])
+    script.elect(leader, voters=[follower, other, *rest])
     script.write(leader, count=script.rng.randint(2, 4))
-    script.replicate(leader, [follower])
+    script.replicate(leader, followers=[follower])
     # Another leader overwrites them.
-    script.elect(other, rest)
+    script.elect(other, voters=rest)
     script.write(other)
-    script.settle(other, [leader, *rest])
+    script.replicate_and_apply(other, followers=[leader, *rest])
     # With one real acknowledgment, the old replies would complete a majority for the new entries.
-    script.elect(leader, rest)
+    script.elect(leader, voters=rest)
     script.write(leader, count=script.rng.randint(1, 4))
-    script.replicate(leader, rest[:1])
-    script.replay(leader, kinds=[AppendReply])
+    script.replicate(leader, followers=rest[:1])
+    script.replay(to=leader, kinds=[AppendReply])
 
 
 def stale_requests(script: Script) -> None:
@@ -208,20 +219,20 @@ def stale_requests(script: Script) -> None:
     # Two servers lead in turn. In the second round, the old messages include those of the first leader.
     for leader in script.servers[:2]:
         followers = script.others(leader)
-        script.elect(leader, followers)
+        script.elect(leader, voters=followers)
         # Replicate in three batches, so that there are old requests with different entries.
         for _ in range(3):
             script.write(leader, count=script.rng.randint(1, 3))
             script.replicate(leader, followers)
-        script.replay(followers[-1], kinds=[AppendEntries, InstallSnapshot])
+        script.replay(to=followers[-1], kinds=[AppendEntries, InstallSnapshot])
 
 
 def lost_replies(script: Script) -> None:
     """Followers store entries, but their replies are lost. The leader then depends on these followers."""
     rng = script.rng
     leader, *followers = script.servers
-    script.elect(leader, followers)
-    script.settle(leader, followers)
+    script.elect(leader, voters=followers)
+    script.replicate_and_apply(leader, followers)
     majority_size = len(script.servers) // 2 + 1
     # After the scenario, only a bare majority runs. It includes the follower that is silent first.
     script.survivors = script.servers[:majority_size]
@@ -229,7 +240,7 @@ def lost_replies(script: Script) -> None:
     # First the replies of one follower are lost, and then those of all.
     for silent in (followers[:1], followers):
         # These followers still receive requests, but all their own messages are lost.
-        script.act(ActionKind.PARTITION, node_mask(silent), FOREVER_US, _OUTGOING_ONLY)
+        script.act(ActionKind.PARTITION, node=node_mask(silent), amount=FOREVER_US, extra=_OUTGOING_ONLY)
         for _ in range(rng.randint(1, 4)):
             script.write(leader, count=rng.randint(1, 3) + extra_commands)
             # The leader sends the new entries, and has a chance to repeat them when no reply comes.
@@ -242,25 +253,27 @@ def repeated_rejections(script: Script) -> None:
     """Duplicates of a rejection make a leader back up too far, to a follower that has stale entries."""
     rng = script.rng
     old, new, *rest = script.servers
-    script.elect(old, [new, *rest])
+    script.elect(old, voters=[new, *rest])
     # The common prefix is long enough for a snapshot, so the leader may back up into discarded entries.
     script.write(old, count=rng.randint(1, 3) + script.world.settings.snapshot_every)
-    script.settle(old, [new, *rest])
+    script.replicate_and_apply(old, followers=[new, *rest])
     # The old leader appends entries in isolation, and the new leader replicates others at their indexes.
     script.isolate_all()
     script.write(old, count=rng.randint(2, 5))
-    script.elect(new, rest)
+    script.elect(new, voters=rest)
     script.write(new, count=rng.randint(1, 2))
-    script.replicate(new, rest)
-    script.restart(new)  # a leader may ignore candidates
-    # The first request of a third leader fails the consistency check at the old leader.
-    script.elect(rest[0], [new, *rest[1:]])
-    script.connect([rest[0], old])
-    script.expire_timer(rest[0])
+    script.replicate(new, followers=rest)
+    # A third server takes over. The restart ends the leadership of ``new``, which might ignore candidates.
+    third, *others = rest
+    script.restart(new)
+    script.elect(third, voters=[new, *others])
+    # The third leader's first request fails the consistency check at the old leader.
+    script.connect([third, old])
+    script.expire_timer(third)
     # The request arrives, and the rejection is in flight when the servers are isolated.
     script.wait(delays=1.5)
     script.isolate_all()
     # The third leader receives that rejection many times before it can repair the log.
     for _ in range(rng.randint(2, 12)):
-        script.replay(rest[0], kinds=[AppendReply])
-    script.settle(rest[0], [old])
+        script.replay(to=third, kinds=[AppendReply])
+    script.replicate_and_apply(third, followers=[old])

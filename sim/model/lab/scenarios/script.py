@@ -22,7 +22,7 @@ from ..world import LabWorld, SentMessage
 __all__ = [
     "ALL",
     "FOREVER_US",
-    "HELD",
+    "LONG_DELAY",
     "Abandoned",
     "Script",
     "ScriptedChoices",
@@ -37,7 +37,7 @@ _CANDIDACY_ATTEMPTS = 3  # election timeouts that a server gets to become a cand
 _ELECTION_ATTEMPTS = 3  # campaigns that a server gets to become leader
 _REPLY_DELAYS = 3  # message delays for a request and its reply, and one to spare
 ALL = 1000  # more entries or messages than any script causes
-HELD = 10  # message delays for which a script holds back messages; more than an election takes
+LONG_DELAY = 10  # message delays for which a script holds back messages; more than an election takes
 _DOWN_US = 2_000  # between the crash and the start of a restarting server
 _CAMPAIGN_ATTEMPTS = 5
 _ATTEMPTS_BEFORE_VOTER_TIMEOUTS = 2
@@ -134,7 +134,8 @@ class Script:
         """Crash the servers, and wait until they have started again."""
         for server in servers:
             self.act(ActionKind.CRASH, server, _DOWN_US)
-        self.world.run_until(self.world.now + _DOWN_US + 2)
+        margin_us = 2  # ``run_until`` processes only the events before the given time
+        self.world.run_until(self.world.now + _DOWN_US + margin_us)
 
     def campaign(self, candidate: int, voters: Sequence[int]) -> None:
         """Let a server start elections until a voter votes for it. Isolate it while the votes are in flight.
@@ -154,7 +155,8 @@ class Script:
 
         for attempt in range(_CAMPAIGN_ATTEMPTS):
             if attempt == _ATTEMPTS_BEFORE_VOTER_TIMEOUTS:
-                # Voters that still trust a leader may ignore the candidate (thesis 4.2.3).
+                # Voters that still trust a leader may ignore the candidate (thesis 4.2.3). An election
+                # timeout ends that trust, and the isolation keeps them from winning an election themselves.
                 self.isolate_all()
                 for voter in voters:
                     self.expire_timer(voter)
@@ -173,10 +175,11 @@ class Script:
         for server in servers:
             self.act(ActionKind.PRIORITY, server, extra_us)
 
-    def request_votes(self, candidate: int, voters: Sequence[int], held_delays: int = HELD) -> None:
-        """Make a server a candidate, and isolate it. Its requests arrive ``held_delays`` late.
+    def request_votes(self, candidate: int, voters: Sequence[int], held_delays: int = LONG_DELAY) -> None:
+        """Make a server a candidate whose vote requests are still in flight, and then isolate all servers.
 
-        Isolation alone is not enough, because a server with PreVote would never become a candidate.
+        The requests take ``held_delays`` more message delays than usual. They are delayed and not dropped,
+        because a server with PreVote must reach the voters to become a candidate at all.
         """
         term = self.state(candidate).current_term
 
@@ -228,9 +231,12 @@ class Script:
         self.perform(Reconfigure(at=self.next_action_time(), node=leader, server=server))
 
     def replicate(self, leader: int, followers: Sequence[int], up_to_index: int = 0) -> None:
-        """Copy the leader's log (by default all of it), and isolate it while the replies are in flight.
+        """Let a leader copy its log to the followers, and then isolate all servers.
 
-        If ``up_to_index`` is not 0, stop as soon as the followers have the entries up to that index.
+        The leader still receives the acknowledgments, but cannot send its new commit index.
+
+        Args:
+            up_to_index: Stop as soon as the followers have the entries up to this index. 0 copies them all.
         """
         self.connect([leader, *followers])
 
@@ -239,7 +245,7 @@ class Script:
             last_index = min(up_to_index, log.last_index) if up_to_index else log.last_index
             last_term = log.term_at(last_index)
             servers = self.world.servers
-            return all(servers[follower].seen.holds(last_index, last_term) for follower in followers)
+            return all(servers[follower].in_memory.holds(last_index, last_term) for follower in followers)
 
         # A solution may send only a few entries per heartbeat, or back up by one entry per rejection.
         for _ in range(_MAX_HEARTBEATS):
@@ -252,7 +258,7 @@ class Script:
         self.isolate_all()
         self.wait(delays=1.5)  # the replies arrive
 
-    def settle(self, leader: int, followers: Sequence[int]) -> None:
+    def replicate_and_apply(self, leader: int, followers: Sequence[int]) -> None:
         """Replicate the leader's log, and let all of these servers apply it."""
         self.replicate(leader, followers)
         self.connect([leader, *followers])
@@ -263,25 +269,29 @@ class Script:
                 self.expire_timer(leader)
             self.wait(delays=_REPLY_DELAYS)
 
-    def probe(self, leader: int, follower: int, after_index: int, count: int = ALL) -> None:
-        """Deliver up to ``count`` of the leader's entries, or its snapshot if it has discarded them.
+    def deliver_entries(self, leader: int, follower: int, after_index: int, count: int = ALL) -> None:
+        """Give a follower up to ``count`` of the leader's entries, which follow the index ``after_index``.
 
         The lab builds the request from the leader's state, and it arrives immediately, even across a
-        partition. Its entries follow the index ``after_index``.
+        partition. If the leader has discarded those entries, the follower gets its snapshot instead.
         """
         at = self.next_action_time()
         self.perform(
             Probe(at=at, leader=leader, follower=follower, prev_log_index=after_index, max_entries=count)
         )
 
-    def acknowledge(self, leader: int, followers: Sequence[int], after_index: int, count: int) -> None:
-        """Let followers acknowledge only ``count`` entries after ``after_index``. Isolate the leader.
+    def deliver_snapshot(self, leader: int, follower: int) -> None:
+        """Give a follower the leader's snapshot, or its whole log if it has none. See ``deliver_entries``."""
+        self.deliver_entries(leader, follower, after_index=0)
 
-        The lab builds the requests itself (``probe``), because the solution might send its whole log.
+    def replicate_exactly(self, leader: int, followers: Sequence[int], after_index: int, count: int) -> None:
+        """Let followers store and acknowledge only ``count`` entries after ``after_index``. Isolate them all.
+
+        The lab builds the requests itself, because the solution might send its whole log.
         """
         self.connect([leader, *followers])
         for follower in followers:
-            self.probe(leader, follower, after_index, count)
+            self.deliver_entries(leader, follower, after_index, count)
         # The acknowledgments are already in flight. Isolation keeps the leader from sending further entries.
         self.isolate_all()
         self.wait(delays=2)
@@ -296,16 +306,16 @@ class Script:
         """Return all other servers, whether or not they are members."""
         return [other for other in self.servers if other != server]
 
-    def lead(self, leader: int, followers: Sequence[int]) -> None:
+    def elect_and_commit(self, leader: int, followers: Sequence[int]) -> None:
         """Elect a leader, and let it commit an entry of its term."""
         self.elect(leader, followers)
         self.write(leader)
-        self.settle(leader, followers)
+        self.replicate_and_apply(leader, followers)
 
     def compact(self, leader: int, followers: Sequence[int]) -> None:
-        """Commit entries until the leader takes a snapshot, so that few entries or none follow it."""
+        """Commit new commands until the leader has taken a snapshot of all entries that it has now."""
         last_index = self.state(leader).log.last_index
-        self.settle(leader, followers)
+        self.replicate_and_apply(leader, followers)
         # ``snapshot_every`` is the limit on applied entries in a log, so one more entry forces a snapshot.
         for _ in range(self.world.settings.snapshot_every + 1):
             # ``base_index`` is the last index that the leader's snapshot covers.
@@ -332,10 +342,12 @@ class Script:
             messages = [message for message in link_history if message.sent_at < before]
             positions = _distinct_positions(messages, kinds)
             for position in self.rng.sample(positions, min(limit, len(positions))):
+                # The action finds a message by its time. If several have the same time, it takes the last
+                # one, unless ``skip`` selects an earlier one.
                 sent_at = messages[position].sent_at
-                # A time selects the last message of that moment, so the later ones must be skipped.
                 later_times = [message.sent_at for message in messages[position + 1 :]]
-                self.replay_message(sender, to, sent_by=sent_at, skip=later_times.count(sent_at))
+                later_at_same_time = later_times.count(sent_at)
+                self.replay_message(sender, receiver=to, sent_by=sent_at, skip=later_at_same_time)
 
     def replay_message(self, sender: int, receiver: int, sent_by: int, skip: int = 0) -> None:
         """Deliver one old message again. ``Replay`` documents the arguments."""
@@ -369,14 +381,14 @@ def elect_any(script: Script) -> int:
         voter_count = rng.randint(len(ids) // 2, len(others))
         # ``campaign`` raises if the candidate gets no vote. The next candidate then has its turn.
         with suppress(Abandoned):
-            script.campaign(candidate, rng.sample(others, voter_count))
+            script.campaign(candidate, voters=rng.sample(others, voter_count))
             if script.wait_for_victory(candidate):
                 return candidate
     return 0
 
 
 def random_script(script: Script) -> None:
-    """Random steps of the other scenarios: short terms, partial replication and old messages."""
+    """Take the steps of the other scenarios at random: many short terms with partial replication."""
     rng = script.rng
     for _ in range(rng.randint(3, 6)):
         elect_any(script)
@@ -384,9 +396,9 @@ def random_script(script: Script) -> None:
             leaders = script.world.leaders()
             if not leaders:
                 break
-            # The first leader has the highest term. Any other one does not know yet that it has been
-            # replaced.
-            leader = leaders[0] if rng.random() < 0.8 else rng.choice(leaders)  # sometimes a replaced one
+            # Mostly use the first leader, which has the highest term. The others have been replaced, but do
+            # not know that yet.
+            leader = leaders[0] if rng.random() < 0.8 else rng.choice(leaders)
             _send_random_requests(script, leader)
             _replicate_with_random_faults(script, leader)
 
@@ -401,7 +413,7 @@ def _send_random_requests(script: Script, leader: int) -> None:
     if LabAction.CALL in world.acts:
         script.perform(random_call(rng, script.next_action_time(), leader))
     if LabAction.RECONFIGURE in world.acts and rng.random() < 0.5:
-        script.reconfigure(leader, rng.choice(world.ids))
+        script.reconfigure(leader, server=rng.choice(world.ids))
 
 
 def _replicate_with_random_faults(script: Script, leader: int) -> None:
@@ -410,10 +422,9 @@ def _replicate_with_random_faults(script: Script, leader: int) -> None:
     peers = script.peers(leader)
     followers = rng.sample(peers, rng.randint(1, len(peers)))
     if rng.random() < 0.7:
-        # ``replicate`` only copies the log. ``settle`` also lets the followers learn what is committed.
-        replicate = rng.choice((script.replicate, script.settle))
+        replicate = rng.choice((script.replicate, script.replicate_and_apply))
         replicate(leader, followers)
     if rng.random() < 0.2:
-        script.replay(rng.choice((leader, followers[0])))
+        script.replay(to=rng.choice((leader, followers[0])))
     if ActionKind.CRASH in script.world.acts and rng.random() < 0.2:
         script.restart(rng.choice((leader, *followers)))

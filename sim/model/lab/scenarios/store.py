@@ -4,8 +4,9 @@ The scenarios check nothing themselves; the lab's rules and the linearizability 
 use these steps of ``Script``:
 
 - ``elect`` makes a server leader with the given voters, and then isolates all servers.
-- ``settle`` lets a leader replicate and commit its log with the given followers. ``lead`` is ``elect``, one
-  command and ``settle``. ``expire_timer`` makes a leader send heartbeats.
+- ``replicate_and_apply`` lets a leader replicate and commit its log with the given followers.
+- ``elect_and_commit`` elects a leader, and lets it commit one command.
+- ``expire_timer`` makes a leader send heartbeats.
 - ``call`` lets a client make a call. A client that still waits for a response retries that call instead,
   whatever ``operation`` says. With ``lost``, the response does not reach the client.
 - ``replay`` delivers old messages to a server again, and ``repeat_write`` an old request of a client.
@@ -38,51 +39,51 @@ _MANY_CLIENTS = 20
 def retry_at_new_leader(script: Script) -> None:
     """Responses are lost. The clients retry at a server that has restarted or has needed a snapshot."""
     leader, behind, *rest = script.servers
-    script.elect(leader, rest)
+    script.elect(leader, voters=rest)
     # Each client completes one write, and loses the response to a second one.
     for client in range(1, CLIENTS + 1):
         script.call(leader, client=client, operation=script.rng.choice(("append", "put")))
-        script.settle(leader, rest)
+        script.replicate_and_apply(leader, followers=rest)
         script.call(leader, client=client, operation="append", lost=True)
     # The leader compacts its log, so ``behind`` can learn the sessions only from a snapshot.
     script.write(leader, count=script.world.settings.snapshot_every + 1)
-    script.settle(leader, rest)
-    script.settle(leader, [behind, *rest])
-    script.replay(behind, kinds=[AppendEntries, InstallSnapshot])
+    script.replicate_and_apply(leader, followers=rest)
+    script.replicate_and_apply(leader, followers=[behind, *rest])
+    script.replay(to=behind, kinds=[AppendEntries, InstallSnapshot])
     # In half of the runs, all servers must also rebuild their sessions from their disks.
     if script.rng.random() < 0.5:
         script.restart(*script.servers)
-    script.elect(behind, rest)
-    script.settle(behind, rest)
+    script.elect(behind, voters=rest)
+    script.replicate_and_apply(behind, followers=rest)
     # ``behind`` now leads. It receives copies of old writes, and then the clients' retries.
     for _ in range(3):
         script.repeat_write(behind, writes_ago=script.rng.randrange(2 * CLIENTS))
     for client in range(1, CLIENTS + 1):
         # Each client still waits for its append, so this is a retry of that append.
         script.call(behind, client=client, operation="get")
-    script.settle(behind, rest)
+    script.replicate_and_apply(behind, followers=rest)
 
 
 def replaced_requests(script: Script) -> None:
     """A leader's requests are overwritten. It applies other requests at their indexes, perhaps as leader."""
     rng = script.rng
     old, new, *rest = script.servers
-    script.lead(old, [new, *rest])
+    script.elect_and_commit(old, followers=[new, *rest])
     # The old leader receives two requests in isolation.
     script.isolate_all()
     for client in (1, 2):
         script.call(old, client=client, operation=rng.choice(("append", "append", "get")))
     script.expire_timer(old)
     # The new leader commits the writes of a third client at the same indexes.
-    script.elect(new, rest)
+    script.elect(new, voters=rest)
     for _ in range(2):
         script.call(new, client=3, operation="append")
-        script.settle(new, rest)
+        script.replicate_and_apply(new, followers=rest)
     # The old leader applies those writes either immediately or only after it leads again.
     # A stall of 2 microseconds ends at once, and one of 150 ms lasts beyond its next election.
     script.stall(old, duration_us=rng.choice((2, 150_000)))
-    script.settle(new, [old, *rest])
-    script.lead(old, rest)
+    script.replicate_and_apply(new, followers=[old, *rest])
+    script.elect_and_commit(old, followers=rest)
     script.wait(delays=75)  # longer than the stall
     # Keep all servers running after the scenario, including the old leader.
     script.survivors = script.servers
@@ -91,142 +92,159 @@ def replaced_requests(script: Script) -> None:
 def repeated_writes(script: Script) -> None:
     """A write is retried before it is committed, after another client's write, and after its successor."""
     leader, *followers = script.servers
-    script.lead(leader, followers)
+    script.elect_and_commit(leader, followers)
     for operation in ("put", "append"):
         # Client 1 loses the response to its write, and client 2 writes to the same key.
         script.call(leader, client=1, operation=operation, lost=True)
         script.call(leader, client=2, operation="append")
         # Client 1 retries before its first attempt is committed.
         script.call(leader, client=1, operation=operation, lost=True)
-        for _ in range(2):  # the retry, and then the next write
-            script.settle(leader, followers)
+        # The first of these calls is another retry, which gets its response. The second is a new write.
+        for _ in range(2):
+            script.replicate_and_apply(leader, followers)
             script.call(leader, client=1, operation="append")
-        script.settle(leader, followers)
+        script.replicate_and_apply(leader, followers)
         # A copy of an earlier write arrives. The result of the next append shows whether it ran again.
         script.repeat_write(leader, writes_ago=2)
         script.call(leader, client=3, operation="append")
-        script.settle(leader, followers)
+        script.replicate_and_apply(leader, followers)
 
 
 def many_clients(script: Script) -> None:
     """Many clients write once each. Copies of all requests then arrive, so every session is still needed."""
     leader, *followers = script.servers
-    script.lead(leader, followers)
+    script.elect_and_commit(leader, followers)
     first_client = CLIENTS + 2  # the liveness phase uses the lower IDs
     for client in range(first_client, first_client + _MANY_CLIENTS):
         script.call(leader, client=client, operation="append")
-        script.settle(leader, followers)
+        script.replicate_and_apply(leader, followers)
         if script.world.clients.pending:  # many concurrent calls would make the history expensive to check
             return
     # A server that has forgotten a client's session executes that client's write again.
     for writes_ago in range(_MANY_CLIENTS):
         script.repeat_write(leader, writes_ago)
-    script.settle(leader, followers)
+    script.replicate_and_apply(leader, followers)
 
 
 def deposed_leader(script: Script) -> None:
     """A leader gets a read after its successor has completed a write. It reaches only a minority."""
     old, loyal, new, *rest = script.servers
-    script.elect(old, [loyal, new, *rest])
+    script.elect(old, voters=[loyal, new, *rest])
     # These calls leave replies on the links, which are delivered again below.
     for operation in ("append", "get", "get"):
         script.call(old, client=1, operation=operation)
-        script.settle(old, [loyal, new, *rest])
+        script.replicate_and_apply(old, followers=[loyal, new, *rest])
     if script.rng.random() < 0.5:  # a counter of heartbeat rounds starts again, so old replies look new
         script.restart(old)
-        script.elect(old, [loyal, new, *rest])
-        script.settle(old, [loyal, new, *rest])
+        script.elect(old, voters=[loyal, new, *rest])
+        script.replicate_and_apply(old, followers=[loyal, new, *rest])
     # A new leader completes a write. The old leader and ``loyal`` do not learn of it.
-    script.elect(new, rest)
+    script.elect(new, voters=rest)
     script.call(new, client=2, operation="append")
-    script.settle(new, rest)
+    script.replicate_and_apply(new, followers=rest)
     # Neither one follower nor old replies may confirm a get at the old leader.
     script.call(old, client=3, operation="get")
-    script.settle(old, [loyal])
-    script.replay(old, kinds=script.rng.choice(([AppendReply], [])))
-    script.settle(old, [loyal])
-    script.settle(old, [loyal, *rest])  # the rejections must not confirm the read
-    # The old leader catches up and is elected again, while its state machine still lacks the write.
+    script.replicate_and_apply(old, followers=[loyal])
+    replayed_kinds = script.rng.choice(([AppendReply], []))  # the empty list selects all kinds
+    script.replay(to=old, kinds=replayed_kinds)
+    script.replicate_and_apply(old, followers=[loyal])
+    script.replicate_and_apply(old, followers=[loyal, *rest])  # the rejections must not confirm the read
+    _reelect_with_stale_store(script, old=old, new=new, rest=rest)
+
+
+def _reelect_with_stale_store(script: Script, *, old: int, new: int, rest: list[int]) -> None:
+    """Elect an old leader again while a get from its earlier term is pending, and send it more gets.
+
+    Its log catches up with that of the leader ``new``, but its state machine stalls and lacks the writes.
+    """
     script.stall(old, duration_us=200_000)
-    script.settle(new, [old, *rest])
-    script.elect(old, rest)
+    script.replicate_and_apply(new, followers=[old, *rest])
+    script.elect(old, voters=rest)
     for _ in range(4):  # new rounds must not confirm the get of the earlier term
         script.call(old, client=1, operation="get")
-    script.settle(old, rest)
+    script.replicate_and_apply(old, followers=rest)
 
 
 def late_confirmation(script: Script) -> None:
     """The replies that confirm a get arrive after the leader was replaced, and after the next get."""
     old, new, *rest = script.servers
-    script.elect(old, [new, *rest])
+    script.elect(old, voters=[new, *rest])
     script.call(old, client=1, operation="append")
-    script.settle(old, [new, *rest])
+    script.replicate_and_apply(old, followers=[new, *rest])
     # The old leader starts a round of heartbeats for a get.
     script.call(old, client=3, operation="get")
     script.expire_timer(old)
     script.isolate_all()  # the requests are in flight, and the replies are lost
     script.wait(delays=2)
     # The client retries its get at a new leader, which then completes a write.
-    script.elect(new, rest)
-    for client, operation in ((3, "get"), (2, "append")):
-        script.call(new, client, operation)
-        script.settle(new, rest)
+    script.elect(new, voters=rest)
+    script.call(new, client=3, operation="get")
+    script.replicate_and_apply(new, followers=rest)
+    script.call(new, client=2, operation="append")
+    script.replicate_and_apply(new, followers=rest)
     # The old leader receives another get, and then the replies that were meant for the first one.
     # It is usually from the same client, in case the solution tracks its gets by client.
     script.call(old, client=script.rng.choice((3, 3, 3, 1)), operation="get")
-    script.replay(old, kinds=[AppendReply])
+    script.replay(to=old, kinds=[AppendReply])
 
 
 def rounds_of_earlier_term(script: Script) -> None:
-    """Followers reject a leader's requests from its earlier term. The rejections have its current term."""
+    """A replaced leader receives rejections that look as if they confirmed a get.
+
+    They reply to requests from the leader's earlier term, so they may echo its high round numbers.
+    But their term is the one in which it now believes that it leads.
+    """
     leader, new, *rest = script.servers
     followers = [new, *rest]
-    script.lead(leader, followers)
+    script.elect_and_commit(leader, followers)
     for _ in range(5):  # more rounds than in its next term
         script.call(leader, client=1, operation="get")
-        script.settle(leader, followers)
+        script.replicate_and_apply(leader, followers)
     # After a restart, the leader begins a new term, and its count of rounds starts again.
     script.restart(leader)
-    script.lead(leader, followers)
+    script.elect_and_commit(leader, followers)
     # Enough followers for a majority reject the old requests. The rejections are lost for now.
     script.isolate_all()
-    for follower in followers[: len(script.servers) // 2]:
-        script.replay(follower, limit=ALL)
+    followers_for_majority = len(script.servers) // 2
+    for follower in followers[:followers_for_majority]:
+        script.replay(to=follower, limit=ALL)
     # Only the messages from before this time will be delivered again.
     replaced_at = script.world.now + 1
     # A new leader completes a write.
-    script.elect(new, rest)
+    script.elect(new, voters=rest)
     script.call(new, client=2, operation="append")
-    script.settle(new, rest)
+    script.replicate_and_apply(new, followers=rest)
     # The replaced leader receives a get, and then the rejections, which must not confirm it.
     script.call(leader, client=3, operation="get")
     script.expire_timer(leader)
-    script.replay(leader, limit=ALL, before=replaced_at)
+    script.replay(to=leader, limit=ALL, before=replaced_at)
     script.expire_timer(leader)
 
 
 def read_at_new_leader(script: Script) -> None:
     """A new leader gets a read before it knows that a completed write is committed, or has applied it."""
     old, new, *rest = script.servers
-    if script.rng.random() < 0.6:  # what it knew in an earlier term must not count
-        script.elect(new, [old, *rest])
+    # Often, ``new`` has already served a get in an earlier term. That must not make it ready in the next one.
+    if script.rng.random() < 0.6:
+        script.elect(new, voters=[old, *rest])
         script.call(new, client=2, operation="get")
-        script.settle(new, [old, *rest])
-    script.elect(old, [new, *rest])
-    script.settle(old, [new, *rest])
+        script.replicate_and_apply(new, followers=[old, *rest])
+    script.elect(old, voters=[new, *rest])
+    script.replicate_and_apply(old, followers=[new, *rest])
     # The old leader completes a write, but is isolated before its followers learn of the commit.
     script.call(old, client=1, operation="append")
     # The write reaches a bare majority, which includes the next leader.
-    script.replicate(old, [new, *rest[: len(rest) // 2]])
+    script.replicate(old, followers=[new, *rest[: len(rest) // 2]])
     script.wait(delays=2)
-    script.elect(new, rest)
+    script.elect(new, voters=rest)
     # The new leader receives a get, possibly while it cannot apply entries.
     if script.rng.random() < 0.5:
         script.stall(new, duration_us=60_000)
     script.call(new, client=2, operation="get")
-    script.settle(new, rest)
+    script.replicate_and_apply(new, followers=rest)
     # Then the same happens within its own term: a get follows a write that it has not applied yet.
     script.stall(new, duration_us=100_000)
-    for client, operation in ((1, "append"), (3, "get")):
-        script.call(new, client, operation)
-        script.settle(new, rest)
+    script.call(new, client=1, operation="append")
+    script.replicate_and_apply(new, followers=rest)
+    script.call(new, client=3, operation="get")
+    script.replicate_and_apply(new, followers=rest)
