@@ -32,18 +32,19 @@ _PERMISSIONS_CHECKED: Final = "g/machine-calls/permissions"
 
 
 def _choices(knob: str) -> tuple[int, ...]:
-    """Return the values from which a run draws a limit.
+    """Return the values from which a run draws one of Tercet's limits, each with the same probability.
 
-    Below its default, a limit on sessions or idempotency keys makes a lost outcome legal, which weakens the
-    checks. Such a limit therefore often keeps its default.
+    Args:
+        knob: The dotted path of the limit's constant, such as "net.statemachine.sessions.SESSIONS_MAX".
     """
-    small_values = VISIBLE_KNOBS[knob]
-    # A knob is a constant of Tercet that a run may override, and is named by its dotted path.
-    if ".sessions." in knob or ".idempotency." in knob:
-        default = resolve_name(f"tercet.{knob}")
-        # The run draws uniformly, so listing the default twice makes it more likely.
-        return (*small_values, default, default)
-    return small_values
+    low_values = VISIBLE_KNOBS[knob]  # low enough for a short run to reach the limit
+    limits_stored_outcomes = ".sessions." in knob or ".idempotency." in knob
+    if not limits_stored_outcomes:
+        return low_values
+    # With a low value, the cluster may forget the outcome of a call, so the checks must accept more. To keep
+    # them strict in many runs, the limit's default is a choice too, with twice the probability.
+    default = resolve_name(f"tercet.{knob}")
+    return (*low_values, default, default)
 
 
 @feature_workload(
@@ -63,15 +64,17 @@ def _choices(knob: str) -> tuple[int, ...]:
     },
 )
 async def run_calls(feature: FeatureClient) -> None:
-    """Run one check. Permissions are checked once, because each change of a role disturbs other workloads."""
-    # The metadata of a client holds its authentication token. ``shared`` lasts for the whole run.
-    is_logged_in = bool(feature.client.metadata)
-    if is_logged_in and _PERMISSIONS_CHECKED not in feature.recorder.shared:
+    """Run one iteration of the workload, which is usually one randomly chosen check."""
+    # Check permissions as soon as authentication is enabled, but only once per run, because each change of a
+    # role disturbs the other workloads.
+    has_auth_token = bool(feature.client.metadata)
+    if has_auth_token and _PERMISSIONS_CHECKED not in feature.recorder.shared:
         feature.recorder.shared[_PERMISSIONS_CHECKED] = True
         await check_permissions(feature)
         return
-    if feature.iterations == 0:  # a run has few iterations, and this check makes only a few calls
-        # The lock is always deleted late here, so that the fenced call is likely to be applied.
-        await check_fencing(feature, late_fraction=1.0)
+    # A run has too few iterations to draw every check. Fencing is cheap to check, so every run begins with
+    # it, in the variant in which the fenced call is likely to be applied before its lock is deleted.
+    if feature.iterations == 0:
+        await check_fencing(feature, late_deletion_probability=1.0)
     check = weighted_choice(feature.rng, _WEIGHTS)
     await check(feature)

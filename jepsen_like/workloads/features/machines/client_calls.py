@@ -11,13 +11,12 @@ The client under test reaches the cluster through a proxy, which records its req
 - ``offline()`` cuts the client off for the duration of a ``with`` block.
 
 ``feature`` has the workload's own client, which bypasses the proxy. A run may lower the limits in
-``sessions``, such as ``SESSIONS_MAX``. A limit above ``UNREACHED`` is too high for any run to reach.
+``sessions``, such as ``SESSIONS_MAX``, so that its few calls reach them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -38,8 +37,8 @@ from ..base import Anomaly, FeatureClient
 from ..client_group import ClientGroup, expect_usage_error, open_group
 from .client_subscriptions import check_named_subscription, check_subscription
 from .journal import Journal, MissingJournal, OutdatedJournal, Receipt, Refused
-from .requests import AuthStatus, auth_status, call, expect, unique_number, weighted_choice
-from .retries import UNREACHED, check_for_user, has_elapsed
+from .requests import AuthStatus, auth_status, call, expect_ok, unique_number, weighted_choice
+from .retry_limits import check_unless_user_changed, is_reachable, may_have_expired
 
 __all__ = ["run_machine_client"]
 
@@ -49,7 +48,7 @@ _BURSTS: Final = 4
 _DELAYS: Final = (0.0, 0.0, 0.0, 0.0005, 0.002)
 #: The times after which a call is cancelled; None: never.
 _CANCEL_SECONDS: Final = (0.0, 0.0002, 0.001, 0.003, 0.008, *[None] * 10)
-#: A batch waits 5 ms and a retry 50 ms. These ticks together are longer.
+#: A call may wait 5 ms for its batch, or 50 ms for a retry. These ticks together are longer than both.
 _TICK_SECONDS: Final = 0.04
 _IDLE_TICKS: Final = 3
 #: The numbers of runs that the outcome of a call allows.
@@ -95,21 +94,24 @@ _FAILING_WAYS: Final = ("refuse", "removed", "missing", "fenced")
 )
 async def run_machine_client(feature: FeatureClient) -> None:
     """Check calls on one host, and subscriptions on another."""
-    # The workload runs on two hosts. The first one to get here checks subscriptions for the whole run.
+    # A restart raises a client's number by ``count``, so the remainder identifies its host.
     host = feature.context.number % feature.context.count
+    # The workload runs on two hosts. The first one to get here checks subscriptions for the whole run.
     subscribing_host = feature.recorder.shared.setdefault("g/machine-client/subscriber", host)
     if host == subscribing_host:
         await check_named_subscription(feature)
         await check_subscription(feature)
     else:
-        async with open_group(feature, 1, request_timeout=_TIMEOUT_SECONDS) as group:
+        async with open_group(feature, size=1, request_timeout=_TIMEOUT_SECONDS) as group:
             await _CallModel(group).run()
 
 
 class _CallModel:
     """Makes the calls of one iteration, and tracks how often each may have run.
 
-    Each call has a unique number, its token, under which ``Journal`` counts its runs.
+    Each call has a unique number, its token, under which ``Journal`` counts its runs. A call that has
+    returned must have run once, a rejected call never, and any other call at most once. The calls are made by
+    the client under test, whose connections go through a proxy that injects faults.
     """
 
     def __init__(self, group: ClientGroup) -> None:
@@ -122,84 +124,102 @@ class _CallModel:
         self.possible_runs: dict[int, tuple[int, ...]] = {}  # the possible numbers of runs, by token
         self.in_flight: set[int] = set()  # the tokens of the calls that have not ended
         self.has_expired = False  # a call has raised ``SessionExpired``
-        self.released: LockHandle  # of a lock that is certainly no longer held
+        self.released_lock: LockHandle  # certainly no longer held; ``run`` sets it
 
     async def run(self) -> None:
-        """Run bursts of calls, and compare their outcomes with the state machine's counts."""
+        """Make bursts of calls under faults, and check that each has run as often as its outcome says."""
         feature = self.feature
         await self._check_usage_errors()
-        # If a session expires, these two show whether a change of the user or the idle time can explain it.
+
+        # Note the user and the time, which may later explain why a session has expired.
         auth = await auth_status(feature)
         began_at = await call(feature, Journal.time)
-        await self._create_released_lock()
+        self.released_lock = await self._create_released_lock()
         # The next iteration begins by checking the counts again, even if this one ends early.
         feature.deferred_check = self._check_runs
         self.group.start(self._detect_delays)
+
         for _ in range(_BURSTS):
             await self._burst()
             await self.group.pause()
-        self.proxy.ignored_method = self.rng.choice(("", "", "Call"))  # the next query may get no response
+
         await self._check_runs_through_proxy()
-        await self._check_outdated_class()
+        await self._check_query_with_outdated_class()
+        await self._check_command_with_outdated_class()
         if self.has_expired:
             await self._check_expiry_is_justified(auth, began_at)
 
-    async def _create_released_lock(self) -> None:
-        """Set ``released``. The key is deleted explicitly, because the release may have been lost."""
+    async def _create_released_lock(self) -> LockHandle:
+        """Take and release a new lock, and return its handle, with which a fenced call must fail."""
         feature = self.feature
         async with feature.db.lock(feature.name()) as handle:
-            self.released = handle
-        await feature.expect_ok("delete", partial(feature.db.delete, self.released.key))
+            pass
+        # A fault may have lost the release, so make sure that the key is gone.
+        await feature.expect_ok("delete", partial(feature.db.delete, handle.key))
+        return handle
 
     async def _check_expiry_is_justified(self, auth: AuthStatus, began_at: float) -> None:
-        """Check that a session has expired only at a limit, after its idle time, or for another user."""
-        smallest_limit = min(
+        """Check that the cluster had a reason to make a call raise ``SessionExpired``.
+
+        The valid reasons are a limit on sessions, a long idle time, and a change of the user.
+
+        Args:
+            auth: The state of authentication before the first call.
+            began_at: The replicated time before the first call.
+        """
+        limits = (
             sessions.SESSIONS_MAX,
             sessions.COMMANDS_PER_SESSION_MAX,
             sessions.ROW_BYTES_MAX,
             sessions.RESULT_BYTES_MAX,
         )
-        if smallest_limit <= UNREACHED:
-            # This run has lowered a limit so far that the cluster may have evicted the session.
+        if any(is_reachable(limit) for limit in limits):
             return
         now = await call(self.feature, Journal.time)
-        is_idle = has_elapsed(self.feature, now - began_at, sessions.IDLE_SECONDS)
-        # A session belongs to a user, so this reports nothing if authentication has changed since ``auth``.
-        await check_for_user(self.feature, auth, is_idle, "a call got SessionExpired below all limits")
+        was_idle = may_have_expired(self.feature, age=now - began_at, lifetime=sessions.IDLE_SECONDS)
+        text = "a call got SessionExpired below all limits"
+        await check_unless_user_changed(self.feature, was_idle, text, auth_before=auth)
 
     async def _burst(self) -> None:
-        """Run concurrent callers under one kind of fault."""
+        """Let several callers make two calls each, while the proxy injects one random kind of fault."""
         # Restart the deadline for progress. The text names what the clients wait for if it passes.
         self.group.begin_step("the outcome of a state machine call")
         fault = self.rng.choice(("none", "lost responses", "no response", "outage"))
-        self.proxy.losses_left = 3 if fault == "lost responses" else 0
-        self.proxy.ignored_method = "CallMany" if fault == "no response" else ""
-        # Without a response, the interesting callers are those that leave after their batch was sent.
-        cancellations = (None, 0.05) if fault == "no response" else _CANCEL_SECONDS
         caller_count = self.rng.choice((3, 4, 6, 8))
+
+        self.proxy.losses_left = 0
+        self.proxy.ignored_method = ""
+        cancellations: Sequence[float | None] = _CANCEL_SECONDS
+        if fault == "lost responses":
+            self.proxy.losses_left = 3
+        elif fault == "no response":
+            # The next batch gets no response. Its callers either wait, or leave well after it was sent.
+            self.proxy.ignored_method = "CallMany"
+            cancellations = (None, 0.05)
+
         callers = [partial(self._call_twice, cancellations) for _ in range(caller_count)]
         if fault == "outage":
-            await self.feature.concurrently(*callers, self._interrupt)
+            await self.feature.concurrently(*callers, self._go_offline_briefly)
         else:
             await self.feature.concurrently(*callers)
 
-    async def _interrupt(self) -> None:
-        """Take the client offline while its calls wait for their responses.
-
-        If the limit on sessions is small, open enough other sessions meanwhile to evict the client's.
-        """
+    async def _go_offline_briefly(self) -> None:
+        """Cut the client off while a batch waits for its response, so that it must retry those calls."""
         # Drop the response to the next batch, and give the callers some time to send it.
         self.proxy.ignored_method = "CallMany"
         await self.feature.clock.sleep(self.rng.choice((0.002, 0.03, 0.03)))
         with self.proxy.offline():
             # If no batch was sent in time, the proxy must not drop the response to a later one.
             self.proxy.ignored_method = ""
-            if sessions.SESSIONS_MAX < UNREACHED:
-                # This run has lowered the limit, so a few new sessions push out the client's. Its retries
-                # then find their session expired, and must not run the calls again.
-                request = rpc.CallRequest(machine="journal", method="time")
-                for _ in range(sessions.SESSIONS_MAX):
-                    await expect(self.feature, "OpenSession", request)
+            if is_reachable(sessions.SESSIONS_MAX):
+                # The retries will then find their session expired, and must not run the calls again.
+                await self._evict_all_sessions()
+
+    async def _evict_all_sessions(self) -> None:
+        """Open as many sessions as the cluster keeps, with the workload's own client."""
+        request = rpc.CallRequest(machine="journal", method="time")
+        for _ in range(sessions.SESSIONS_MAX):
+            await expect_ok(self.feature, "OpenSession", request)
 
     async def _detect_delays(self) -> None:
         """Check periodically that no call waits for its batch while the connection is idle."""
@@ -208,21 +228,26 @@ class _CallModel:
             await self._check_waiting_calls()
 
     async def _check_waiting_calls(self) -> None:
-        """Watch the current calls. If the connection stays idle for some ticks, all must have been sent."""
+        """Check that no call is stuck in the client, waiting for a batch that is never sent.
+
+        A call may wait for an earlier request. So it is stuck only if it has not been sent although the
+        connection has been idle for longer than any legal wait.
+        """
         waiting = set(self.in_flight)
         request_count = len(self.proxy.requests)
-        for _ in range(_IDLE_TICKS):  # one sleep would not do, because this host can be paused
+        # Several short sleeps give the client's tasks time to run. One long sleep could pass entirely while
+        # this host is paused.
+        for _ in range(_IDLE_TICKS):
             if not waiting or not self._has_stayed_idle(request_count):
                 return
             await self.feature.clock.sleep(_TICK_SECONDS)
-            # Keep only the calls that have been in flight the whole time.
-            waiting &= self.in_flight
+            waiting &= self.in_flight  # forgets the calls that have ended
         unsent = [token for token in sorted(waiting) if not self._was_sent(token)]
         is_stuck = bool(unsent) and self._has_stayed_idle(request_count)
         self.feature.check(not is_stuck, f"the calls {unsent} wait although no request is in flight")
 
     def _has_stayed_idle(self, request_count: int) -> bool:
-        """Return whether the client is connected and idle, and has still sent ``request_count`` requests."""
+        """Return whether the client is connected and idle, and has sent no more than ``request_count``."""
         is_connected = self.client.current_connection is not None
         return is_connected and self.proxy.is_idle and len(self.proxy.requests) == request_count
 
@@ -237,9 +262,12 @@ class _CallModel:
             await self._call_with_timeout(cancellations)
 
     async def _call_with_timeout(self, cancellations: Sequence[float | None]) -> None:
-        """Make a call, and cancel it after a random number of seconds from ``cancellations``; None: never."""
+        """Make a new call, and cancel it after a random time unless it has ended by then.
+
+        Args:
+            cancellations: The seconds from which that time is drawn. None means that it is never cancelled.
+        """
         token = unique_number(self.feature)
-        # Until its outcome is known, the call may have run once or not at all.
         self.possible_runs[token] = _MAY_HAVE_RUN
         seconds = self.rng.choice(cancellations)
         self.in_flight.add(token)
@@ -248,43 +276,61 @@ class _CallModel:
         with timeout as scope:
             await self._call(token)
         self.in_flight.remove(token)
-        # A call that was cancelled before the proxy saw it must never run. That is certain only if the
-        # client is not sending: the call may be in a part of a batch that waits for flow-control credit.
-        if scope.cancelled_caught and not self.proxy.is_sending and not self._was_sent(token):
+        if scope.cancelled_caught and self._is_certainly_unsent(token):
+            # The client must not send a cancelled call later, with the rest of its batch.
             self.possible_runs[token] = _NEVER_RAN
 
+    def _is_certainly_unsent(self, token: int) -> bool:
+        """Return whether no request has this call, not even the part of one that the proxy has yet to see."""
+        return not self.proxy.is_sending and not self._was_sent(token)
+
     async def _call(self, token: int) -> None:
-        """Make a call in a random way, check its outcome, and narrow its possible numbers of runs."""
+        """Make a call in one of the ``_WAYS``, check its outcome, and record how often it can have run."""
         way = weighted_choice(self.rng, _WAYS)
         # The padding makes some calls and results exceed the size limits that a run may have lowered.
         padding = "x" * self.rng.choice((0, 0, 0, 0, 150, 600))
-        what = f"call {token} ({way})"
         try:
             receipt = await self._send(way, token, padding)
         except OutcomeUnknown as error:
-            if isinstance(error, SessionExpired):
-                self.has_expired = True
-            # Such a call never counts as a run, even if its rejection was lost.
-            if way in _FAILING_WAYS:
-                self.possible_runs[token] = _NEVER_RAN
-            self.feature.record("unknown", key=way, value=token)
+            self._on_unknown_outcome(way, token, error)
         except Rejected as error:
-            self.possible_runs[token] = _NEVER_RAN
-            self.feature.record("rejected", key=way, value=token)
-            self.feature.check(_is_justified(way, token, error), f"{what} raised {error!r}")
+            self._on_rejection(way, token, error)
         else:
-            self.possible_runs[token] = _RAN_ONCE
-            self.feature.record("applied", key=way, value=token)
-            self.feature.check(way not in _FAILING_WAYS, f"{what} returned {receipt}")
-            self.feature.check(receipt.runs == 1, f"{what} ran {receipt.runs} times", violates="exactly-once")
-            method = "debit" if way == "debit" else "credit"
-            expected = Receipt(method, token, runs=1, padding=padding)
-            self.feature.check_equal(f"the result of {what}", receipt, expected)
+            self._on_result(way, token, padding, receipt)
+
+    def _on_unknown_outcome(self, way: str, token: int, error: OutcomeUnknown) -> None:
+        """Record a call that has ended without a result or a rejection."""
+        if isinstance(error, SessionExpired):
+            self.has_expired = True
+        if way in _FAILING_WAYS:  # it cannot have run, even if its rejection was lost
+            self.possible_runs[token] = _NEVER_RAN
+        self.feature.record("unknown", key=way, value=token)
+
+    def _on_rejection(self, way: str, token: int, error: Rejected) -> None:
+        """Record that a call has not run, and check that a call of this kind may get this error."""
+        self.possible_runs[token] = _NEVER_RAN
+        self.feature.record("rejected", key=way, value=token)
+        self.feature.check(_is_justified(way, token, error), f"call {token} ({way}) raised {error!r}")
+
+    def _on_result(self, way: str, token: int, padding: str, receipt: Receipt) -> None:
+        """Record that a call has run. Check that it got its own result, not another one of its batch."""
+        feature = self.feature
+        self.possible_runs[token] = _RAN_ONCE
+        feature.record("applied", key=way, value=token)
+        what = f"call {token} ({way})"
+        feature.check(way not in _FAILING_WAYS, f"{what} returned {receipt}")
+        feature.check(receipt.runs == 1, f"{what} ran {receipt.runs} times", violates="exactly-once")
+        method = "debit" if way == "debit" else "credit"  # all other successful ways call ``credit``
+        expected = Receipt(method, token, runs=1, padding=padding)
+        feature.check_equal(f"the result of {what}", receipt, expected)
 
     async def _send(self, way: str, token: int, padding: str) -> Receipt:
-        """Make a call in one of the ``_WAYS``, and return its result.
+        """Call a command with the client under test, and return its result.
 
-        The comments in ``_WAYS`` explain each way. ``padding`` is an argument that the result repeats.
+        Args:
+            way: A key of ``_WAYS``, which selects the command and the form of the call.
+            token: The first argument of every command, which identifies the call.
+            padding: The second argument, which the result repeats.
         """
         db = self.db
         match way:
@@ -299,14 +345,14 @@ class _CallModel:
                 return await db.call(Journal.credit, token, padding, idempotency_key=str(token))
             case "fenced":
                 # The lock is no longer held, so the cluster must reject the call.
-                return await db.call(Journal.credit, token, padding, held=self.released)
+                return await db.call(Journal.credit, token, padding, held=self.released_lock)
             case "missing":
                 # No member runs this state machine.
                 return await db.call(MissingJournal.credit, token, padding)
             case "removed":
                 # This class has the name of ``Journal``, and a method that ``Journal`` lacks.
                 return await db.call(OutdatedJournal.removed, token, padding)
-            case _:  # the way is the name of a command
+            case _:  # "credit", "debit" and "refuse" are the names of commands
                 receipt: Receipt = await db.call(getattr(Journal, way), token, padding=padding)
                 return receipt
 
@@ -317,7 +363,9 @@ class _CallModel:
         self._compare_runs(tokens, counts, may_be_stale=False)
 
     async def _check_runs_through_proxy(self) -> None:
-        """Query the numbers of runs with the client under test, and check them."""
+        """Query the numbers of runs with the client under test, in a random form, and check them."""
+        # Sometimes the query gets no response, so that the client must retry it.
+        self.proxy.ignored_method = self.rng.choice(("", "", "Call"))
         tokens = list(self.possible_runs)
         is_serializable = self.rng.random() < 0.3
         method_or_name: Any = self.rng.choice((Journal.count, "journal.count"))
@@ -335,20 +383,23 @@ class _CallModel:
             text = f"call {token} ran {count} times, but its outcome allows only {self.possible_runs[token]}"
             self.feature.check(is_allowed, text, violates="exactly-once")
 
-    async def _check_outdated_class(self) -> None:
-        """Check that the client raises an error for a result that has another type than its class declares.
-
-        For a query, that may be ``Rejected``. For a command it must not, because the command has run.
-        """
-        # ``OutdatedJournal`` declares a str as the result of both methods, but the cluster returns other
-        # types. The query passes the check by raising one of these errors.
-        with suppress(Rejected, OutcomeUnknown):
+    async def _check_query_with_outdated_class(self) -> None:
+        """Check that a query raises if the caller's class expects a str, but the cluster returns a list."""
+        try:
             result = await self.db.call(OutdatedJournal.count, [0])
-            raise Anomaly(f"a query returned {result!r} instead of a str")
-        # ``Rejected`` itself would tell the caller that the command had no effect.
+        except (Rejected, OutcomeUnknown):
+            return  # a query has no effect, so either error is truthful
+        raise Anomaly(f"a query returned {result!r} instead of a str")
+
+    async def _check_command_with_outdated_class(self) -> None:
+        """Check that a command raises if the caller's class expects a str, but the cluster returns a float.
+
+        The command has run, so the error must not be ``Rejected``, which promises that it had no effect.
+        """
         try:
             result = await self.db.call(OutdatedJournal.time)
-        except TercetError as error:  # the rejections of a member or a connection have subclasses
+        except TercetError as error:
+            # A fault may cause a true rejection. That has a subclass of ``Rejected``.
             self.feature.check(type(error) is not Rejected, f"an applied command raised {error!r}")
         else:
             raise Anomaly(f"a command returned {result!r} instead of a str")
@@ -369,14 +420,12 @@ class _CallModel:
 
 
 def _is_justified(way: str, token: int, error: TercetError) -> bool:
-    """Return whether this call may get the rejection."""
-    # The command ``refuse`` raises ``Refused`` with its token, and a lock that is not held causes
-    # ``Conflict``.
-    if isinstance(error, Refused):
+    """Return whether a call made in this way, a key of ``_WAYS``, may be rejected with this error."""
+    if isinstance(error, Refused):  # only the command ``refuse`` raises it, with the token of its own call
         return way == "refuse" and error.args == (token,)
-    if isinstance(error, Conflict):
+    if isinstance(error, Conflict):  # the call's lock is not held
         return way == "fenced"
-    if isinstance(error, RpcError) and error.code == Status.NOT_FOUND:
+    if isinstance(error, RpcError) and error.code == Status.NOT_FOUND:  # no such method or state machine
         return way in ("removed", "missing")
     # Any call may get an error that is caused by the cluster's condition, not by the call.
     return is_inconclusive(error)

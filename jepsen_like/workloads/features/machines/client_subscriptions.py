@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass, make_dataclass
 from functools import partial
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from tercet.core.errors import Rejected, TercetError
 from tercet.core.rpc_errors import RpcError, Status
@@ -36,18 +36,20 @@ from ..client_group import (
     open_group,
 )
 from .journal import Comment, Journal, Story, is_story
-from .requests import call, expect, retry
+from .requests import call, expect_ok, retry
 
 __all__ = ["check_named_subscription", "check_subscription"]
 
-_NAME: Final = "reader"
-_TTL: Final = 4
+_NAME: Final = "reader"  # of the named subscription
+_TTL: Final = 4  # seconds, of the lease of a consumer's lock
 _TIMEOUT_SECONDS: Final = 1.0
 #: The events that exist when the named subscription is created. Each retention is longer.
 _FIRST_EVENTS: Final = 6
 #: At most this many events are unacknowledged, which is below the smallest ``UNACKNOWLEDGED_MAX``.
 _BACKLOG_MAX: Final = 30
 _IDLE_SECONDS: Final = 0.1  # a consumer that has caught up may wait this long before it acknowledges
+_ROUNDS: Final = 3  # of emitting events under faults, per iteration
+#: It has the name of ``Story``, so a subscription selects those events, but it cannot decode them.
 _INCOMPATIBLE_STORY: Final = make_dataclass("Story", [("title", str)])
 
 
@@ -79,9 +81,10 @@ def _draw_initial_progress(rng: Random) -> _Progress:
     return _Progress(creation_since=position, acknowledged=position, attempted=position)
 
 
-def _shared_progress(feature: FeatureClient, default: _Progress) -> _Progress:
-    """Return the progress that all iterations of the run share. If there is none yet, store ``default``."""
-    progress: _Progress = feature.recorder.shared.setdefault("g/machine-client/known", default)
+def _shared_progress(feature: FeatureClient) -> _Progress:
+    """Return the progress that all iterations of the run share. The first call stores a random one."""
+    initial = _draw_initial_progress(feature.rng)
+    progress: _Progress = feature.recorder.shared.setdefault("g/machine-client/known", initial)
     return progress
 
 
@@ -96,44 +99,58 @@ async def _post(feature: FeatureClient, progress: _Progress, count: int) -> None
 
 async def check_named_subscription(feature: FeatureClient) -> None:
     """Let two consumers take turns. Each may stop or be evicted before it has acknowledged its events."""
-    async with open_group(feature, 2, request_timeout=_TIMEOUT_SECONDS) as group:
+    async with open_group(feature, size=2, request_timeout=_TIMEOUT_SECONDS) as group:
         await _NamedModel(group).run()
 
 
 class _NamedModel:
-    """Runs the consumers of the named subscription. A consumer's turn lasts while it holds the lock."""
+    """Runs two consumers that compete for one named subscription, and checks what each of them receives.
+
+    A consumer's turn lasts while it holds the subscription's lock. The consumers subscribe only to the events
+    of the class ``Story``, and skip those of the class ``Comment``. Each turn must continue after the last
+    acknowledged story, so a story that a consumer has received but not acknowledged is delivered again.
+    """
 
     def __init__(self, group: ClientGroup) -> None:
         self.group = group
         self.feature = group.feature
         self.rng = group.feature.rng
-        self.progress = _shared_progress(self.feature, default=_draw_initial_progress(self.rng))
+        self.progress = _shared_progress(self.feature)
         self.abandonments_left = 3  # the number of turns that may still end without an acknowledgment
         self.has_begun = False  # a consumer has had its turn
 
     async def run(self) -> None:
         """Emit events while the consumers suffer faults, and wait until they have acknowledged them."""
-        group = self.group
-        progress = self.progress
         await self._check_usage_errors()
-        # The ``since`` that creates the subscription may be as high as ``_FIRST_EVENTS``, so those must
-        # exist.
+        await self._start_consumers()
+        for _ in range(_ROUNDS):
+            # The consumers may be offline or lose responses while these events are emitted.
+            async with self.group.disturbing(*self.group.participants, compacts=False):
+                await _post(self.feature, self.progress, count=self.rng.choice((1, 3, 6, 13)))
+            await self.group.pause()
+        await self._wait_for_acknowledgments()
+        await self._check_skipped_events_are_acknowledged()
+
+    async def _start_consumers(self) -> None:
+        """Start a consumer for each client, and wait until one of them has its turn."""
+        progress = self.progress
+        # The subscription may be created after any of the first events, so those must exist. Emitting no
+        # events still updates ``last_event``.
         missing_events = 0 if progress.is_created else _FIRST_EVENTS - progress.last_event
         await _post(self.feature, progress, count=missing_events)
-        for participant in group.participants:
-            group.start(self._consume, participant)
-        await group.until("the turn of a consumer", lambda: self.has_begun)
-        for _ in range(3):
-            # The consumers may be offline or lose responses while these events are emitted.
-            async with group.disturbing(*group.participants, compacts=False):
-                await _post(self.feature, progress, self.rng.choice((1, 3, 6, 13)))
-            await group.pause()
+        for participant in self.group.participants:
+            self.group.start(self._consume, participant)
+        await self.group.until("the turn of a consumer", lambda: self.has_begun)
+
+    async def _check_skipped_events_are_acknowledged(self) -> None:
+        """End the events with a comment, and wait until the stored position has reached it.
+
+        The consumers never receive a comment, so their clients must acknowledge it for them.
+        """
+        while is_story(self.progress.last_event):
+            await _post(self.feature, self.progress, count=1)
         await self._wait_for_acknowledgments()
-        # End with a comment. The consumers never see it, so their clients must acknowledge it for them.
-        while is_story(progress.last_event):
-            await _post(self.feature, progress, 1)
-        await self._wait_for_acknowledgments()
-        await group.read_until("the acknowledgment of skipped events", self._check_stored_position)
+        await self.group.read_until("the acknowledgment of skipped events", self._check_stored_position)
 
     async def _wait_for_acknowledgments(self) -> None:
         """Wait until the consumers have acknowledged every story that is known to exist."""
@@ -145,7 +162,7 @@ class _NamedModel:
 
     async def _check_stored_position(self) -> bool:
         """Check that the stored position has skipped no story. Return whether it is at the last event."""
-        summary = await expect(self.feature, "Inspect", rpc.InspectRequest(machine="journal"))
+        summary = await expect_ok(self.feature, "Inspect", rpc.InspectRequest(machine="journal"))
         (stored,) = summary.subscriptions
         attempted = self.progress.attempted
         # The client may acknowledge comments by itself, but never a story.
@@ -173,7 +190,7 @@ class _NamedModel:
                 events = self._subscribe(participant)
 
     async def _take_turn(self, events: NamedSubscription[Story]) -> None:
-        """Take the lock and consume. Check that the turn has not begun before an acknowledged event."""
+        """Wait for the subscription's lock, and receive stories until this consumer's turn ends."""
         async with events:
             acknowledged_before = self.progress.acknowledged
             start = events.position
@@ -182,7 +199,8 @@ class _NamedModel:
             # Entering a subscription that is already open must fail.
             await expect_usage_error(self.feature, RuntimeError, "a second entry", events.__aenter__)
             await self._receive_stories(events)
-        # The normal exit proves that no other consumer has moved the position since the entry.
+        # A turn must not deliver acknowledged events again. This is checked only after a normal exit, because
+        # a consumer that has lost its lock may have been overtaken by the other one even before it began.
         text = f"a consumer began after event {start}, but {acknowledged_before} had been acknowledged"
         self.feature.check(start is not None and start >= acknowledged_before, text)
 
@@ -194,13 +212,12 @@ class _NamedModel:
             try:
                 position = await self._receive_story(events, after=position)
             except EventsLost:
-                # Another consumer can have moved on, if this one has not noticed the loss of its turn.
+                # The cluster retains unacknowledged events. So this is legal only if the other consumer has
+                # taken over and acknowledged them, before this one has noticed the loss of its lock.
                 await self._check_turn_was_lost(events, "unacknowledged events were dropped")
                 return
             is_last_story = _next_story(position) > self.progress.last_event
-            # If a consumer leaves without acknowledging, the next one must get the same events again.
-            abandon_probability = 0.4 if is_last_story else 0.15
-            if self.abandonments_left > 0 and self.rng.random() < abandon_probability:
+            if self._wants_to_abandon(is_last_story):
                 self.abandonments_left -= 1
                 await self._abandon(events, position)
                 return
@@ -208,6 +225,13 @@ class _NamedModel:
             if is_last_story or self.rng.random() < 0.3:
                 await self._check_early_acknowledgment_fails(events, undelivered=position + 1)
                 await self._acknowledge(events, position)
+
+    def _wants_to_abandon(self, is_last_story: bool) -> bool:
+        """Decide at random whether a consumer leaves without acknowledging the story that it has received."""
+        if self.abandonments_left == 0:
+            return False
+        probability = 0.4 if is_last_story else 0.15
+        return self.rng.random() < probability
 
     def _record_start(self, position: int) -> None:
         """Check that a turn's first position skips no unacknowledged story, and count it as acknowledged."""
@@ -241,22 +265,31 @@ class _NamedModel:
         self.feature.record("acknowledge", key=_NAME, value=number)
 
     async def _abandon(self, events: NamedSubscription[Story], position: int) -> None:
-        """End the turn without an acknowledgment: immediately, after reading on, or by an eviction."""
-        feature = self.feature
-        match self.rng.choice(("evict", "read on", "read on", "return")):
-            case "evict":  # deleting the keys of the subscription's lock must make the acknowledgment fail
-                prefix = f"machine/journal/{method_of(_NAME)}/"
-                await feature.expect_ok("delete", partial(feature.db.delete, prefix=prefix), key=prefix)
-                # This passes the check by raising ``LeaseLost`` or ``Conflict``, which ends the turn in
-                # ``_consume``.
-                await events.acknowledge(position)
-                raise Anomaly(f"an evicted consumer has acknowledged event {position}", violates="fencing")
+        """Prepare to end a turn in a random way, without acknowledging the story at ``position``."""
+        match self.rng.choice(("evict", "read on", "read on", "leave at once")):
+            case "evict":
+                await self._evict_and_acknowledge(events, position)
             case "read on":
-                # Receive more events for a while. The client must not acknowledge these stories by itself.
-                # Events may be lost if another consumer has taken over meanwhile.
-                with feature.clock.timeout(_IDLE_SECONDS), suppress(EventsLost):
-                    async for _ in events:
-                        pass
+                await self._read_without_acknowledging(events)
+
+    async def _evict_and_acknowledge(self, events: NamedSubscription[Story], position: int) -> NoReturn:
+        """Delete the consumer's lock, and check that its acknowledgment then fails.
+
+        Raises:
+            LeaseLost, Conflict: The check has passed. ``_consume`` catches these, and begins a new turn.
+        """
+        feature = self.feature
+        lock_prefix = f"machine/journal/{method_of(_NAME)}/"
+        await feature.expect_ok("delete", partial(feature.db.delete, prefix=lock_prefix), key=lock_prefix)
+        await events.acknowledge(position)
+        raise Anomaly(f"an evicted consumer has acknowledged event {position}", violates="fencing")
+
+    async def _read_without_acknowledging(self, events: NamedSubscription[Story]) -> None:
+        """Receive stories for a while. The next turn shows if the client has wrongly acknowledged any."""
+        # Events may be lost if the other consumer has taken over meanwhile.
+        with self.feature.clock.timeout(_IDLE_SECONDS), suppress(EventsLost):
+            async for _ in events:
+                pass
 
     async def _check_turn_was_lost(self, events: NamedSubscription[Story], problem: str) -> None:
         """Check that a consumer has lost its turn, which excuses ``problem``: acknowledging must raise."""
@@ -283,31 +316,39 @@ class _NamedModel:
 
 
 async def check_subscription(feature: FeatureClient) -> None:
-    """Follow the events from several starting points, and check the errors of impossible subscriptions."""
-    progress = _shared_progress(feature, default=_draw_initial_progress(feature.rng))
-    async with open_group(feature, 1, request_timeout=_TIMEOUT_SECONDS) as group:
-        (participant,) = group.participants
-        # The proxy may lose this many responses to the client.
-        participant.proxy.losses_left = 4
-        past_event = feature.rng.randint(0, progress.last_event)
-        # One reader starts after the newest event, and the other after a random earlier one.
-        readers = [_Reader(group, progress, since=None), _Reader(group, progress, since=past_event)]
-        for reader in readers:
-            group.start(reader.run)
-        await group.until("the start of a subscription", lambda: all(reader.has_begun for reader in readers))
-        for _ in range(3):
-            # The client may be offline or lose responses while these events are emitted.
-            async with group.disturbing(participant, compacts=False):
-                await _post(feature, progress, feature.rng.choice((1, 3, 6)))
-            await group.pause()
-        await group.until(
-            f"the events up to {progress.last_event}",
-            lambda: all(reader.has_caught_up() for reader in readers),
-        )
+    """Check that subscriptions without a name deliver every event, and that an impossible one raises."""
+    progress = _shared_progress(feature)
+    async with open_group(feature, size=1, request_timeout=_TIMEOUT_SECONDS) as group:
+        await _check_delivery(group, progress)
         # Restart the deadline for progress, and check one kind of subscription that must fail.
         group.begin_step("the error of a subscription")
         check = feature.rng.choice((_check_future_start, _check_incompatible_class, _check_unknown_machine))
         await check(group)
+
+
+async def _check_delivery(group: ClientGroup, progress: _Progress) -> None:
+    """Start two readers, emit events while their client suffers faults, and wait until both have them all."""
+    feature = group.feature
+    (participant,) = group.participants
+    participant.proxy.losses_left = 4  # the proxy may lose this many responses
+
+    past_event = feature.rng.randint(0, progress.last_event)
+    reader_of_new_events = _Reader(group, progress, since=None)
+    reader_of_past_events = _Reader(group, progress, since=past_event)
+    readers = (reader_of_new_events, reader_of_past_events)
+    for reader in readers:
+        group.start(reader.run)  # checks each event that it receives
+    await group.until("the start of a subscription", lambda: all(reader.has_begun for reader in readers))
+
+    for _ in range(_ROUNDS):
+        # The client may be offline or lose responses while these events are emitted.
+        async with group.disturbing(participant, compacts=False):
+            await _post(feature, progress, count=feature.rng.choice((1, 3, 6)))
+        await group.pause()
+    await group.until(
+        f"the events up to {progress.last_event}",
+        lambda: all(reader.has_caught_up() for reader in readers),
+    )
 
 
 class _Reader:
@@ -393,11 +434,13 @@ async def _check_future_start(group: ClientGroup) -> None:
 
 
 async def _check_incompatible_class(group: ClientGroup) -> None:
-    """Check that a subscription raises ``Rejected`` for an undecodable event, and does not skip it."""
+    """Subscribe to stories with a class that cannot decode them, and check that the first one is rejected.
+
+    The subscription must raise ``Rejected``, and stay before that story, so that it is not lost.
+    """
     feature = group.feature
     (participant,) = group.participants
-    progress = _shared_progress(feature, default=_draw_initial_progress(feature.rng))
-    since = progress.last_event - 5  # any 5 events include a story
+    since = _shared_progress(feature).last_event - 5  # any 5 events include a story
     events: Subscription[Any] = participant.db.subscribe(Journal, _INCOMPATIBLE_STORY, since=since)
     try:
         event = await anext(events)

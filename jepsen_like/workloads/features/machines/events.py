@@ -18,14 +18,14 @@ from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command
 
 from ..base import FeatureClient
-from .requests import expect, inspect_all, retry, send, unique_number
+from .requests import expect_ok, expect_status, inspect_all, retry, send, unique_number
 
 __all__ = ["Feed", "check_subscriptions"]
 
 _Change: Final = rpc.SubscriptionRequest
 _LOCKS: Final = b"g/machine-calls/feed/"
 _MODEL: Final = _LOCKS.decode()  # the key of the model in ``Recorder.shared``
-_STEPS: Final = 8
+_STEPS: Final = 8  # per check
 _ACTIONS: Final = (_Change.OPEN, _Change.ACKNOWLEDGE, _Change.REMOVE)
 #: The relative probabilities of the actions for a name that has no subscription, and for one that has.
 _WEIGHTS_IF_NEW: Final = (8, 1, 1)
@@ -51,15 +51,17 @@ class Feed(StateMachine):
 
 
 async def check_subscriptions(feature: FeatureClient) -> None:
-    """Make random changes. An unknown outcome discards the model, and the next check reads a new one."""
-    # The model is taken out of the run's shared state, and is put back only if all steps complete.
+    """Emit events and change subscriptions at random, and check that the cluster behaves like a model."""
+    # Successive checks share the model. It is removed here and stored again after the last step, so a step
+    # with an unknown outcome discards it, and the next check reads the cluster's state anew.
     model: _Model | None = feature.recorder.shared.pop(_MODEL, None)
-    if model is None or model.feature is not feature:  # a restarted client needs a new model too
+    if model is None or model.feature is not feature:  # the latter after a restart of this client
         model = _Model(feature)
         await model.load()
+    emit = model.emit_events
+    change = model.change_subscription
     for _ in range(_STEPS):
-        # Two of five steps emit events, and the others change a subscription.
-        step = feature.rng.choice((model.post, model.post, model.change, model.change, model.change))
+        step = feature.rng.choice((emit, emit, change, change, change))
         await step()
     feature.recorder.shared[_MODEL] = model
     await model.compare()
@@ -77,7 +79,6 @@ class _Model:
 
     A subscription's position is the number of the last event that it has acknowledged. The cluster retains
     the newest ``EVENTS_MAX`` events, and older ones while a subscription has not acknowledged them.
-    ``expect`` sends a request to the Machines service, and checks its status, which is OK by default.
     """
 
     def __init__(self, feature: FeatureClient) -> None:
@@ -117,53 +118,60 @@ class _Model:
     async def _read_state(self) -> None:
         """Read the range of the retained events and the positions of the subscriptions."""
         feature = self.feature
-        response = await expect(feature, "Call", self._post_request(last=0))  # emits nothing
+        # Asking for the events up to 0 emits none, and returns the number of the newest event.
+        response = await expect_ok(feature, "Call", self._post_request(last=0))
         self.last = int(response.result)
-        summary = await expect(feature, "Inspect", rpc.InspectRequest(machine="feed"))
+        summary = await expect_ok(feature, "Inspect", rpc.InspectRequest(machine="feed"))
         self.first = self.last - summary.event_count + 1
         self.positions = {stored.name: stored.position for stored in summary.subscriptions}
 
     def _post_request(self, last: int) -> rpc.CallRequest:
-        """Return the request for ``Feed.post(last)``, fenced by this model's lock."""
+        """Return a request to emit the events up to the number ``last``. Repeating it is harmless."""
         return rpc.CallRequest(machine="feed", method="post", arguments=f"[{last}]", held=self.held)
 
-    async def post(self) -> None:
-        """Emit events, at most until the slowest subscription has ``UNACKNOWLEDGED_MAX`` unacknowledged."""
-        count = self.rng.choice((1, 6, 13))
-        slowest_position = min(self.positions.values(), default=None)
-        if slowest_position is not None:
-            last_allowed = slowest_position + subscriptions.UNACKNOWLEDGED_MAX
-            if self.last + count > last_allowed:
+    async def emit_events(self) -> None:
+        """Emit a random number of events, but no more than the cluster allows.
+
+        The cluster rejects events that would leave a subscription more than ``UNACKNOWLEDGED_MAX`` behind.
+        If the drawn number goes beyond that limit, this checks the rejection, and then emits up to the limit.
+        """
+        new_last = self.last + self.rng.choice((1, 6, 13))
+        if self.positions:
+            last_allowed = min(self.positions.values()) + subscriptions.UNACKNOWLEDGED_MAX
+            if new_last > last_allowed:
                 await self._check_limit_is_enforced(last_allowed)
-                count = last_allowed - self.last
-                if count <= 0:
-                    return
-        self.last += count
-        # The request names the last event instead of a count, so repeating it is harmless.
-        await retry(partial(expect, self.feature, "Call", self._post_request(self.last)))
-        self._drop_old_events(count, slowest_position)
+                new_last = last_allowed
+        if new_last <= self.last:
+            return  # the limit has already been reached
+        await retry(partial(expect_ok, self.feature, "Call", self._post_request(new_last)))
+        emitted_count = new_last - self.last
+        self.last = new_last
+        self._drop_old_events(emitted_count)
 
     async def _check_limit_is_enforced(self, last_allowed: int) -> None:
         """Check that the cluster refuses to emit the event after the number ``last_allowed``."""
         if last_allowed < layout.EVENTS_MAX:
             return  # the limit on unacknowledged events applies only beyond the usual retention
         one_too_many = self._post_request(last=last_allowed + 1)
-        await expect(self.feature, "Call", one_too_many, Status.RESOURCE_EXHAUSTED)
+        await expect_status(self.feature, "Call", one_too_many, Status.RESOURCE_EXHAUSTED)
 
-    def _drop_old_events(self, emitted_count: int, slowest_position: int | None) -> None:
-        """Advance ``first`` as a call does that has emitted ``emitted_count`` events."""
-        first_in_retention = self.last - layout.EVENTS_MAX + 1
-        # One call deletes only a limited number of old events, so a backlog shrinks over several calls.
-        max_dropped = emitted_count + transaction._BACKLOG_PER_CALL
-        first = min(first_in_retention, self.first + max_dropped)
-        if slowest_position is not None:  # unacknowledged events are never dropped
-            first = min(first, slowest_position + 1)
-        self.first = max(self.first, first)
+    def _drop_old_events(self, emitted_count: int) -> None:
+        """Drop the old events that the cluster deletes in a call that emits ``emitted_count`` events."""
+        # The cluster retains the newest ``EVENTS_MAX`` events.
+        first_to_keep = self.last - layout.EVENTS_MAX + 1
+        # One call deletes only a few more events than it emits, so a backlog shrinks over several calls.
+        dropped_max = emitted_count + transaction._BACKLOG_PER_CALL
+        first_to_keep = min(first_to_keep, self.first + dropped_max)
+        # It never deletes an event that a subscription has not acknowledged.
+        if self.positions:
+            first_unacknowledged = min(self.positions.values()) + 1
+            first_to_keep = min(first_to_keep, first_unacknowledged)
+        self.first = max(self.first, first_to_keep)
 
-    async def change(self) -> None:
+    async def change_subscription(self) -> None:
         """Open, advance or remove a random subscription, and compare the response with the model."""
         request = self._random_change()
-        if request.action == _Change.REMOVE:
+        if request.action == _Change.REMOVE:  # needs no lock
             await self._remove(request)
         elif self.rng.random() < 0.1:
             await self._check_wrong_lock_is_rejected(request)
@@ -173,9 +181,10 @@ class _Model:
     async def _remove(self, request: rpc.SubscriptionRequest) -> None:
         """Send a request to remove a subscription, and remove it from the model if it exists."""
         expected = self._expected_outcome(request)
-        # If the outcome stays unknown, ``expect`` raises, and the next model finds the name in this list.
+        # If the outcome is unknown, the request raises and the name stays in this list, so that the next
+        # model repeats the removal.
         self.removing.append(request.name)
-        response = await expect(self.feature, "Subscription", request, expected.status)
+        response = await expect_status(self.feature, "Subscription", request, expected.status)
         self.removing.remove(request.name)
         if expected.status == Status.OK:
             self._compare_position(request.name, response.position, expected.position)
@@ -184,12 +193,12 @@ class _Model:
     async def _check_wrong_lock_is_rejected(self, request: rpc.SubscriptionRequest) -> None:
         """Make a request describe this model's lock wrongly, and check that the cluster rejects it."""
         request.held.lease = 1  # the lock's key has no lease
-        await expect(self.feature, "Subscription", request, Status.FAILED_PRECONDITION)
+        await expect_status(self.feature, "Subscription", request, Status.FAILED_PRECONDITION)
 
     async def _open_or_acknowledge(self, request: rpc.SubscriptionRequest) -> None:
         """Send a request to open or advance a subscription, and record the position if it succeeds."""
         expected = self._expected_outcome(request)
-        response = await expect(self.feature, "Subscription", request, expected.status)
+        response = await expect_status(self.feature, "Subscription", request, expected.status)
         if expected.status == Status.OK:
             self._compare_position(request.name, response.position, expected.position)
             self.positions[request.name] = expected.position
@@ -199,21 +208,27 @@ class _Model:
         self.feature.check_equal(f"the position of the subscription {name}", actual, expected)
 
     def _random_change(self) -> rpc.SubscriptionRequest:
-        """Return a request for an existing or new subscription, with a position near an end of the events."""
+        """Return a random request to open, advance or remove a subscription. It may be invalid."""
         rng = self.rng
         new_name = f"s{unique_number(self.feature)}"
         name = rng.choice([*self.positions, *self.positions, new_name])  # an existing one is twice as likely
         weights = _WEIGHTS_IF_STORED if name in self.positions else _WEIGHTS_IF_NEW
         (action,) = rng.choices(_ACTIONS, weights)
-        # ``first - 1`` and ``last`` are the valid extremes, and their outer neighbors are invalid.
-        position = rng.choice((self.first - 2, self.first - 1, self.last - 3, self.last, self.last + 1))
+
+        # A subscription receives the events after its position, so the lowest valid one precedes them all.
+        lowest_valid = self.first - 1
+        highest_valid = self.last
+        nearly_caught_up = self.last - 3
+        position = rng.choice(
+            (lowest_valid - 1, lowest_valid, nearly_caught_up, highest_valid, highest_valid + 1)
+        )
         return _Change(
             machine="feed",
             name=name,
             action=action,
             held=self.held,
-            position=max(0, position),
-            from_oldest=rng.random() < 0.3,
+            position=max(0, position),  # the field is unsigned
+            from_oldest=rng.random() < 0.3,  # makes a new subscription ignore ``position``
         )
 
     def _expected_outcome(self, request: rpc.SubscriptionRequest) -> _Expected:
@@ -224,7 +239,8 @@ class _Model:
         # Opening or removing an existing subscription returns its position unchanged.
         if request.action != _Change.ACKNOWLEDGE:
             return _Expected(Status.OK, stored_position)
-        # Only the holder of the lock that has opened the subscription may acknowledge.
+        # An acknowledgment needs the lock with which the subscription was last opened. A subscription that
+        # this model has not opened still belongs to the lock of an earlier model.
         if request.name not in self.opened:
             return _Expected(Status.FAILED_PRECONDITION)
         if request.position > self.last:
@@ -254,31 +270,31 @@ class _Model:
 
     async def _compare_subscriptions(self) -> None:
         """Compare the name, the position and the lag of each subscription."""
-        summary = await expect(self.feature, "Inspect", rpc.InspectRequest(machine="feed"))
+        summary = await expect_ok(self.feature, "Inspect", rpc.InspectRequest(machine="feed"))
         actual = [(stored.name, stored.position, stored.lag) for stored in summary.subscriptions]
         positions = sorted(self.positions.items())
         expected = [(name, position, self.last - position) for name, position in positions]
         self.feature.check_equal("the subscriptions", actual, expected)
 
     async def _compare_inspected_events(self) -> None:
-        """Read the retained events with ``Inspect``, in two pages."""
+        """Check that ``Inspect`` lists exactly the retained events, also across the end of a page."""
         retained = list(range(self.first, self.last + 1))
-        page_size = len(retained) // 2 + 1
-        part = rpc.InspectRequest.EVENTS
-        newest_first = await inspect_all(self.feature, "events", page_size, machine="feed", part=part)
+        more_than_half = len(retained) // 2 + 1
+        newest_first = await inspect_all(
+            self.feature, "events", page_size=more_than_half, machine="feed", part=rpc.InspectRequest.EVENTS
+        )
         self.feature.check_equal("the events", _numbers(reversed(newest_first)), retained)
 
     async def _compare_delivered_events(self) -> None:
-        """Read the events with ``Events``, starting at the oldest one or at one of its neighbors."""
+        """Check which events a subscriber receives that starts at, or next to, the oldest retained one."""
         feature = self.feature
-        before_oldest = self.first - 1
-        # The offset 1 skips the oldest event, and -1 asks for one that has been dropped.
-        offset = self.rng.choice((1, 0, -1))
-        after = max(0, before_oldest + offset)
-        response = await expect(feature, "Events", rpc.EventsRequest(machine="feed", after=after))
+        wanted = self.rng.choice((self.first + 1, self.first, self.first - 1))
+        wanted = max(1, wanted)  # events are numbered from 1
+        response = await expect_ok(feature, "Events", rpc.EventsRequest(machine="feed", after=wanted - 1))
         feature.check_equal("the retained events", (response.first, response.last), (self.first, self.last))
-        has_gap = after < before_oldest
-        expected = [] if has_gap else list(range(after + 1, self.last + 1))
+        # If the wanted event is gone, the cluster must send none, because later ones would hide the gap.
+        was_dropped = wanted < self.first
+        expected = [] if was_dropped else list(range(wanted, self.last + 1))
         feature.check_equal("the events", _numbers(response.events), expected)
 
 

@@ -33,14 +33,14 @@ from tercet.net.statemachine.table import Table
 
 from ...workload import feature_workload
 from ..base import FeatureClient, Indeterminate
-from .requests import TIME_WAS_RESET, call, time_out, unique_number
+from .requests import call, time_out, unique_number, was_time_reset
 
 __all__ = ["Meter", "run_exactly_once"]
 
 _CALLERS_MAX: Final = 3
 _CALLS: Final = 4  # per caller and iteration; 1 as a part of another workload
-_PAUSE_MS: Final = 150
-_DELAYS: Final = (0.0, 0.01, 0.1, 0.5)
+_PAUSE_MS: Final = 150  # the bound of the random pause after a call
+_DELAYS: Final = (0.0, 0.01, 0.1, 0.5)  # of a timer, in seconds
 _TICKETS: Final = 8  # in the pool
 _WAIT_SECONDS: Final = 3.0  # for events, and in the final iteration for timers
 
@@ -122,14 +122,8 @@ class Meter(StateMachine):
     drawn=False,
 )
 async def run_exactly_once(feature: FeatureClient) -> None:
-    """Make concurrent calls, and check everything that has happened so far."""
-    key = f"g/{feature.kind}/meter/{feature.context.number}"
-    model: _Model | None = feature.recorder.shared.get(key)
-    # The model lasts across iterations, unless the client has restarted or its subscription has a gap.
-    if model is None or model.feature is not feature or model.has_lost_events:
-        last_event = await _read_last_event(feature)
-        model = _Model(feature, last_event)
-        feature.recorder.shared[key] = model
+    """Increment this client's counter from concurrent tasks, and then check all its calls so far."""
+    model = await _current_model(feature)
     # The workload ``machines`` also runs this function, with fewer calls.
     calls_per_caller = _CALLS if feature.kind == "exactly-once" else 1
     caller_count = feature.rng.randint(1, _CALLERS_MAX)
@@ -139,6 +133,18 @@ async def run_exactly_once(feature: FeatureClient) -> None:
     # All faults have healed in the final iteration, so only then must every timer fire in time.
     if feature.is_final:
         await model.wait_for_timers()
+
+
+async def _current_model(feature: FeatureClient) -> _Model:
+    """Return the model of the previous iteration, or a new one after a restart or a gap in the events."""
+    key = f"g/{feature.kind}/meter/{feature.context.number}"
+    model: _Model | None = feature.recorder.shared.get(key)
+    if model is not None and model.feature is feature and not model.has_lost_events:
+        return model
+    last_event = await _read_last_event(feature)
+    model = _Model(feature, last_event)
+    feature.recorder.shared[key] = model
+    return model
 
 
 async def _read_last_event(feature: FeatureClient) -> int:
@@ -151,8 +157,9 @@ async def _read_last_event(feature: FeatureClient) -> int:
 class _Model:
     """The calls of one client, and the events of all clients.
 
-    Each call of ``Meter.add`` has a sequential number, its token. The result of a call is the
-    new count and a ticket.
+    Each call of ``Meter.add`` has a sequential number, its token. It increments this client's counter, sets a
+    timer, and emits an event. Its result is the new count and a random ticket, both of which the event
+    repeats. So the events show which calls the cluster has applied, and with which result.
     """
 
     def __init__(self, feature: FeatureClient, last_event: int) -> None:
@@ -175,8 +182,7 @@ class _Model:
         for _ in range(count):
             self.last_token += 1
             token = self.last_token
-            # ``_add`` has recorded an unknown outcome in the model, which allows for it, so the calls can go
-            # on.
+            # An unknown outcome does not end the check, because ``verify`` allows for both possibilities.
             with suppress(Indeterminate):
                 await self._add_with_random_arguments(token)
                 await self._follow_up(token)
@@ -184,19 +190,22 @@ class _Model:
             await self.feature.clock.sleep(pause_ms / 1000)
 
     async def _add_with_random_arguments(self, token: int) -> None:
-        """Make one call, sometimes concurrently with a query."""
-        delay = self.rng.choice(_DELAYS)
+        """Make one call of ``Meter.add``. A third of the calls race with a query."""
+        timer_delay = self.rng.choice(_DELAYS)
         # With ``undo``, the command raises after its writes, and the cluster must discard them.
         undo = self.rng.random() < 0.1
-        add = partial(self._record_add, token, delay, undo)
-        has_reader = self.rng.choice((False, False, True))
-        if has_reader:
+        add = partial(self._record_add, token, timer_delay, undo)
+        races_with_query = self.rng.choice((False, False, True))
+        if races_with_query:
             await self.feature.concurrently(add, self._read_soon)
         else:
             await self.feature.concurrently(add)
 
     async def _follow_up(self, token: int) -> None:
-        """Cancel or move the timer of a call, read the counter, or do nothing."""
+        """After a call, cancel its timer, set that timer again, read the counter, or do nothing.
+
+        The outcomes are not checked here. The model learns what has become of a timer from the events.
+        """
         match self.rng.choice(("cancel", "move", "move", "read", "nothing")):
             case "cancel":
                 cancel = partial(self.feature.db.call, Meter.cancel, self.client, token)
@@ -220,46 +229,65 @@ class _Model:
         await self._read()
 
     async def _read(self) -> tuple[int, int]:
-        """Return the counter and the number of the last event, while other calls may be in flight.
+        """Query the counter and the number of the last event, and check that the query is linearizable.
 
-        Check that the query sees every acknowledged call, and no event that is not committed.
+        Other calls may be in flight. The query must see all that have returned, and none that is uncommitted.
         """
         feature = self.feature
-        highest_returned = max((count for count, _ in self.results.values()), default=0)
+        highest_returned = max((count for count, _ticket in self.results.values()), default=0)
         count, last_event = await feature.expect_ok("read", partial(feature.db.call, Meter.read, self.client))
         text = f"a query read {count} after a call had returned {highest_returned}"
         feature.check(count >= highest_returned, text, violates="fresh read")
-
-        # Events are served only once they are committed, so the query must not have been ahead of them.
-        request = rpc.EventsRequest(machine="meter", only_last=True)
-        read_events = partial(feature.client.call, EVENTS, request, rpc.EventsResponse.FromString)
-        events = await feature.expect_ok("events", read_events)
-        text = f"a query saw event {last_event}, but afterwards the last one was {events.last}"
-        feature.check(events.last >= last_event, text, violates="committed read")
+        await self._check_event_is_committed(last_event)
         return count, last_event
 
-    async def _add(self, client: int, token: int, delay: float, undo: bool) -> tuple[int, int] | Undone:
-        """Call ``Meter.add``, and record its outcome in the model. Return its result or its rejection.
+    async def _check_event_is_committed(self, number: int) -> None:
+        """Check that ``Events``, which serves only committed events, has one that a query has seen."""
+        feature = self.feature
+        request = rpc.EventsRequest(machine="meter", only_last=True)
+        read_events = partial(feature.client.call, EVENTS, request, rpc.EventsResponse.FromString)
+        committed = await feature.expect_ok("events", read_events)
+        text = f"a query saw event {number}, but afterwards the last one was {committed.last}"
+        feature.check(committed.last >= number, text, violates="committed read")
 
-        ``delay`` is that of the call's timer. With ``undo``, the command raises ``Undone`` after its writes.
+    async def _add(self, client: int, token: int, delay: float, undo: bool) -> tuple[int, int] | Undone:
+        """Call ``Meter.add``, and record in the model whether it has succeeded or has an unknown outcome.
+
+        Args:
+            client: Selects the counter.
+            delay: The seconds until the call's timer fires.
+            undo: Makes the command raise ``Undone`` with its token, after it has made its writes.
+
+        Returns:
+            The new count and the ticket, or the ``Undone`` that the call has raised.
         """
         arguments = (client, token, delay, undo)
+        sends_twice = not undo and self.rng.random() < 0.25
         try:
-            # A quarter of the normal calls are sent twice at once, and must still be applied only once.
-            if not undo and self.rng.random() < 0.25:
-                self.results[token] = await self._add_twice(token, json.dumps(arguments))
+            if sends_twice:
+                result = await self._add_twice(token, json.dumps(arguments))
             else:
-                self.results[token] = await self.feature.db.call(Meter.add, *arguments)
+                result = await self.feature.db.call(Meter.add, *arguments)
         except Undone as undone:
             self.feature.check_equal(f"the error of call {token}", undone.args, (token,))
             return undone
         except OutcomeUnknown:
             self.unknown.add(token)
             raise
-        return self.results[token]
+        self.results[token] = result
+        return result
 
     async def _add_twice(self, token: int, arguments: str) -> tuple[int, int]:
-        """Send a call and its retry at the same time, as a client with a very short timeout would."""
+        """Send a call and its retry at the same time, as a client with a very short timeout would.
+
+        The cluster must apply only one of them. Otherwise there are two events, which ``verify`` detects.
+
+        Args:
+            arguments: Those of ``Meter.add``, as JSON.
+
+        Returns:
+            The new count and the ticket.
+        """
         client = self.feature.client
         request = rpc.CallRequest(machine="meter", method="add", arguments=arguments)
         opened = await client.call(OPEN_SESSION, request, rpc.OpenSessionResponse.FromString, idempotent=True)
@@ -277,63 +305,82 @@ class _Model:
         await self.feature.concurrently(send, send)
         if not results:
             raise OutcomeUnknown(f"both attempts of call {token} have failed")
-        # ``verify`` compares this with the call's event. A second run would show as a second event.
         return results[-1]
 
     async def verify(self) -> None:
-        """Compare the counter, the results and the events. No call is in flight."""
-        check = self.feature.check
+        """Check that the counter, the results of the calls and the events agree. No call may be in flight."""
         count, last_event = await self._read()
-        succeeded = len(self.results)
-        unknown = len(self.unknown)
-        check(
-            succeeded <= count <= succeeded + unknown,
-            f"the counter is {count} after {succeeded} calls that succeeded and {unknown} with an unknown "
-            "outcome",
-            violates="exactly-once",
-        )
-        if self.rng.random() < 0.3:  # resume as a restarted program would
+        self._check_count_matches_outcomes(count)
+        if self.rng.random() < 0.3:
+            # Continue in a new subscription, as a restarted program would. No event may be lost or repeated.
             self.events = self.feature.db.subscribe(Meter, Change, since=self.events.position)
-        # Catch up with the events that the query has seen. This fills ``added``.
         while self.last_event < last_event:
             await self._receive()
-        # The counter must match the events, unless the model has received newer ones than the query saw.
+        self._check_events_match_calls(count, last_event)
+
+    def _check_count_matches_outcomes(self, count: int) -> None:
+        """Check that each successful call has counted once, and each with an unknown outcome at most once."""
+        succeeded = len(self.results)
+        unknown = len(self.unknown)
+        text = (
+            f"the counter is {count} after {succeeded} calls that succeeded and {unknown} with an unknown "
+            "outcome"
+        )
+        self.feature.check(succeeded <= count <= succeeded + unknown, text, violates="exactly-once")
+
+    def _check_events_match_calls(self, count: int, last_event: int) -> None:
+        """Check that each increment of the counter has an event, which repeats the result of its call.
+
+        Args:
+            count: The counter, as a query has read it.
+            last_event: The last event that this query has seen. The model has received it.
+        """
+        check = self.feature.check
+        # Events after ``last_event`` may belong to increments that the query has not seen.
         has_later_events = self.last_event > last_event
         check(has_later_events or count == len(self.added), f"{count} calls have {len(self.added)} events")
         for token, result in self.results.items():
             check(self.added.get(token) == result, f"call {token} returned {result}, unlike its event")
 
     async def wait_for_timers(self) -> None:
-        """Wait until this client's timers have fired."""
-        # An alarm stops timers. It also fails this call, which has no effect otherwise, and so ends the wait.
+        """Receive events until all timers of this client have fired or are cancelled."""
+        # No timer fires while the cluster has an alarm, such as NOSPACE. An alarm also fails every command,
+        # so a command without an effect ends this iteration early in that case.
         unused_token = 0
         cancel_nothing = partial(self.feature.db.call, Meter.cancel, self.client, unused_token)
         await self.feature.expect_ok("cancel", cancel_nothing)
-        while any(client == self.client for client, _ in self.timers):
+        while any(client == self.client for client, _token in self.timers):
             await self._receive()
 
     async def _receive(self) -> None:
-        """Receive the next event, and check its number, its time and its content."""
+        """Receive the next event of any client, check it, and apply it to the model."""
+        number, change = await self._next_event()
+        self._check_order(number, change)
+        self.last_event = number
+        self.last_event_time = change.time
+        if change.kind in ("added", "moved"):
+            self.timers[change.client, change.token] = change.due
+        else:
+            self._end_timer(change)
+        if change.kind == "added" and change.client == self.client:
+            self._record_applied_call(change)
+
+    async def _next_event(self) -> tuple[int, Change]:
+        """Return the number and the content of the next event.
+
+        Raises:
+            Indeterminate: None has arrived in time, or it has legally expired before this client read it.
+        """
         feature = self.feature
         # ``timeout_scale`` lengthens the wait on slow real hosts.
-        with feature.clock.timeout(_WAIT_SECONDS * feature.timeout_scale) as scope:
+        with feature.clock.timeout(_WAIT_SECONDS * feature.timeout_scale):
             try:
-                number, change = await anext(self.events)
+                return await anext(self.events)
             except EventsLost as gap:
                 await self._check_gap_is_justified(gap)
                 self.has_lost_events = True
                 raise Indeterminate(str(gap)) from gap
-        if scope.cancelled_caught:
-            await time_out(feature, f"event {self.last_event + 1}; {len(self.timers)} timers are set")
-        self._check_order(number, change)
-        self.last_event = number
-        self.last_event_time = change.time
-        if change.kind in ("fired", "cancelled"):
-            self._check_timer_end(change)
-        else:  # an "added" or "moved" event sets a timer
-            self.timers[change.client, change.token] = change.due
-        if change.kind == "added" and change.client == self.client:
-            self._check_added(change)
+        await time_out(feature, waiting_for=f"event {self.last_event + 1}; {len(self.timers)} timers are set")
 
     async def _check_gap_is_justified(self, gap: EventsLost) -> None:
         """Check that the subscription is further behind than the retention, which a run may shorten."""
@@ -346,32 +393,40 @@ class _Model:
         feature = self.feature
         feature.check_equal("the number of the next event", number, self.last_event + 1)
         # Another workload may have called ``ResetTime``, after which the replicated time can go back.
-        if TIME_WAS_RESET not in feature.recorder.shared:
+        if not was_time_reset(feature):
             text = f"the time went back from {self.last_event_time}: {change}"
             feature.check(change.time >= self.last_event_time, text)
 
-    def _check_added(self, change: Change) -> None:
-        """Check and record the event of one of this client's calls. A call has at most one."""
+    def _record_applied_call(self, change: Change) -> None:
+        """Record the event of one of this client's calls. It must be the first, and of no rejected call."""
         check = self.feature.check
         token = change.token
         result = (change.count, change.ticket)
         text = f"call {token} was applied twice: it returned {self.added.get(token)} and {result}"
-        check(token not in self.added, text, self.invoked_at.get(token, 0), violates="exactly-once")
-        check(token in self.results or token in self.unknown, f"rejected call {token} was applied")
+        invoked_at = self.invoked_at.get(token, 0)  # lets the report show the call
+        check(token not in self.added, text, invoked_at, violates="exactly-once")
+        may_have_been_applied = token in self.results or token in self.unknown
+        check(may_have_been_applied, f"rejected call {token} was applied")
         self.added[token] = result
 
-    def _check_timer_end(self, change: Change) -> None:
-        """Check that a timer that has fired or was cancelled was set, and that it has fired in order."""
-        check = self.feature.check
+    def _end_timer(self, change: Change) -> None:
+        """Remove a timer that has fired or was cancelled from the model, and check that it was still set."""
         timer = (change.client, change.token)
         if change.client != self.client and timer not in self.timers:
-            return  # it may have been set before this subscription began
-        check(timer in self.timers, f"timer {timer} {change.kind} after it had fired or was cancelled")
+            return  # another client may have set it before this subscription began
+        text = f"timer {timer} {change.kind} after it had fired or was cancelled"
+        self.feature.check(timer in self.timers, text)
         due = self.timers.pop(timer)
-        # Times are comparable only if no workload has called ``ResetTime``.
-        if change.kind == "fired" and TIME_WAS_RESET not in self.feature.recorder.shared:
-            # The event repeats the due time that the timer was set with, so a replaced timer shows here.
-            check(change.due == due, f"timer {timer} fired as it was set for {change.due}, not for {due}")
-            check(change.time >= due, f"timer {timer} fired at {change.time}, before {due}")
-            skipped = [other for other, other_due in self.timers.items() if other_due < due]
-            check(not skipped, f"timers {skipped} were due before {timer}, but have not fired")
+        # Times are comparable only if no workload has set the replicated time back.
+        if change.kind == "fired" and not was_time_reset(self.feature):
+            self._check_firing_time(change, due)
+
+    def _check_firing_time(self, fired: Change, due: float) -> None:
+        """Check that a timer has fired for its latest due time, not early, and after all earlier timers."""
+        check = self.feature.check
+        timer = (fired.client, fired.token)
+        # The event repeats the due time that the timer was set with, so a replaced timer shows here.
+        check(fired.due == due, f"timer {timer} fired as it was set for {fired.due}, not for {due}")
+        check(fired.time >= due, f"timer {timer} fired at {fired.time}, before {due}")
+        skipped = [other for other, other_due in self.timers.items() if other_due < due]
+        check(not skipped, f"timers {skipped} were due before {timer}, but have not fired")

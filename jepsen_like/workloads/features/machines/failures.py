@@ -31,13 +31,13 @@ from tercet.sim.world.user_code import HARMS, simulate_harm
 from ...workload import feature_workload
 from ..base import FeatureClient, OpenClient
 from .operations import finish, import_request, random_operation_id
-from .requests import Step, call, expect, export, polling_rounds, run_steps, send
+from .requests import END_OF_ITERATION, Step, call, expect_ok, export, polling_rounds, run_steps, send
 
 __all__ = ["run_failures"]
 
 _JOBS: Final = 3  # table items and events per check; only the first of each can have a mistake
 _LEAKED: Final = -1  # written only by code that does not return
-_ELECTIONS_SECONDS: Final = 3.0  # in which code can end members until it is given up
+_ELECTIONS_SECONDS: Final = 3.0  # enough for code to end one leader after another, until it is given up
 # The timeout of a call that the leader may hold for seconds.
 _CALL_SECONDS: Final = 6.0
 # For the stalled caller: the limit on the requests that a member queues, and the size of a large result.
@@ -178,6 +178,9 @@ async def run_failures(feature: FeatureClient) -> None:
         await _check_stalled_caller(feature)
 
 
+_SETTLE_SECONDS: Final = 0.3  # enough for a mistake that ends no member to have its effects
+#: The mistakes that fail an upgrade in every run. The others need the simulator's fault ``harmful-calls``.
+_CERTAIN_UPGRADE_FAILURES: Final = ("missing field", "ignored field")
 #: Pairs of the code that makes a mistake, and the mistake. "item" and "event" stand for the conversion of a
 #: table item and of an event. Ending members takes seconds, so only a run's first check uses ``_EXITS``.
 _EXITS: Final = (
@@ -205,69 +208,78 @@ _MISTAKES: Final = (
 
 
 def _all_steps(rng: Random) -> Iterator[Step | None]:
-    """Yield the steps of one check after another, for ``run_steps``.
+    """Yield the steps of an endless series of checks for ``run_steps``, with one check per iteration.
 
     A check plants one mistake, such as a timeout, in one place of the state machine's code, such as a timer.
-    None marks the end of a check, and of the workload's iteration.
+    It then makes that code run, and verifies what it has left behind.
     """
     for number in count(1):
         ends_members = number == 1 and rng.random() < 0.7
         place, mistake = rng.choice(_EXITS if ends_members else _MISTAKES)
         check = _Check(number, place, mistake)
-        yield check.prepare
-        if place in ("command", "timer"):
-            yield check.trigger
+        yield check.plant_mistake
+        if place == "command":
+            yield check.call_faulty_command
             yield check.verify_run_count
-        else:  # an import into the second release runs the upgrade and the conversions
-            yield check.export
+        elif place == "timer":
+            yield check.wait_until_settled  # the timer fires by itself
+            yield check.verify_run_count
+        else:
+            # Importing the state into the second release runs its upgrade and its conversions. This
+            # generator resumes only after a step has completed, so ``exported`` is set by the next line.
+            yield check.export_first_release
             request = import_request(check.exported, "fragile_b", random_operation_id(rng))
             yield partial(finish, request=request, rows=check.exported.rows)
             yield check.verify_upgrade if place == "upgrade" else check.verify_conversions
-        yield None
+        yield END_OF_ITERATION
 
 
 class _Check:
-    """The steps that check one mistake.
+    """The steps that check one mistake. A step is repeated if its outcome is unknown.
 
     ``FragileA`` and ``FragileB`` are two releases of a state machine, whose code makes the mistake that its
-    state names. Importing the state of the first into the second runs the upgrade and the conversions. The
-    mistake "exit" ends the member's process. A step is repeated if its outcome is unknown.
+    state names. The code counts its runs and conversions in the state. If it fails, it writes ``_LEAKED`` as
+    that count, which the cluster must discard. The mistake "exit" ends the member's process. A timeout or an
+    exit is simulated only while the fault ``harmful-calls`` is active, so such code may also succeed.
     """
 
     def __init__(self, number: int, place: str, mistake: str) -> None:
         self.number = number  # counts the checks of a run from 1
         self.place = place  # the code that makes the mistake; see ``_MISTAKES``
         self.mistake = mistake
-        self.exported = rpc.ExportResponse()  # the first release's state, after ``export``
-        self._last_event = 0  # the number of the last event that ``prepare`` has emitted
+        self.exported = rpc.ExportResponse()  # the first release's state, after ``export_first_release``
+        self._last_event = 0  # the number of the last event that ``plant_mistake`` has emitted
         self._possible_runs: tuple[int, ...] = (0, 1)  # of the command or timer
-        self._has_called = False  # the command is not idempotent, so a repeated step must not call it again
+        self._has_called = False  # the faulty command has been sent
         self._settled_at = 0.0  # the time by which the mistake should have had its effects
 
-    async def prepare(self, feature: FeatureClient) -> None:
-        """Store the mistake in the state of the first release."""
+    async def plant_mistake(self, feature: FeatureClient) -> None:
+        """Reset the state of the first release, and store in it which code must make which mistake."""
         self._last_event = await call(feature, FragileA.prepare, self.number, self.place, self.mistake)
-        settle_seconds = _ELECTIONS_SECONDS if self.mistake == "exit" else 0.3
+        settle_seconds = _ELECTIONS_SECONDS if self.mistake == "exit" else _SETTLE_SECONDS
         self._settled_at = feature.now + settle_seconds
 
-    async def export(self, feature: FeatureClient) -> None:
+    async def export_first_release(self, feature: FeatureClient) -> None:
+        """Read the state of the first release into ``exported``."""
         self.exported = await export(feature, "fragile_a")
 
-    async def _wait_until_settled(self, feature: FeatureClient) -> None:
+    async def wait_until_settled(self, feature: FeatureClient) -> None:
+        """Sleep until the mistake has had enough time to take effect."""
         await feature.clock.sleep(max(0.0, self._settled_at - feature.now))
 
-    async def trigger(self, feature: FeatureClient) -> None:
-        """Wait for the faulty timer, or call the faulty command once."""
-        if self.place == "timer":
-            await self._wait_until_settled(feature)
-        elif not self._has_called:
-            self._has_called = True
-            # The leader may hold the call for seconds, so this needs a client with a long timeout.
-            async with feature.context.client(request_timeout=_CALL_SECONDS, login=LOGIN) as client:
-                attempt = partial(OpenClient(client).call, FragileA.run, Job(self.number, self.mistake))
-                outcome = await feature.request("run", attempt, key=self.mistake, client=client)
-            # After an unknown outcome, ``request`` has raised, and both 0 and 1 remain possible.
-            self._possible_runs = (0,) if isinstance(outcome, RpcError) else (1,)
+    async def call_faulty_command(self, feature: FeatureClient) -> None:
+        """Call the command that makes the mistake, and learn from its outcome whether it has run."""
+        if self._has_called:
+            # This step is being repeated after an unknown outcome. The command is not idempotent, so it must
+            # not be sent again, and both 0 and 1 runs remain possible.
+            return
+        self._has_called = True
+        # The leader may hold the call for seconds, so this needs a client with a long timeout.
+        async with feature.context.client(request_timeout=_CALL_SECONDS, login=LOGIN) as client:
+            attempt = partial(OpenClient(client).call, FragileA.run, Job(self.number, self.mistake))
+            outcome = await feature.request("run", attempt, key=self.mistake, client=client)
+        was_rejected = isinstance(outcome, RpcError)
+        self._possible_runs = (0,) if was_rejected else (1,)
 
     async def verify_run_count(self, feature: FeatureClient) -> None:
         """Check that a failed command or timer has left no write, and a successful one exactly one."""
@@ -276,44 +288,52 @@ class _Check:
         feature.check(runs in self._possible_runs, text)
 
     async def verify_upgrade(self, feature: FeatureClient) -> None:
-        """Check that the upgrade has either run completely, or has changed nothing."""
-        await self._wait_until_settled(feature)
+        """Check that the faulty upgrade is atomic: it has either run completely, or has changed nothing.
+
+        The imported state has version 1 and a count of 0 runs. A complete upgrade makes these 2 and 1.
+        """
+        await self.wait_until_settled(feature)
         # Listing the state machines must work, even if the upgrade of one of them fails.
-        await expect(feature, "List", rpc.ListMachinesRequest())
-        always_fails = self.mistake in ("missing field", "ignored field")
-        if always_fails and feature.rng.random() < 0.5:
+        await expect_ok(feature, "List", rpc.ListMachinesRequest())
+        must_fail = self.mistake in _CERTAIN_UPGRADE_FAILURES
+        if must_fail and feature.rng.random() < 0.5:
             await _check_query_is_rejected(feature)
-        state = await expect(feature, "Inspect", rpc.InspectRequest(machine="fragile_b", field="runs"))
-        # ``upgrade`` increments the field ``runs``, which ``Inspect`` shows as JSON.
+
+        # Unlike a query, ``Inspect`` can read a state whose upgrade fails.
+        state = await expect_ok(feature, "Inspect", rpc.InspectRequest(machine="fragile_b", field="runs"))
         runs_json = state.fields[0].value
         is_unchanged = state.version == 1 and runs_json == "0"
         is_upgraded = state.version == 2 and runs_json == "1"
         text = f"an upgrade ({self.mistake}) has left the version and count {(state.version, runs_json)}"
-        feature.check(is_unchanged or (is_upgraded and not always_fails), text)
+        feature.check(is_unchanged or (is_upgraded and not must_fail), text)
 
     async def verify_conversions(self, feature: FeatureClient) -> None:
-        """Check that the values without the mistake are converted exactly once."""
-        await self._wait_until_settled(feature)
-        async for _ in polling_rounds(feature, "the conversion of the other values"):
-            conversions_per_value = await self._conversion_counts(feature)
-            text = f"a conversion ({self.mistake}) has left the counts {conversions_per_value}"
-            feature.check(set(conversions_per_value) <= {0, 1}, text)
-            if self.mistake == "exit":  # after a conversion has ended members, all may wait for a new release
+        """Check that a value whose conversion fails does not keep the other values from being converted.
+
+        There are ``_JOBS`` values, of which only the first has the mistake. Each counts its conversions. The
+        count is 0 before the leader converts the value in the background, and must be 1 afterwards.
+        """
+        await self.wait_until_settled(feature)
+        async for _ in polling_rounds(feature, waiting_for="the conversion of the other values"):
+            counts = await self._conversion_counts(feature)
+            text = f"a conversion ({self.mistake}) has left the counts {counts}"
+            feature.check(set(counts) <= {0, 1}, text)
+            if self.mistake == "exit":
+                # Once a conversion has ended members, the leader may stop all of them until a new release.
                 return
-            without_mistake = conversions_per_value[1:]  # only the first value has the mistake
-            are_all_present = len(conversions_per_value) == _JOBS
-            if are_all_present and all(conversions == 1 for conversions in without_mistake):
+            counts_without_mistake = counts[1:]
+            if counts_without_mistake == [1] * (_JOBS - 1):
                 return
 
     async def _conversion_counts(self, feature: FeatureClient) -> list[int]:
         """Return how often each of this check's table items or events has been converted."""
         if self.place == "item":
-            state = await expect(feature, "Inspect", rpc.InspectRequest(machine="fragile_b", field="jobs"))
+            state = await expect_ok(feature, "Inspect", rpc.InspectRequest(machine="fragile_b", field="jobs"))
             jobs = [item.value for item in state.items]
         else:
-            # The events of this check are the last ``_JOBS`` that ``prepare`` has emitted.
+            # The events of this check are the last ``_JOBS`` that ``plant_mistake`` has emitted.
             request = rpc.EventsRequest(machine="fragile_b", after=self._last_event - _JOBS)
-            response = await expect(feature, "Events", request)
+            response = await expect_ok(feature, "Events", request)
             jobs = [event.data for event in response.events]
         # A value whose conversion fails has no JSON.
         return [json.loads(job)["conversions"] if job else 0 for job in jobs]
@@ -330,20 +350,29 @@ async def _check_query_is_rejected(feature: FeatureClient) -> None:
 
 
 async def _check_stalled_caller(feature: FeatureClient) -> None:
-    """Check that a caller that never reads its responses does not keep others from getting large results."""
-    writes = _stalled_caller_writes(feature)
-    with ExitStack() as stack:  # keeps the stalled connection open during the queries
-        # Faults may keep the stalled caller from connecting or sending. The queries must succeed either way.
-        with suppress(OSError), feature.clock.timeout(1.0):
-            endpoint = feature.rng.choice(feature.context.endpoints)
-            connection = await dial(feature.context.world, endpoint)
-            stack.callback(connection.close)
-            for data in writes:
-                await connection.send_all(data)
-                # Let the member handle the first part before the second one arrives.
-                await feature.clock.sleep(0.05)
+    """Check that a caller that never reads its responses does not keep others from getting large results.
+
+    The stalled caller fills its share of a member's memory for responses. While its connection is still
+    open, six other callers each request a large result, and all of them must get it.
+    """
+    with ExitStack() as open_connections:
+        await _connect_stalled_caller(feature, open_connections)
         other_callers = [partial(_check_large_result, feature, letter) for letter in "abcdef"]
         await feature.concurrently(*other_callers)
+
+
+async def _connect_stalled_caller(feature: FeatureClient, open_connections: ExitStack) -> None:
+    """Send requests to a random member, and read no response. ``open_connections`` closes the connection."""
+    writes = _stalled_caller_writes(feature)
+    # Faults may keep this caller from connecting or sending. The other callers must succeed either way.
+    with suppress(OSError), feature.clock.timeout(1.0):
+        endpoint = feature.rng.choice(feature.context.endpoints)
+        connection = await dial(feature.context.world, endpoint)
+        open_connections.callback(connection.close)
+        for data in writes:
+            await connection.send_all(data)
+            # Let the member handle these requests before the next ones arrive.
+            await feature.clock.sleep(0.05)
 
 
 async def _check_large_result(feature: FeatureClient, letter: str) -> None:
@@ -359,21 +388,23 @@ def _encode_call(method: str, **arguments: object) -> bytes:
 
 
 def _stalled_caller_writes(feature: FeatureClient) -> tuple[bytes, bytes]:
-    """Return the bytes of a gRPC connection that grants no flow-control window for responses, in two parts.
+    """Return all bytes that a gRPC client sends which makes calls but accepts no response data.
 
-    The reads of the first part fill a member's memory for responses. The second part has a command, and a
-    request that is too large for the member's queue.
+    Returns:
+        Two consecutive parts. The first has reads whose responses fill the memory that a member allows one
+        connection. The second has the requests that the member must handle in that state.
     """
     export_request = rpc.ExportRequest(machine="fragile_b").SerializeToString()
-    # ``repeat`` is a query that returns its text many times, and ``removed`` a command that does nothing.
     large_query = _encode_call("repeat", text="x", times=_RESULT_BYTES)
-    small_command = _encode_call("removed")
+    reads = [("/tercetpb.Machines/Export", export_request)] * 5
+    reads += [(CALL, large_query)] * 8
+
+    small_command = _encode_call("removed")  # the command with this name does nothing
+    # A member has one queue for queries and one for commands. This request alone is too large for either.
     query_or_command = feature.rng.choice(("repeat", "removed"))
-    oversized = _encode_call(query_or_command, text="x" * _QUEUED_BYTES, times=0)
-    calls = [("/tercetpb.Machines/Export", export_request)] * 5
-    calls += [(CALL, large_query)] * 8
-    calls += [(CALL, small_command), (CALL, oversized)]
-    data = grpc_without_window(calls, feature.client.metadata)
-    # Split the bytes at the command's message, so that the member cannot handle it with the first part.
-    command_offset = data.index(small_command)
-    return data[:command_offset], data[command_offset:]
+    oversized_call = _encode_call(query_or_command, text="x" * _QUEUED_BYTES, times=0)
+    later_calls = [(CALL, small_command), (CALL, oversized_call)]
+
+    data = grpc_without_window(reads + later_calls, feature.client.metadata)
+    start_of_later_calls = data.index(small_command)
+    return data[:start_of_later_calls], data[start_of_later_calls:]

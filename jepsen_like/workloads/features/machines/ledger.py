@@ -231,10 +231,16 @@ def contents(state: Any) -> list[str]:
 
 
 def run_program(state: Any, seed: int) -> list[str]:
-    """Run the program of ``seed`` on a ``Ledger`` or the model, and return an observation for each step."""
+    """Run the random reads and writes that ``seed`` determines, and return a text for each thing they read.
+
+    Args:
+        state: A ``Ledger``, or the model from ``plain_state``. If the two have equal contents, the same seed
+            must return the same observations, and leave equal contents again.
+    """
     rng = Random(seed)
     observations = _change_fields(state, seed, rng)
     observations += _change_shared_items(state, rng)
+    # Every program changes one of two tables, so that consecutive commands often meet in the same one.
     common_table = rng.choice(("accounts", "numbers"))
     any_table = rng.choice(list(KEYS))
     observations += _change_table(state, common_table, rng)
@@ -243,23 +249,27 @@ def run_program(state: Any, seed: int) -> list[str]:
 
 
 def _change_fields(state: Any, seed: int, rng: Random) -> list[str]:
-    """Observe the fields that are not tables, and then change them."""
+    """Observe the fields that are not tables, and then write arbitrary values for the next program."""
     observations = [
         _observation("fields", (sorted(state.marks), state.note)),
-        _observation("total", state.statement.total),
+        _observation("total", state.statement.total),  # not stored, so decoding must derive it again
     ]
-    state.statement = Statement([seed % 7, 1])
-    state.marks ^= {rng.randrange(4)}  # adds or removes one element
-    other_notes = rng.sample(list(NOTES.values()), 2)
+    state.statement = Statement(amounts=[seed % 7, 1])
+    toggled_mark = rng.randrange(4)
+    state.marks ^= {toggled_mark}
+    # The note keeps its value, or gets one that is hard to store faithfully, such as 1.0 after 1.
+    other_notes = rng.sample(list(NOTES.values()), k=2)
     state.note = rng.choice((state.note, _MIXED, *other_notes))
     return observations
 
 
 def _change_shared_items(state: Any, rng: Random) -> list[str]:
-    """Write or delete three items that all programs share, so the commands of an entry collide on them."""
+    """Observe and delete the same three items in every program, and write about half of them again.
+
+    One entry of the Raft log can hold several commands. These collisions check that each of them sees the
+    writes and deletions of those before it.
+    """
     observations = []
-    # An entry of the Raft log can hold several commands, each of which must see the writes of the others
-    # before it.
     for key in (0, 1, 2):
         old_value = state.numbers.pop(key, None)
         observations.append(_observation("shared item", old_value))
@@ -286,7 +296,8 @@ def _change_table(state: Any, name: str, rng: Random) -> list[str]:
 def _observation(what: str, value: object) -> str:
     """Return a text by which two runs of a program compare a value: its beginning and its checksum."""
     text = repr(value)
-    return f"{what} {text[:16]} {crc32(text.encode()):x}"  # short, because sessions store the results
+    # A session stores each result of a command, so the text must be short.
+    return f"{what} {text[:16]} {crc32(text.encode()):x}"
 
 
 #: The operations on a table, each with its relative probability.
@@ -308,32 +319,31 @@ _ACCOUNT_TABLES: Final = ("accounts", "rates")  # the values of all other tables
 
 
 def _operate(state: Any, name: str, operation: str, rng: Random) -> Iterator[object]:
-    """Run one operation on the table ``name``, which is a ``Table`` or a dict, and yield what it reads.
+    """Run one operation, with random keys and values, on a table. Yield whatever the operation reads.
 
-    ``state`` is a ``Ledger`` or the model. Both runs of a program get equal random generators, so they make
-    the same choices. The operation "none" does nothing.
+    Args:
+        state: A ``Ledger``, whose tables are ``Table`` objects, or the model, whose tables are dicts.
+        name: The table's attribute in ``state``.
+        operation: A key of ``_WEIGHTS``, or "none" to do nothing.
 
     Raises:
         KeyError: The operation needs an item that the table lacks.
     """
     table = getattr(state, name)
     keys = KEYS[name]
-    candidate_keys = rng.choice((keys, keys[:2]))  # operations often meet on the first keys
+    # Half of the operations use one of only two keys, so that they often meet on the same item.
+    candidate_keys = rng.choice((keys, keys[:2]))
     key = rng.choice(candidate_keys)
-    value_type: Any = Account if name in _ACCOUNT_TABLES else int
     match operation:
         case "put":
-            table[key] = value_type(rng.randrange(3))
+            table[key] = _table_value(name, rng.randrange(3))
         case "fill":
             half_of_keys = rng.sample(keys, len(keys) // 2)
-            table.update({new_key: value_type(rng.randrange(99)) for new_key in half_of_keys})
+            table.update({new_key: _table_value(name, rng.randrange(99)) for new_key in half_of_keys})
         case "delete":
             del table[key]
-        case "change" if value_type is Account:  # in place
-            account = table.setdefault(key, Account())
-            # Keep only the last note, so that the value does not grow without bound.
-            del account.notes[:-1]
-            account.notes.append(rng.choice(_TEXTS))
+        case "change" if name in _ACCOUNT_TABLES:
+            _add_note_in_place(table.setdefault(key, Account()), rng)
         case "change":
             table[key] += 1
         case "get":
@@ -354,6 +364,17 @@ def _operate(state: Any, name: str, operation: str, rng: Random) -> Iterator[obj
             setattr(state, name, replacement)
 
 
+def _table_value(name: str, number: int) -> Account | int:
+    """Return a value for the table ``name`` that holds this number."""
+    return Account(balance=number) if name in _ACCOUNT_TABLES else number
+
+
+def _add_note_in_place(account: Account, rng: Random) -> None:
+    """Change an account without assigning it to its table again. The table must still store the change."""
+    del account.notes[:-1]  # keeps only the last note, so that the value does not grow without bound
+    account.notes.append(rng.choice(_TEXTS))
+
+
 def _pop_highest(table: Any) -> Any:
     """Remove and return the item with the highest key. A dict's ``popitem`` would take the newest one."""
     if isinstance(table, dict) and table:
@@ -363,34 +384,49 @@ def _pop_highest(table: Any) -> Any:
 
 
 def _read_range(table: Any, keys: tuple[Any, ...], rng: Random) -> Iterator[object]:
-    """Yield what a view of a random range contains, and which of the table's elements are ``in`` it."""
+    """Take a view of a random range of a table, and yield the result of each way to read that view.
+
+    Args:
+        keys: All keys that the table can have. The bounds of the range are drawn from them.
+    """
     kind = rng.choice(("keys", "values", "items"))
-    start = _bound(keys, rng)
-    stop = _bound(keys, rng)
+    start = _random_bound(keys, rng)
+    stop = _random_bound(keys, rng)
     view = _view(table, kind, start, stop, reverse=rng.random() < 0.5)
     yield list(view), list(reversed(view)), len(view), bool(view)
-    yield [element in view for element in _view(table, kind)]
+    # Test ``in`` with each element of the whole table, including those outside the range.
+    whole_table = _view(table, kind)
+    yield [element in view for element in whole_table]
 
 
 def _change_during_loop(state: Any, name: str, table: Any, rng: Random) -> Iterator[object]:
-    """Iterate over a table while random operations change it. Yield each item, and what they read."""
-    items = _view(table, "items", reverse=rng.random() < 0.5)
-    if isinstance(table, dict):
-        # Like a ``Table``, skip the items that the loop has deleted, and see the current value of the others.
-        items = ((key, table[key]) for key, _ in items if key in table)
-    for key, value in items:
+    """Iterate over a table, and run a random operation on that same table after each item.
+
+    Yield each item that the loop sees, and whatever the operations read. ``table`` is the attribute ``name``
+    of ``state``.
+    """
+    for key, value in _live_items(table, reverse=rng.random() < 0.5):
         yield repr((key, value))
         if name in _ACCOUNT_TABLES:
             # A change in place to the value that the loop has yielded must be stored too.
             value.balance += 1
         (operation,) = rng.choices(list(_WEIGHTS_IN_LOOP), list(_WEIGHTS_IN_LOOP.values()))
-        # A random operation may need a key that is missing. Both runs then skip its results alike.
+        # The operation may need a key that is missing. The table and the model then both skip its results.
         with suppress(KeyError):
             results = list(_operate(state, name, operation, rng))
             yield repr(results)
 
 
-def _bound(keys: tuple[Any, ...], rng: Random) -> Any:
+def _live_items(table: Any, *, reverse: bool) -> Any:
+    """Return the items of a ``Table`` or a dict in the order of their keys, for a loop that changes them."""
+    items = _view(table, "items", reverse=reverse)
+    if isinstance(table, Table):
+        return items
+    # Like a ``Table``, skip the items that the loop has deleted, and see the current value of the others.
+    return ((key, table[key]) for key, _ in items if key in table)
+
+
+def _random_bound(keys: tuple[Any, ...], rng: Random) -> Any:
     """Return a random bound of a range: None for no bound, a key, or a prefix of a key that is a tuple."""
     key = rng.choice((None, rng.choice(keys), rng.choice(keys)))
     if isinstance(key, tuple):

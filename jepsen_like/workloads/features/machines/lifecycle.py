@@ -8,8 +8,7 @@ that contain a copy of an item. The conversion to version 2 fails for an item wh
 Some releases give the parts of an item a color, which the others hide but must preserve. The rewrite is the
 leader's background work that converts the stored rows after a change of release.
 
-``expect`` sends a request to the Machines service and checks its status. A loop over ``polling_rounds``
-repeats at growing intervals, and times out unless its body leaves it.
+A loop over ``polling_rounds`` repeats at growing intervals, and times out unless its body leaves it.
 """
 
 from __future__ import annotations
@@ -32,14 +31,38 @@ from tercet.net.statemachine.definition import definition_of
 from ...workload import feature_workload
 from ..base import Anomaly, FeatureClient
 from .operations import Manage, check_operations, finish, import_request, random_operation_id
-from .releases import BROKEN, SUCCESSORS, ItemModel, PartModel, Review, Shelf, StockA
-from .requests import TIME_WAS_RESET, Step, call, expect, export, inspect_all, polling_rounds, run_steps
+from .releases import BROKEN, SUCCESSORS, ItemModel, Review, Shelf, StockA
+from .requests import (
+    END_OF_ITERATION,
+    Step,
+    call,
+    expect_ok,
+    expect_status,
+    export,
+    inspect_all,
+    polling_rounds,
+    run_steps,
+    was_time_reset,
+)
 
 __all__ = ["run_lifecycle"]
 
 _KEY: Final = "g/machine-lifecycle"
-_TIMERS: Final = 4
+_TIMERS: Final = 4  # each of the first items has one
+_ITEMS_MAX: Final = 7
+_EDITS_PER_MOVE: Final = 3
 _NEVER: Final = 1e9  # seconds
+_TIMER_DELAYS: Final = (0.05, 0.2, 1.0, _NEVER)
+_SHORT_DELAY_LIMIT: Final = 1.0  # the checks wait only for timers with a shorter delay
+
+# ``StockA._reset_fields`` stores arbitrary values. These are what the later releases must read.
+_GRADE: Final = "good!"  # the conversion ``to_grade`` appends "!" to "good"
+_LABEL: Final = "5/6"  # the upgrade joins the old label, 5, with the value in the removed table, 6
+#: The conversion ``to_review`` appends "!" to the title "top". The number of stars is the default.
+_SHELVES: Final = [(Shelf(place=(1, 2)), Review(text="top!", stars=3))]
+_BEST_ITEM: Final = ItemModel(price=20)
+_GROWING_ITEMS: Final = {1: ItemModel(price=21)}  # a dict that becomes a table
+_SHRINKING_ITEMS: Final = {2: ItemModel(price=22)}  # a table that becomes a dict
 
 
 @feature_workload(
@@ -74,7 +97,12 @@ async def run_lifecycle(feature: FeatureClient) -> None:
 
 
 class _Model:
-    """The expected state, and the steps that lead to it."""
+    """The expected state, and the steps that lead to it.
+
+    ``StockA.fill`` stores one item per key and emits a copy of each as an event. For each of the first keys,
+    it sets a timer that is named after the key and has a copy of the item as an argument. An item is broken
+    if its price is in ``BROKEN``: its conversion to version 2 fails.
+    """
 
     def __init__(self) -> None:
         self.step = 0  # the number of the latest command, by which the state machine recognizes a duplicate
@@ -90,55 +118,59 @@ class _Model:
         self.edit_count: int  # the value of the field ``edits``, which only the releases with colors have
 
     def all_steps(self, rng: Random) -> Iterator[Step | None]:
-        """Yield the steps for ``run_steps``: fill the first release, move on to the last, and start again."""
+        """Yield the endless steps for ``run_steps``. Each iteration moves the state to another release.
+
+        The state begins in the first release. Once it has reached the last one, a new state begins.
+        """
         self.rng = rng
+        comparisons = (self.compare, self._compare_events, self._compare_stored)
         while True:
             self._plan_first_state()
             yield self._fill
             while SUCCESSORS[self.release]:
-                yield from self._move(rng.choice(SUCCESSORS[self.release]))
-                yield self._plan_edit()
-                # Make two of the three comparisons. None then ends the workload's iteration.
-                yield from rng.sample((self.compare, self._compare_events, self._compare_stored), 2)
-                yield None
+                next_release = rng.choice(SUCCESSORS[self.release])
+                yield from self._move(next_release)
+                edits = self._plan_edits()
+                yield partial(self._edit, edits=edits)
+                yield from rng.sample(comparisons, k=2)
+                yield END_OF_ITERATION
 
     def _plan_first_state(self) -> None:
-        """Reset the model to a random state of the first release. An item's price is its key, or broken."""
+        """Reset the model to a random state of the first release. The step ``_fill`` then stores it."""
         rng = self.rng
         self.release = StockA
-        # Each timer gets one of the first items, so there are at least as many items as timers.
-        item_count = rng.randrange(_TIMERS, 8)
+        item_count = rng.randint(_TIMERS, _ITEMS_MAX)  # each timer needs an item
+        # The price of an item is its key, except that up to two items are broken.
         self.prices = list(range(item_count))
         broken_count = rng.choice((0, 0, 1, 2))
         for key in rng.sample(range(item_count), broken_count):
             self.prices[key] = rng.choice(BROKEN)
         self.items = [ItemModel(price) for price in self.prices]
-        self.delays = [rng.choice((0.05, 0.2, 1.0, _NEVER)) for _ in range(_TIMERS)]
-        # The state machine ignores a command whose step number is not new, so the next one needs its own.
-        self.step += 1
+        self.delays = [rng.choice(_TIMER_DELAYS) for _ in range(_TIMERS)]
         self.edit_count = 0
+        self.step += 1  # otherwise the state machine would ignore ``fill`` as a duplicate
 
     def _move(self, release: Any) -> Iterator[Step]:
-        """Yield the steps that move the state to another release, by an import or by renaming."""
-        rng = self.rng
-        source = self.name
-        target = release.machine_name
-        # The generator resumes only after this step has completed, so ``exported`` is current below.
+        """Yield the steps that move the state to the name of another release, which activates that class."""
+        # This generator resumes only after a step has completed, so ``exported`` is current below.
         yield self._export
-        if rng.random() < 0.6:
-            request = import_request(self.exported, target, random_operation_id(rng))
+        if self.rng.random() < 0.6:
+            request = import_request(self.exported, release.machine_name, random_operation_id(self.rng))
             yield partial(finish, request=request, rows=self.exported.rows)
         else:
-            renaming = Manage(
-                kind=Manage.RENAME, id=random_operation_id(rng), machine=target, source=source, replace=True
-            )
-            yield partial(finish, request=renaming)
-            call_of_old_name = rpc.CallRequest(machine=source, method="read")
-            yield partial(expect, method="Call", request=call_of_old_name, status=Status.NOT_FOUND)
-            # The old name keeps a record of the renaming until it is deleted.
-            deletion = Manage(kind=Manage.DELETE, id=random_operation_id(rng), machine=source)
-            yield partial(finish, request=deletion)
+            yield from self._rename(old_name=self.name, new_name=release.machine_name)
         self.release = release
+
+    def _rename(self, old_name: str, new_name: str) -> Iterator[Step]:
+        """Yield the steps that rename the state machine, check that its old name is gone, and free that."""
+        renaming_id = random_operation_id(self.rng)
+        renaming = Manage(kind=Manage.RENAME, id=renaming_id, machine=new_name, source=old_name, replace=True)
+        yield partial(finish, request=renaming)
+        call_of_old_name = rpc.CallRequest(machine=old_name, method="read")
+        yield partial(expect_status, method="Call", request=call_of_old_name, status=Status.NOT_FOUND)
+        # The old name keeps a record of the renaming until it is deleted.
+        deletion = Manage(kind=Manage.DELETE, id=random_operation_id(self.rng), machine=old_name)
+        yield partial(finish, request=deletion)
 
     @property
     def name(self) -> str:
@@ -151,43 +183,46 @@ class _Model:
     async def _export(self, feature: FeatureClient) -> None:
         self.exported = await export(feature, self.name)
 
-    def _plan_edit(self) -> Step:
-        """Edit three random items of the model, and return the step that makes the same changes."""
-        # The state machine recognizes a repeated command by this number.
-        self.step += 1
-        # An edit replaces an item, reverses its parts, or gives its first part the color that it names.
+    async def _edit(self, feature: FeatureClient, edits: list[tuple[int, str]]) -> None:
+        await call(feature, self.release.edit, self.step, edits)
+
+    def _plan_edits(self) -> list[tuple[int, str]]:
+        """Edit random items of the model. Return each key and action, for ``_edit`` to repeat on the cluster.
+
+        An action is "replace", "reverse" or, in a release whose parts have colors, "blue".
+        """
+        self.step += 1  # otherwise the state machine would ignore ``edit`` as a duplicate
         actions = ["replace", "reverse"]
         if self.release.has_color:
             self.edit_count += 1
-            actions += ["blue"] * 4  # the most likely action
+            actions += ["blue"] * 4  # the most likely action, because a later rollback must preserve colors
         edits = []
-        for key in self.rng.sample(range(len(self.items)), 3):
+        for key in self.rng.sample(range(len(self.items)), _EDITS_PER_MOVE):
             action = self.rng.choice(actions)
-            if self.items[key].price in BROKEN:  # the command cannot read this item
+            if self.items[key].price in BROKEN:  # the other actions would have to read the item
                 action = "replace"
             self._edit_item(key, action)
             edits.append((key, action))
-
-        async def edit(feature: FeatureClient) -> None:
-            await call(feature, self.release.edit, self.step, edits)
-
-        return edit
+        return edits
 
     def _edit_item(self, key: int, action: str) -> None:
-        """Change an item of the model as the command ``edit`` does: replace it, or change its parts."""
+        """Change an item of the model as the command ``edit`` does. Every item has two parts."""
         item = self.items[key]
         first, second = item.parts
-        if action == "replace":
+        if action == "reverse":
+            item.parts = (second, first)
+        elif action == "blue":
+            item.parts = (first._replace(color="blue"), second)
+        else:  # "replace"
             new_item = ItemModel(price=key)
             if not self.release.has_color:
-                # A new record inherits the hidden attributes of the one that it replaces.
-                new_item.parts = (PartModel(size=1, color=first.color), PartModel(size=2, color=second.color))
+                # This release cannot see the colors. Tercet keeps such hidden attributes when a record is
+                # replaced, so each new part inherits the color of the old part at its position.
+                new_first, new_second = new_item.parts
+                new_first = new_first._replace(color=first.color)
+                new_second = new_second._replace(color=second.color)
+                new_item.parts = (new_first, new_second)
             self.items[key] = new_item
-        elif action == "reverse":
-            item.parts = (second, first)
-        else:
-            # Any other action is the name of a color.
-            item.parts = (PartModel(first.size, color=action), second)
 
     def _read_json(self, item: ItemModel) -> Any:
         """Return the JSON value that a query reads for an item: None if its conversion fails."""
@@ -202,71 +237,85 @@ class _Model:
         # Once a release with colors has had the state, the rows keep them, even while they are hidden.
         return item.plain(self.release.machine_version, has_color=self.edit_count > 0)
 
-    async def compare(self, feature: FeatureClient) -> None:
-        """Compare the values that a query reads with the model, and update ``fired``.
+    def _read_json_by_key(self, items: dict[int, ItemModel]) -> dict[str, Any]:
+        """Return the JSON object that a query reads for a table or a dict of items."""
+        return {str(key): self._read_json(item) for key, item in items.items()}
 
-        The constants here are those of ``StockA.fill``, after the conversions and the upgrade.
-        """
-        text, shelves = await call(feature, self.release.read)
-        feature.check_equal(f"{self.name}.shelves", shelves, [(Shelf((1, 2)), Review("top!", 3))])
-        fields = json.loads(text)
-        expected = {
+    def _expected_fields(self) -> dict[str, Any]:
+        """Return the JSON value that a query of the current release must read for each field."""
+        version = self.release.machine_version
+        return {
             "step": self.step,
-            "grade": "good!",
-            "label": "5/6",
-            "upgrades": list(range(2, self.release.machine_version + 1)),
-            "edits": self.edit_count if self.release.has_color else None,
-            "best": self._read_json(ItemModel(price=20)),
-            "growing": {"1": self._read_json(ItemModel(price=21))},
-            "shrinking": {"2": self._read_json(ItemModel(price=22))},
-            "items": {str(key): self._read_json(item) for key, item in enumerate(self.items)},
+            "grade": _GRADE,
+            "label": _LABEL,
+            "upgrades": list(range(2, version + 1)),  # ``upgrade`` runs once for each version after the first
+            "edits": self.edit_count if self.release.has_color else None,  # the others lack this field
+            "best": self._read_json(_BEST_ITEM),
+            "growing": self._read_json_by_key(_GROWING_ITEMS),
+            "shrinking": self._read_json_by_key(_SHRINKING_ITEMS),
+            "items": self._read_json_by_key(dict(enumerate(self.items))),
         }
-        for field, value in expected.items():
-            feature.check_equal(f"{self.name}.{field}", fields[field], value)
+
+    async def compare(self, feature: FeatureClient) -> None:
+        """Query all fields, and compare them with the model. This also updates ``fired``."""
+        # ``shelves`` is returned separately, because its keys are records, which JSON does not allow.
+        fields_json, shelves = await call(feature, self.release.read)
+        feature.check_equal(f"{self.name}.shelves", shelves, _SHELVES)
+        fields = json.loads(fields_json)
+        for field, expected in self._expected_fields().items():
+            feature.check_equal(f"{self.name}.{field}", fields[field], expected)
         self._compare_fired_timers(feature, fields["shipped"])
 
     def _compare_fired_timers(self, feature: FeatureClient, shipped: list[list[Any]]) -> None:
-        """Check that each timer in ``Stock.shipped`` could be due, has fired once, and had the right item."""
-        # Each element of ``shipped`` is the key of a timer that has fired, and whether its item was right.
-        fired = {key for key, _ in shipped}
-        # A timer that has fired twice, or that is never due, makes ``shipped`` longer than this list.
+        """Check that each timer that has fired could be due, has fired only once, and had the right item.
+
+        Args:
+            shipped: The state machine's log of fired timers. Each element is the timer's key, and whether
+                its argument was an item whose price is that key.
+        """
+        fired = {key for key, _had_right_item in shipped}
+        # Expect one element per key, and none for a timer that is never due.
         expected = []
         for key in sorted(fired):
             if self.delays[key] != _NEVER:
+                # A broken item has another price. Its timer can fire only before the first conversion.
                 had_right_item = self.prices[key] not in BROKEN
                 expected.append([key, had_right_item])
         feature.check_equal(f"the fired timers of {self.name}", sorted(shipped), expected)
         self.fired = fired
 
-    def _compare_json(self, feature: FeatureClient, what: str, item: Any, price: int) -> None:
-        """Compare the JSON value of an item in an event or in a timer's arguments with the model.
+    def _compare_copy(self, feature: FeatureClient, what: str, item_json: Any, price: int) -> None:
+        """Compare the copy of an item in an event or in a timer's arguments with the model.
 
-        Such an item gets its defaults only when it is decoded, so it has no colors, and its boxes no height.
+        Tercet converts such a copy, but adds the defaults of new attributes only when it decodes it. So its
+        JSON lacks the two attributes that later releases have added: the colors, and the height of a box.
         """
         expected = ItemModel(price).plain(self.release.machine_version, has_color=False)
-        # A box is stored as an array of its width, which is always 4, and its height.
-        expected["box"] = [4]
-        expected["inner"]["box"] = [4]
-        feature.check_equal(f"{what} of {self.name}", item, expected)
+        for item in (expected, expected["inner"]):
+            width, _height = item["box"]
+            item["box"] = [width]
+        feature.check_equal(f"{what} of {self.name}", item_json, expected)
 
     async def _compare_events(self, feature: FeatureClient) -> None:
-        """Wait until the events of ``StockA.fill`` are converted. Exactly the broken ones must fail."""
-        # ``fill`` has emitted one event per item, and these are the last events.
-        before_first = self.last_event - len(self.prices)
-        request = rpc.EventsRequest(machine=self.name, after=before_first)
-        async for _ in polling_rounds(feature, "the converted events"):
-            response = await expect(feature, "Events", request)
+        """Check that the event for each item is converted, unless that item is broken."""
+        # ``fill`` has emitted one event per item, and no event has followed them.
+        first_event = self.last_event - len(self.prices) + 1
+        await self._wait_for_converted_events(feature, first_event)
+        broken_keys = [key for key, price in enumerate(self.prices) if price in BROKEN]
+        if broken_keys:
+            await self._check_subscription_stops(feature, broken_event=first_event + broken_keys[0])
+
+    async def _wait_for_converted_events(self, feature: FeatureClient, first_event: int) -> None:
+        """Read and check the events from the number ``first_event`` on, until a response has all of them."""
+        request = rpc.EventsRequest(machine=self.name, after=first_event - 1)
+        async for _ in polling_rounds(feature, waiting_for="the converted events"):
+            response = await expect_ok(feature, "Events", request)
             feature.check_equal(f"the last event of {self.name}", response.last, self.last_event)
             # The response ends early if the later events are not converted yet.
             for price, event in zip(self.prices, response.events, strict=False):
                 self._compare_event(feature, event, price)
             if len(response.events) == len(self.prices):
-                break
-        # Check a subscription at the first broken event, if there is one.
-        for number, price in enumerate(self.prices, start=before_first + 1):
-            if price in BROKEN:
-                await self._check_subscription_stops(feature, number)
-                break
+                return
 
     def _compare_event(self, feature: FeatureClient, event: Any, price: int) -> None:
         """Check that the event for the item with this price has that item, or an error if it is broken."""
@@ -274,29 +323,34 @@ class _Model:
         if not event.error:
             data = json.loads(event.data)
             item = data.get("item", data)  # the event contains an item, or is one
-            self._compare_json(feature, "an event", item, price)
+            self._compare_copy(feature, "an event", item, price)
 
-    async def _check_subscription_stops(self, feature: FeatureClient, number: int) -> None:
-        """Check that a subscription neither delivers nor skips an event that cannot be converted.
+    async def _check_subscription_stops(self, feature: FeatureClient, broken_event: int) -> None:
+        """Subscribe just before an event that cannot be converted, and check that the subscription stops.
 
-        ``number`` is the number of that event.
+        It must neither deliver nor skip the event with the number ``broken_event``, but raise ``Rejected``.
         """
-        response = await expect(feature, "Events", rpc.EventsRequest(machine=self.name, after=number - 1))
+        start = broken_event - 1
+        # A subscription selects its events by the name of their class, so look that name up first.
+        response = await expect_ok(feature, "Events", rpc.EventsRequest(machine=self.name, after=start))
         if not response.events:  # a short retention has dropped the event
             return
-        event_class = make_dataclass(response.events[0].type, [])  # subscriptions select events by class name
-        events: Subscription[Any] = feature.db.subscribe(self.name, event_class, since=number - 1)
-        # The expected outcome is that ``anext`` raises ``Rejected``. Faults may cause a timeout instead,
-        # which proves nothing. In both cases, the subscription must remain before the broken event.
+        event_class = make_dataclass(response.events[0].type, fields=[])
+
+        events: Subscription[Any] = feature.db.subscribe(self.name, event_class, since=start)
+        # Faults may cause a timeout instead of the rejection. The position must not move in either case.
         with feature.clock.timeout(feature.client.request_timeout), suppress(Rejected):
             event = await anext(events)
-            raise Anomaly(f"a subscription delivered {event}, but event {number} is broken")
-        feature.check_equal("the position before a broken event", events.position, number - 1)
+            raise Anomaly(f"a subscription delivered {event}, but event {broken_event} is broken")
+        feature.check_equal("the position before a broken event", events.position, start)
 
     async def _compare_stored(self, feature: FeatureClient) -> None:
-        """Wait for the rewrite, and compare the stored items and timers, which ``Inspect`` shows as is."""
+        """Check that the leader's background rewrite converts the stored items and timers.
+
+        A query would convert a value as it reads it. So this uses ``Inspect``, which shows the stored one.
+        """
         await self._wait_for_rewrite(feature)
-        stored_items = await inspect_all(feature, "items", limit=100, machine=self.name, field="items")
+        stored_items = await inspect_all(feature, "items", page_size=100, machine=self.name, field="items")
         for stored, item in zip(stored_items, self.items, strict=False):
             what = f"the stored item {stored.key} of {self.name}"
             feature.check_equal(what, json.loads(stored.value), self._stored_json(item))
@@ -305,60 +359,70 @@ class _Model:
     async def _wait_for_rewrite(self, feature: FeatureClient) -> None:
         """Wait until the rewrite has converted every row that it can. Meanwhile, check the hidden fields."""
         await feature.clock.sleep(0.1)  # it is unlikely to be complete earlier
-        async for _ in polling_rounds(feature, "the rewrite"):
-            summary = await expect(feature, "Inspect", rpc.InspectRequest(machine=self.name))
+        async for _ in polling_rounds(feature, waiting_for="the rewrite"):
+            summary = await expect_ok(feature, "Inspect", rpc.InspectRequest(machine=self.name))
             self._compare_hidden_fields(feature, summary.fields)
-            # A rewrite is listed until it is complete, which it never is if a row fails.
+            # A complete rewrite disappears from the list. One with a broken row stays there for good, so it
+            # counts as done once it has visited all rows.
             if all(rewrite.failed and rewrite.visited == rewrite.total for rewrite in summary.rewrites):
                 return
 
     def _compare_hidden_fields(self, feature: FeatureClient, fields: Any) -> None:
-        """Check that only ``edits`` is hidden, and only after a move back to a release that lacks it."""
+        """Check which fields are hidden, which means that they are stored but the current class lacks them.
+
+        Only the releases with colors have the field ``edits``. After a rollback from one of them to a release
+        without colors, that field must be hidden. No other field ever is.
+        """
         hidden = [field.name for field in fields if field.is_hidden]
-        # Only the releases with colors have that field.
-        is_rolled_back = self.edit_count > 0 and not self.release.has_color
+        has_had_colors = self.edit_count > 0
+        is_rolled_back = has_had_colors and not self.release.has_color
         feature.check_equal("the hidden fields", hidden, ["edits"] if is_rolled_back else [])
 
     async def _compare_timers(self, feature: FeatureClient) -> None:
-        """Check that each timer is either stored with converted arguments or has fired."""
-        part = rpc.InspectRequest.TIMERS
-        timers = await inspect_all(feature, "timers", limit=100, machine=self.name, part=part)
+        """Check that no timer was lost: each is still stored, with converted arguments, or has fired."""
+        timers = await inspect_all(
+            feature, "timers", page_size=100, machine=self.name, part=rpc.InspectRequest.TIMERS
+        )
         for timer in timers:
             self._compare_timer(feature, timer)
+        stored_keys = {int(timer.name) for timer in timers}
+
         # A timer that is due soon and has not failed must fire under this release, so wait for it.
         if any(self._is_due_soon(int(timer.name)) and not timer.failures for timer in timers):
             await self._wait_for_due_timers(feature)
-        # This updates ``fired``. It comes after ``Inspect``, so a timer that fires in between is in both
-        # sets.
+        # Update ``fired`` only now, so that a timer that has fired since ``Inspect`` is not missed.
         await self.compare(feature)
-        keys = {int(timer.name) for timer in timers} | self.fired
-        feature.check_equal("the timers that are set or have fired", keys, set(range(_TIMERS)))
+        all_keys = set(range(_TIMERS))
+        feature.check_equal("the timers that are set or have fired", stored_keys | self.fired, all_keys)
 
     def _compare_timer(self, feature: FeatureClient, timer: Any) -> None:
         """Check that a stored timer has not failed and has the right item, unless that item is broken."""
-        # The name of a timer is the key of its item.
-        price = self.prices[int(timer.name)]
+        key = int(timer.name)
+        price = self.prices[key]
         if price in BROKEN:
             return
         feature.check(not timer.failures, f"a timer of {self.name} has failed: {timer.error}")
-        if any(other in BROKEN for other in self.prices):
-            return  # with failures, fired timers can make a pass of the rewrite look complete
+        if any(other_price in BROKEN for other_price in self.prices):
+            # This timer may not be converted yet. ``_wait_for_rewrite`` then goes by the count of visited
+            # rows, which reaches the total too early if timers fire during the rewrite.
+            return
+        # The timer's command is ``ship(key, item)``. Some timers pass these by name, others by position.
         arguments = json.loads(timer.arguments)
-        item = arguments["item"] if isinstance(arguments, dict) else arguments[1]  # by name or by position
-        self._compare_json(feature, "a timer", item, price)
+        item = arguments["item"] if isinstance(arguments, dict) else arguments[1]
+        self._compare_copy(feature, "a timer", item, price)
 
     def _is_due_soon(self, key: int) -> bool:
         """Return whether the timer with this key has a delay that is short enough to wait for."""
-        return self.delays[key] < 1
+        return self.delays[key] < _SHORT_DELAY_LIMIT
 
     async def _wait_for_due_timers(self, feature: FeatureClient) -> None:
         """Wait until all timers have fired that have a short delay and an item that can be converted."""
         due = {key for key in range(_TIMERS) if self._is_due_soon(key) and self.prices[key] not in BROKEN}
-        await feature.clock.sleep(0.2)
-        async for _ in polling_rounds(feature, "the imported timers"):
+        await feature.clock.sleep(0.2)  # the longest of the short delays
+        async for _ in polling_rounds(feature, waiting_for="the imported timers"):
             await self.compare(feature)  # updates ``fired``
-            if due <= self.fired:
+            if due.issubset(self.fired):
                 return
             # An import keeps the Unix time of a timer, which is far away if the time was set back meanwhile.
-            if TIME_WAS_RESET in feature.recorder.shared:
+            if was_time_reset(feature):
                 return

@@ -5,14 +5,14 @@ requests, which all carry the operation's ID and may be repeated. An export cons
 and an import sends those rows in several requests, called parts. A row's ``group`` names the table or the
 internal collection, such as the timers, that it belongs to.
 
-``expect`` sends a request to the Machines service and checks its status. ``Indeterminate`` means that an
-outcome is unknown, and ``retry`` repeats an action a few times in that case.
+``Indeterminate`` means that an outcome is unknown, and ``retry`` repeats an action a few times in that case.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from math import inf
 from random import Random
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -30,40 +30,54 @@ from tercet.net.statemachine.shape import Shape, shape_of, table_shape
 
 from ..base import FeatureClient, Indeterminate
 from .releases import ItemC, StockC
-from .requests import TIME_WAS_RESET, expect, export, polling_rounds, retry, send, unique_number
+from .requests import (
+    expect_ok,
+    expect_status,
+    export,
+    polling_rounds,
+    retry,
+    send,
+    unique_number,
+    was_time_reset,
+)
 
 __all__ = ["Manage", "check_operations", "finish", "import_request", "random_operation_id"]
 
 Manage: TypeAlias = rpc.ManageRequest
 _Row: TypeAlias = rpc.MachineRow
 _ROWS_PER_PART: Final = 20  # of an import, unless the member's limit is lower
+_OVERSIZED_BYTES: Final = 1 << 40  # of an import; more than any quota
 #: Parts that an import must reject.
 _INVALID_ROWS: Final = (
-    [_Row(group="x")],
-    [_Row(key=b"%d" % number) for number in range(1001)],
-    [_Row(group="/due")],
+    [_Row(group="x")],  # the name of a group is empty, or starts with "." or "/"
+    [_Row(key=b"%d" % number) for number in range(1001)],  # more rows than the default of ``ROWS_MAX``
+    [_Row(group="/due")],  # an index, which no export contains
     [_Row(key=b"twice")] * 2,
-    [_Row(key=bytes(600))],
-    [_Row(group=".items", key=b"x")],
-    [_Row(group="/subscriptions", key=b"x")],
-    [_Row(group=EVENTS, key=b"x", value=msgpack.encode(Event(1, "", "")))],
-    [_Row(group=TIMERS, key=b"x", value=msgpack.encode(Timer("y", 1.0, "", "")))],
-    [_Row(group=TIMERS, key=b"x", value=msgpack.encode(Timer("x", float("inf"), "", "")))],
+    [_Row(key=bytes(600))],  # too long for a key
+    [_Row(group=".items", key=b"x")],  # not the encoded key of a table
+    [_Row(group="/subscriptions", key=b"x")],  # lacks its position
+    # The key of an event must be its number, and that of a timer its name. A due time must be finite.
+    [_Row(group=EVENTS, key=b"x", value=msgpack.encode(Event(number=1, type="", data="")))],
+    [_Row(group=TIMERS, key=b"x", value=msgpack.encode(Timer("y", due=1.0, method="", arguments="")))],
+    [_Row(group=TIMERS, key=b"x", value=msgpack.encode(Timer("x", due=inf, method="", arguments="")))],
 )
 
 
 def _schema(steps: tuple[Step, ...] = (), changes: dict[str, Any] | None = None, **fields: Shape) -> bytes:
-    """Return an encoded variant of the schema of ``StockC``.
+    """Return the schema of ``StockC`` with some differences, encoded as in an export.
 
     Args:
         steps: The conversion steps that the rows of every field still have to go through.
-        changes: New values for attributes of the ``Schema``.
+        changes: New values for attributes of the ``Schema``, such as its version.
         fields: The types of the fields to add or replace.
     """
     schema = definition_of(StockC).schema
     all_fields = schema.fields | fields
-    # ``Stored`` describes how the rows of a field are encoded, and which conversions they still need.
-    stored = {name: Stored(name, shape, len(steps), steps) for name, shape in all_fields.items()}
+    # An import accepts a schema only if it also describes how the rows of each field are stored.
+    stored = {
+        name: Stored(row=name, shape=shape, stamp=len(steps), steps=steps)
+        for name, shape in all_fields.items()
+    }
     variant = replace(schema, fields=all_fields, stored=stored)
     if changes is not None:
         variant = replace(variant, **changes)
@@ -72,19 +86,22 @@ def _schema(steps: tuple[Step, ...] = (), changes: dict[str, Any] | None = None,
 
 _INT: Final = Shape("int")
 _ITEM: Final = shape_of(ItemC)
-#: States that ``StockC`` cannot take over.
+#: The schemas of states that ``StockC`` cannot take over. That class has version 2, and declares ``label``
+#: as a str, ``best`` as an optional item, and ``items`` as a table of items with int keys.
 _INCOMPATIBLE: Final = (
     _schema(label=_INT),
     _schema(label=table_shape(int, _INT)),
     _schema(best=_INT),
+    # The stored item has an attribute of another type, lacks a required one, or has one that the class lacks.
     _schema(best=replace(_ITEM, parts={**_ITEM.parts, "spares": shape_of(dict[str, None])})),
     _schema(best=Shape("record")),
     _schema(best=replace(_ITEM, parts={**_ITEM.parts, "required": _INT})),
     _schema(items=table_shape(str, _ITEM)),
-    _schema(changes={"version": 3}),
-    _schema(changes={"conversions": ()}),
-    _schema(changes={"formerly": {}}, goods=_INT),
-    _schema((Step(1, Shape("int", conversions={2: "removed"})),), hidden=_INT),
+    _schema(changes={"version": 3}),  # a version cannot be rolled back
+    _schema(changes={"conversions": ()}),  # version 2 is active, so the class's conversions would never run
+    _schema(changes={"formerly": {}}, goods=_INT),  # the class renames ``goods`` to a field that exists too
+    # The stored values still need a conversion, named "removed", that the class lacks.
+    _schema(steps=(Step(stamp=1, shape=Shape("int", conversions={2: "removed"})),), hidden=_INT),
 )
 
 
@@ -140,7 +157,8 @@ async def finish(feature: FeatureClient, request: Manage, rows: Sequence[_Row] =
         request: The request that starts the import, renaming or deletion.
         rows: All rows of an import.
     """
-    async for _ in polling_rounds(feature, f"an operation on {request.machine}"):
+    async for _ in polling_rounds(feature, waiting_for=f"an operation on {request.machine}"):
+        # The first of these requests starts the operation. The repetitions only ask for its progress.
         progress = await _advance(feature, request)
         # An import that replaces a state machine accepts rows only after the leader has deleted the old ones.
         while rows and not progress.is_done and not progress.is_deleting:
@@ -150,35 +168,50 @@ async def finish(feature: FeatureClient, request: Manage, rows: Sequence[_Row] =
 
 
 async def _send_part(feature: FeatureClient, request: Manage, rows: Sequence[_Row], start: int) -> Any:
-    """Send the next rows of an import, sometimes twice, and return the import's progress."""
+    """Send the next rows of an import, check that the cluster has stored them, and return its progress.
+
+    Args:
+        request: The request that has started the import.
+        rows: All rows of the import.
+        start: The number of rows that the cluster already has.
+    """
     part_size = min(lifecycle.ROWS_MAX, _ROWS_PER_PART)
     end = min(len(rows), start + part_size)
-    is_last = end == len(rows)
-    # Only the first request of an import needs the schema. ``has_started`` marks this as a later one.
     part = _changed(
-        request, schema=b"", has_started=True, offset=start, rows=rows[start:end], is_last=is_last
+        request,
+        has_started=True,
+        schema=b"",  # only the starting request needs it
+        offset=start,
+        rows=rows[start:end],
+        is_last=end == len(rows),
     )
-    # The cluster must ignore a part that it has already stored.
+    # A quarter of the parts are sent twice. The cluster must ignore the duplicate.
     copies = feature.rng.choice((1, 1, 1, 2))
     for _ in range(copies):
         progress = await retry(partial(_advance, feature, part))
+
+    has_stored_part = progress.rows_stored >= end
+    lacks_rows = progress.rows_stored < len(rows)
     text = f"an import has {progress.rows_stored} rows and is not done after {end} of {len(rows)}"
-    # An import that is not done must have stored this part, and must still lack some rows.
-    feature.check(progress.is_done or end <= progress.rows_stored < len(rows), text)
+    feature.check(progress.is_done or (has_stored_part and lacks_rows), text)
     return progress
 
 
 async def check_operations(feature: FeatureClient, exported: rpc.ExportResponse) -> None:
-    """Import a state under a new name, compare it, and delete it. A late request affects only that name."""
+    """Import a copy of an exported state under a new name, compare it with the original, and delete it.
+
+    No member has a class for that name, and no later check uses it, so a delayed request can do no harm.
+    """
     name = f"copy-{unique_number(feature)}"
-    # The state gets a subscription that has a consumer, to check that the import drops the consumer's lock.
+    # An import must keep the position of a subscription, but drop the lock of its consumer.
     consumer_lock = Fence(key=b"lock", create_revision=1, lease=0)
-    state_to_import = _with_subscription(exported, consumer_lock)
-    expected_state = _with_subscription(exported, consumer_lock=None)
+    state_to_import = _with_subscription_and_timer(exported, consumer_lock)
+    expected_state = _with_subscription_and_timer(exported, consumer_lock=None)
 
     request = await _start_import(feature, name, state_to_import)
-    await _check_unfinished_import(feature, request)
-    if feature.rng.random() < 0.7:  # otherwise the deletion abandons the import
+    await _check_rejections_during_import(feature, request)
+    await _check_not_listed_as_usable(feature, name)
+    if feature.rng.random() < 0.7:  # otherwise the deletion abandons the unfinished import
         await _finish_import(feature, request, state_to_import.rows)
         await _compare_state(feature, name, expected_state)
     await _check_deletion(feature, name, state_to_import.rows)
@@ -193,56 +226,67 @@ async def _start_import(feature: FeatureClient, new_name: str, state: rpc.Export
     return request
 
 
-async def _check_unfinished_import(feature: FeatureClient, request: Manage) -> None:
-    """Check that a state machine is unusable while ``request`` imports it, and that bad imports fail."""
+async def _check_rejections_during_import(feature: FeatureClient, request: Manage) -> None:
+    """Send a random sample of requests that must fail, while the import of ``request`` is unfinished."""
     rng = feature.rng
-    name = request.machine
-    rejections = rng.sample(_rejections_during_import(feature, request), 4)
+    candidates = [*_invalid_operations(feature, request), *_uses_of_unavailable_machine(request.machine)]
+    rejections = rng.sample(candidates, k=4)
     # Also try to replace the state of the running class ``StockC`` with states that it cannot read.
-    for schema in rng.sample(_INCOMPATIBLE, 2):
+    for schema in rng.sample(_INCOMPATIBLE, k=2):
         incompatible = _changed(request, id=unique_number(feature), machine="stock_c", schema=schema)
         rejections.append(_Rejection("Manage", incompatible, Status.FAILED_PRECONDITION))
     checks = [
-        partial(expect, feature, rejection.method, rejection.request, rejection.status)
+        partial(expect_status, feature, rejection.method, rejection.request, rejection.status)
         for rejection in rejections
     ]
     await feature.concurrently(*checks)
-    listed = await expect(feature, "List", rpc.ListMachinesRequest())
-    is_usable = any(machine.name == name and not machine.problem for machine in listed.machines)
-    feature.check(not is_usable, f"{name} is listed without a problem during its import")
 
 
-def _rejections_during_import(feature: FeatureClient, request: Manage) -> list[_Rejection]:
-    """Return requests that must fail while the import that ``request`` has started is unfinished."""
+def _invalid_operations(feature: FeatureClient, request: Manage) -> list[_Rejection]:
+    """Return ``Manage`` requests that must fail while the import of ``request`` is unfinished."""
     name = request.machine
     other_name = f"{name}-2"
-    invalid_parts = [_changed(request, rows=feature.rng.choice(_INVALID_ROWS)) for _ in range(2)]
+    invalid_part = _changed(request, rows=feature.rng.choice(_INVALID_ROWS))
+    another_invalid_part = _changed(request, rows=feature.rng.choice(_INVALID_ROWS))
     # Each of these has a new ID, so the cluster cannot take it for a repetition of ``request``.
     part_of_unknown_import = _changed(request, id=unique_number(feature), has_started=True)
     import_of_other_data = _changed(request, id=unique_number(feature), checksum="other")
     renaming = Manage(kind=Manage.RENAME, id=unique_number(feature), machine=other_name, source=name)
-    oversized_import = _changed(request, id=unique_number(feature), machine=other_name, size=1 << 40)
+    oversized_import = _changed(request, id=unique_number(feature), machine=other_name, size=_OVERSIZED_BYTES)
     return [
-        _Rejection("Manage", invalid_parts[0], Status.INVALID_ARGUMENT),
-        _Rejection("Manage", invalid_parts[1], Status.INVALID_ARGUMENT),
+        _Rejection("Manage", invalid_part, Status.INVALID_ARGUMENT),
+        _Rejection("Manage", another_invalid_part, Status.INVALID_ARGUMENT),
         _Rejection("Manage", part_of_unknown_import, Status.FAILED_PRECONDITION),
         _Rejection("Manage", import_of_other_data, Status.FAILED_PRECONDITION),
         _Rejection("Manage", renaming, Status.FAILED_PRECONDITION),
         _Rejection("Manage", oversized_import, Status.RESOURCE_EXHAUSTED),
+    ]
+
+
+def _uses_of_unavailable_machine(name: str) -> list[_Rejection]:
+    """Return the reads of a state machine, all of which must fail while it is being imported."""
+    return [
         _Rejection("Inspect", rpc.InspectRequest(machine=name), Status.FAILED_PRECONDITION),
         _Rejection("Events", rpc.EventsRequest(machine=name), Status.FAILED_PRECONDITION),
         _Rejection("Call", rpc.CallRequest(machine=name, method="read"), Status.FAILED_PRECONDITION),
     ]
 
 
+async def _check_not_listed_as_usable(feature: FeatureClient, name: str) -> None:
+    """Check that ``List`` omits a state machine that is being imported, or shows it with a problem."""
+    listed = await expect_ok(feature, "List", rpc.ListMachinesRequest())
+    is_usable = any(machine.name == name and not machine.problem for machine in listed.machines)
+    feature.check(not is_usable, f"{name} is listed without a problem during its import")
+
+
 async def _finish_import(feature: FeatureClient, request: Manage, rows: Sequence[_Row]) -> None:
     """Finish the import that ``request`` has started, and check that its name is then taken."""
-    # An import of the same data under a new ID may take over the unfinished one.
+    # Continue under the same ID, or under a new one, as an operator would who runs the command again.
     operation_id = feature.rng.choice((request.id, unique_number(feature)))
     await retry(partial(finish, feature, _changed(request, id=operation_id), rows))
     # The name now exists, so another import needs ``replace``.
     second_import = _changed(request, id=unique_number(feature), replace=False)
-    await expect(feature, "Manage", second_import, Status.ALREADY_EXISTS)
+    await expect_status(feature, "Manage", second_import, Status.ALREADY_EXISTS)
 
 
 async def _compare_state(feature: FeatureClient, name: str, expected: rpc.ExportResponse) -> None:
@@ -255,35 +299,41 @@ async def _compare_state(feature: FeatureClient, name: str, expected: rpc.Export
 
 
 async def _check_deletion(feature: FeatureClient, name: str, rows: Sequence[_Row]) -> None:
-    """Delete a state machine that has these rows, while a subscriber waits for its next event."""
+    """Delete a state machine while a subscriber waits for its next event, and check that it is gone.
+
+    Args:
+        rows: The state machine's rows, which show the number of its last event.
+    """
     events = [msgpack.decode(row.value, type=Event) for row in rows if row.group == EVENTS]
     last_event = max(event.number for event in events)
     deletion = Manage(kind=Manage.DELETE, id=unique_number(feature), machine=name)
-    delete = partial(finish, feature, deletion)
-    # The subscriber asks for the events after the last one, so its request is waiting during the deletion.
-    await feature.concurrently(partial(_wait_for_event, feature, name, last_event), partial(retry, delete))
-    await expect(feature, "Inspect", rpc.InspectRequest(machine=name), Status.NOT_FOUND)
+
+    subscribe = partial(_check_no_event_arrives, feature, name, after=last_event)
+    delete = partial(retry, partial(finish, feature, deletion))
+    await feature.concurrently(subscribe, delete)
+    await expect_status(feature, "Inspect", rpc.InspectRequest(machine=name), Status.NOT_FOUND)
 
 
-async def _wait_for_event(feature: FeatureClient, name: str, last: int) -> None:
-    """Check that a subscriber gets no event from a state machine that is being deleted."""
-    response = await send(feature, "Events", rpc.EventsRequest(machine=name, after=last, wait_ms=100))
+async def _check_no_event_arrives(feature: FeatureClient, name: str, after: int) -> None:
+    """Wait briefly for an event of a state machine that is being deleted. Accept an error, but no event."""
+    response = await send(feature, "Events", rpc.EventsRequest(machine=name, after=after, wait_ms=100))
     feature.check(isinstance(response, RpcError) or not response.events, f"a deletion has emitted {response}")
 
 
-def _with_subscription(exported: rpc.ExportResponse, consumer_lock: Fence | None) -> rpc.ExportResponse:
-    """Return a copy of an export with two more rows: an overdue timer, and a subscription at position 1.
+def _with_subscription_and_timer(
+    exported: rpc.ExportResponse, consumer_lock: Fence | None
+) -> rpc.ExportResponse:
+    """Return a copy of an export with two rows that the workload's own state never has.
+
+    These are a named subscription that has acknowledged the first event, and a timer that is long overdue.
 
     Args:
         consumer_lock: The lock of the subscription's consumer, or None if it has none.
     """
     position = 1
     subscription_row = _Row(group="/subscriptions", key=b"s", value=msgpack.encode([position, consumer_lock]))
-    due_time = 0.0
-    method = "ship"
-    no_arguments = ""
-    timer = Timer("overdue", due_time, method, no_arguments)
-    timer_row = _Row(group=TIMERS, key=b"overdue", value=msgpack.encode(timer))
+    timer = Timer(name="overdue", due=0.0, method="ship", arguments="")
+    timer_row = _Row(group=TIMERS, key=timer.name.encode(), value=msgpack.encode(timer))
     rows = [*exported.rows, subscription_row, timer_row]
     # An export is ordered by group. The sort is stable, so it keeps the order within each group.
     rows.sort(key=lambda row: row.group)
@@ -293,17 +343,18 @@ def _with_subscription(exported: rpc.ExportResponse, consumer_lock: Fence | None
 
 
 def _stored_schema(exported: rpc.ExportResponse) -> bytes:
-    """Return the schema without the summary of the rows, which ``_with_subscription`` does not update."""
+    """Return an export's schema without its summary of the rows, which adding rows here has made stale."""
     schema = msgpack.decode(exported.schema, type=Schema)
     return msgpack.encode(replace(schema, exported=None))
 
 
 def _comparable_rows(feature: FeatureClient, exported: rpc.ExportResponse) -> list[tuple[str, bytes, bytes]]:
-    """Return the rows, without the values of timers if an import may have shifted their due times."""
-    was_time_reset = TIME_WAS_RESET in feature.recorder.shared
+    """Return the group, key and value of each row of an export, as far as an import must preserve them."""
+    # After a reset of the replicated time, an import adjusts the due time in the value of each timer.
+    are_timers_adjusted = was_time_reset(feature)
     rows = []
     for row in exported.rows:
-        may_be_shifted = was_time_reset and row.group == TIMERS
-        value = b"" if may_be_shifted else row.value
+        may_have_changed = are_timers_adjusted and row.group == TIMERS
+        value = b"" if may_have_changed else row.value
         rows.append((row.group, row.key, value))
     return rows

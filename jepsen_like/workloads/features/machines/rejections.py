@@ -1,8 +1,8 @@
 """Check that the Machines service rejects invalid requests, and those without permission.
 
-The requests go to the state machine ``Gate``, whose name is "gate". ``expect`` sends a request and checks its
-status, which is OK by default. A permission for a state machine is a permission for a key below
-``machine/NAME/``, such as that of a method.
+The requests go to the state machine ``Gate``, whose name is "gate". It has the command ``time``, the query
+``serials``, the field ``serial`` and the table ``runs``. No member runs a state machine named "missing". A
+permission for a state machine is a permission for a key below ``machine/NAME/``, such as that of a method.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from tercet.core.rpc_errors import AUTH_FAILED, PERMISSION_DENIED, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.core.wire.proto import rpc_pb2 as etcd
 from tercet.net.client.rpc import RpcClient
+from tercet.net.statemachine.requests import IDEMPOTENCY_KEY_BYTES_MAX
 from tercet.net.statemachine.schema import Schema, Stored
 from tercet.net.statemachine.shape import Shape
 from tercet.sim.faults.operator import call_unary
@@ -23,11 +24,12 @@ from tercet.sim.faults.operator import call_unary
 from ..auth.model import READ, WRITE
 from ..base import FeatureClient, Indeterminate
 from .operations import Manage
-from .requests import auth_status, call, expect, send, unique_number
+from .requests import auth_status, call, expect_ok, expect_status, send, unique_number
 from .retries import Gate
 
 __all__ = ["check_invalid_requests", "check_permissions"]
 
+# Each of these returns a well-formed request. Keyword arguments add or replace fields.
 _call: Final[Any] = partial(rpc.CallRequest, machine="gate", method="time")
 _query: Final[Any] = partial(_call, method="serials", arguments="[[]]")
 _inspect: Final[Any] = partial(rpc.InspectRequest, machine="gate")
@@ -35,33 +37,41 @@ _subscription: Final[Any] = partial(
     rpc.SubscriptionRequest, machine="gate", name="s", action=rpc.SubscriptionRequest.REMOVE
 )
 _manage: Final[Any] = partial(Manage, machine="missing", id=1, kind=Manage.DELETE)
-_MISNAMED: Final = Schema(1, {}, stored={"/x": Stored("x", Shape("int"))})
-_LOST: Final = rpc.Held(key=b"machine/gate/lock", create_revision=1)
 
-#: Requests whose status does not depend on the state.
+#: A schema that declares a field, but does not describe how it is stored.
+_INCOMPLETE_SCHEMA: Final = Schema(version=1, fields={"lost": Shape("int")})
+#: A schema that describes the stored values of "/x", which is neither a field nor the events or timers.
+_MISNAMED_SCHEMA: Final = Schema(version=1, fields={}, stored={"/x": Stored("x", Shape("int"))})
+#: A schema with a later version than that of ``Gate``, which cannot read such a state.
+_NEWER_SCHEMA: Final = Schema(version=2, fields={})
+#: A lock whose key does not exist.
+_LOST_LOCK: Final = rpc.Held(key=b"machine/gate/lock", create_revision=1)
+_FUTURE_REVISION: Final = 1 << 40
+
+#: Pairs of a method and a request, by the status that the request must have in any state.
 _STATUSES: Final[dict[Status, tuple[tuple[str, Any], ...]]] = {
     Status.INVALID_ARGUMENT: (
-        ("Call", _call(serializable=True)),
-        ("Call", _call(arguments="[1]", idempotency_key="k")),
-        ("Call", _call(arguments="{", idempotency_key="k")),
-        ("Call", _call(idempotency_key="k" * 257)),
-        ("Call", _call(held=rpc.Held())),
-        ("Call", _call(session=rpc.Session(id=2, sequences=[1, 1]))),
-        ("Call", _query(idempotency_key="k")),
-        ("CallMany", rpc.CallManyRequest()),
-        ("ChangeTimers", rpc.ChangeTimersRequest(machine="gate")),
-        ("Inspect", _inspect(part="TIMERS", field="runs")),
-        ("Inspect", _inspect(part="TIMERS", after="x")),
+        ("Call", _call(serializable=True)),  # only a query can be serializable
+        ("Call", _call(arguments="[1]", idempotency_key="k")),  # ``time`` has no parameter
+        ("Call", _call(arguments="{", idempotency_key="k")),  # not JSON
+        ("Call", _call(idempotency_key="k" * (IDEMPOTENCY_KEY_BYTES_MAX + 1))),
+        ("Call", _call(held=rpc.Held())),  # a lock without a key
+        ("Call", _call(session=rpc.Session(id=2, sequences=[1, 1]))),  # two numbers for one call
+        ("Call", _query(idempotency_key="k")),  # only a command can have a key
+        ("CallMany", rpc.CallManyRequest()),  # no calls
+        ("ChangeTimers", rpc.ChangeTimersRequest(machine="gate")),  # no timers
+        ("Inspect", _inspect(part="TIMERS", field="runs")),  # both the timers and a field
+        ("Inspect", _inspect(part="TIMERS", after="x")),  # "x" is no page token
         ("Inspect", _inspect(part="EVENTS", after="x")),
         ("Inspect", _inspect(field="runs", after="x")),
-        ("Manage", _manage(machine="a.b")),
+        ("Manage", _manage(machine="a.b")),  # a name cannot contain a dot
         ("Manage", _manage(id=0)),
-        ("Manage", _manage(kind=Manage.RENAME, source="missing")),
+        ("Manage", _manage(kind=Manage.RENAME, source="missing")),  # the new name equals the old one
         ("Manage", _manage(kind=Manage.IMPORT, schema=b"x")),
-        ("Manage", _manage(kind=Manage.IMPORT, schema=msgpack.encode(Schema(1, {"lost": Shape("int")})))),
-        ("Manage", _manage(kind=Manage.IMPORT, schema=msgpack.encode(_MISNAMED))),
-        ("Subscription", _subscription(name="-")),
-        ("Subscription", _subscription(action=9)),
+        ("Manage", _manage(kind=Manage.IMPORT, schema=msgpack.encode(_INCOMPLETE_SCHEMA))),
+        ("Manage", _manage(kind=Manage.IMPORT, schema=msgpack.encode(_MISNAMED_SCHEMA))),
+        ("Subscription", _subscription(name="-")),  # a name cannot start with a hyphen
+        ("Subscription", _subscription(action=9)),  # no such action
     ),
     Status.NOT_FOUND: (
         ("Call", _call(method="missing")),
@@ -69,21 +79,23 @@ _STATUSES: Final[dict[Status, tuple[tuple[str, Any], ...]]] = {
         ("OpenSession", _call(method="missing")),
         ("Events", rpc.EventsRequest(machine="missing")),
         ("Inspect", _inspect(field="missing")),
-        ("Manage", _manage()),
+        ("Manage", _manage()),  # deletes "missing"
     ),
     Status.FAILED_PRECONDITION: (
-        ("Call", _call(method="forbidden")),
-        ("Call", _call(held=_LOST)),
-        ("Manage", _manage(kind=Manage.IMPORT, machine="gate", schema=msgpack.encode(Schema(2, {})))),
+        ("Call", _call(method="forbidden")),  # this query reads the time, which only commands may do
+        ("Call", _call(held=_LOST_LOCK)),
+        ("Manage", _manage(kind=Manage.IMPORT, machine="gate", schema=msgpack.encode(_NEWER_SCHEMA))),
+        # The class ``Bell`` cannot read the state of ``Gate``.
         ("Manage", _manage(kind=Manage.RENAME, machine="bell", source="gate", replace=True)),
     ),
-    Status.OUT_OF_RANGE: (("Call", _call(held=rpc.Held(key=b"k", create_revision=1 << 40))),),
+    Status.OUT_OF_RANGE: (("Call", _call(held=rpc.Held(key=b"k", create_revision=_FUTURE_REVISION))),),
     Status.OK: (
         ("Events", rpc.EventsRequest(machine="gate", wait_ms=1)),
         ("OpenSession", _query()),
         ("Inspect", _inspect(field="serial")),
     ),
 }
+_STATUSES_PER_CHECK: Final = 20
 
 
 class _Probe(NamedTuple):
@@ -94,15 +106,20 @@ class _Probe(NamedTuple):
     needs: dict[str, int]  # READ or WRITE, by key below ``machine/gate/``
 
 
-#: No user gets a permission for "all".
+#: The keys below ``machine/gate/`` for which the user of ``check_permissions`` gets a permission.
+_GRANTED_KEYS: Final = ("time", "lock", "serials", "@events", "@subscriptions/s")
+_CONCURRENT_PROBES: Final = 7
+#: The need "all" stands for a permission that the user never has.
 _PROBES: Final[tuple[_Probe, ...]] = (
     _Probe("Call", _call(), needs={"time": WRITE}),
-    _Probe("Call", _call(held=_LOST), needs={"time": WRITE, "lock": READ}),
+    _Probe("Call", _call(held=_LOST_LOCK), needs={"time": WRITE, "lock": READ}),
     _Probe("Call", _query(), needs={"serials": READ}),
     _Probe("Call", _query(is_retry=True), needs={"serials": READ}),
     _Probe("OpenSession", _call(), needs={"time": WRITE}),
     _Probe(
-        "CallMany",  # the space tells the checker of rejections that these are not the calls above
+        "CallMany",
+        # ``sim.checkers.rejections`` identifies a call by its text. The space in the arguments keeps it from
+        # taking an effect of these calls for one of a rejected call above.
         rpc.CallManyRequest(
             calls=[
                 rpc.Calls(machine="gate", method=method, arguments=["[ ]"]) for method in ("time", "serials")
@@ -119,23 +136,32 @@ _PROBES: Final[tuple[_Probe, ...]] = (
 
 
 async def check_invalid_requests(feature: FeatureClient) -> None:
-    """Check the status of 20 random requests of ``_STATUSES``, a default in a result, and the method list."""
-    # A successful call shows that the state machine is active, which the expected statuses assume.
+    """Check how the service validates requests, fills in defaults, and describes a state machine."""
+    # The checks assume that ``Gate`` is active, which a successful call proves.
     await call(feature, Gate.time)
+    await _check_statuses(feature)
+    await _check_omitted_attribute_gets_default(feature)
+    await _check_listed_methods(feature)
+
+
+async def _check_statuses(feature: FeatureClient) -> None:
+    """Send a random sample of the requests in ``_STATUSES``, and check that each gets its status."""
     checks = []
     for status, requests in _STATUSES.items():
         for method, request in requests:
-            checks.append(partial(expect, feature, method, request, status))
-    await feature.concurrently(*feature.rng.sample(checks, 20))
-    # ``echo`` returns its argument. The request omits ``priority``, so the result must have its default.
-    echoed = await expect(feature, "Call", _call(method="echo", arguments='[{"token":1}]'))
+            checks.append(partial(expect_status, feature, method, request, status))
+    await feature.concurrently(*feature.rng.sample(checks, _STATUSES_PER_CHECK))
+
+
+async def _check_omitted_attribute_gets_default(feature: FeatureClient) -> None:
+    """Let ``Gate.echo`` return a ``Ticket`` that lacks ``priority``, and check that it has the default, 5."""
+    echoed = await expect_ok(feature, "Call", _call(method="echo", arguments='[{"token":1}]'))
     feature.check_equal("a result with a default", echoed.result, '{"token":1,"priority":5}')
-    await _check_listed_methods(feature)
 
 
 async def _check_listed_methods(feature: FeatureClient) -> None:
     """Check that ``List`` shows the methods of ``Gate``, and which of them are queries."""
-    listed = await expect(feature, "List", rpc.ListMachinesRequest())
+    listed = await expect_ok(feature, "List", rpc.ListMachinesRequest())
     is_query = {}
     for machine in listed.machines:
         if machine.name == "gate":
@@ -145,38 +171,52 @@ async def _check_listed_methods(feature: FeatureClient) -> None:
 
 
 async def check_permissions(feature: FeatureClient) -> None:
-    """Create a user with random permissions, and check which requests of ``_PROBES`` it is denied."""
-    rng = feature.rng
+    """Create a user with random permissions, and check that exactly its permitted requests are accepted."""
     user = f"machine-{unique_number(feature)}"
-    keys = ("time", "lock", "serials", "@events", "@subscriptions/s")
     # The user gets either READ or WRITE for each key, never both, so some requests must be denied.
-    granted = {key: rng.choice((READ, WRITE)) for key in keys}
+    granted = {key: feature.rng.choice((READ, WRITE)) for key in _GRANTED_KEYS}
     await _create_user(feature, user, granted)
+
     auth_before = await auth_status(feature)
+    violations = await _find_violations(feature, user, granted)
+    # The responses prove nothing if another workload has disabled or changed authentication meanwhile.
+    if not auth_before.is_enabled:
+        return
+    auth_after = await auth_status(feature)
+    if auth_after == auth_before:
+        feature.check(not violations, "; ".join(violations), violates="authorization")
+
+
+async def _find_violations(feature: FeatureClient, user: str, granted: dict[str, int]) -> list[str]:
+    """Send random requests as a user, and describe each one that is wrongly accepted or wrongly denied.
+
+    Args:
+        user: The user's name, which is also its password.
+        granted: The user's permission, READ or WRITE, for each key.
+    """
+    rng = feature.rng
     violations: list[str] = []
     async with feature.context.client(request_timeout=2.0, login=(user, user)) as user_client:
-        send_probe = partial(_send_probe, feature, user_client, granted, violations)
+
+        async def try_probe(probe: _Probe) -> None:
+            violation = await _send_probe(feature, user_client, granted, probe)
+            if violation is not None:
+                violations.append(violation)
+
         # The first request runs alone, so that the client has logged in before the concurrent ones.
-        await send_probe(rng.choice(_PROBES))
-        senders = [partial(send_probe, probe) for probe in rng.sample(_PROBES, 7)]
+        await try_probe(rng.choice(_PROBES))
+        senders = [partial(try_probe, probe) for probe in rng.sample(_PROBES, _CONCURRENT_PROBES)]
         await feature.concurrently(*senders)
-    # The responses prove nothing if another workload has disabled or changed authentication meanwhile.
-    if auth_before.is_enabled:
-        auth_after = await auth_status(feature)
-        if auth_after == auth_before:
-            feature.check(not violations, "; ".join(violations), violates="authorization")
+    return violations
 
 
 async def _send_probe(
-    feature: FeatureClient,
-    user_client: RpcClient,
-    granted: dict[str, int],
-    violations: list[str],
-    probe: _Probe,
-) -> None:
-    """Send a request as a user. If it is wrongly accepted or denied, add a description to ``violations``.
+    feature: FeatureClient, user_client: RpcClient, granted: dict[str, int], probe: _Probe
+) -> str | None:
+    """Send a request as a user. Return None if it is accepted or denied as it should be, else a description.
 
     Args:
+        user_client: A client that logs in as the user.
         granted: The user's permission, READ or WRITE, for each key.
     """
     response = await send(feature, probe.method, probe.request, user_client)
@@ -185,9 +225,9 @@ async def _send_probe(
     is_permitted = all(granted.get(key) == permission for key, permission in probe.needs.items())
     # Any other error means that the request has passed the check of permissions.
     was_accepted = response != PERMISSION_DENIED
-    if was_accepted != is_permitted:
-        text = f"{probe.method} needs {probe.needs} and the user has {granted}, but it returned {response}"
-        violations.append(text)
+    if was_accepted == is_permitted:
+        return None
+    return f"{probe.method} needs {probe.needs} and the user has {granted}, but it returned {response}"
 
 
 async def _administer(feature: FeatureClient, method: str, **fields: Any) -> None:

@@ -66,12 +66,12 @@ class ItemModel:
     parts: tuple[PartModel, ...] = (PartModel(1, "red"), PartModel(2, "red"))
 
     def plain(self, version: int, has_color: bool) -> dict[str, Any]:
-        """Return the JSON value of the item in a release.
+        """Return the item as JSON values, as a release with this version stores it, with or without colors.
 
-        Every item contains the same inner item, so that conversions must reach nested values.
+        Every item has the same arbitrary inner item. It checks that conversions also reach nested values.
         """
         inner = _empty_item(price=9, version=version)
-        inner["spares"] = {"a": PartModel(3, "red").plain(version, has_color), "b": 5}
+        inner["spares"] = {"a": PartModel(size=3, color="red").plain(version, has_color), "b": 5}
         item = _empty_item(self.price, version)
         item["parts"] = [part.plain(version, has_color) for part in self.parts]
         item["inner"] = inner
@@ -79,11 +79,11 @@ class ItemModel:
 
 
 def _empty_item(price: int, version: int) -> dict[str, Any]:
-    """Return the JSON value of an item that contains no parts and no other item."""
+    """Return the JSON value of an item without parts and inner item, in the form of this version."""
     item: dict[str, Any]
     if version == 1:
-        item = {"price": price, "box": [4]}
-    else:  # version 2 counts in cents and gives the box a height; version 3 adds a fee
+        item = {"price": price, "box": [4]}  # a box is an array; 4 is its arbitrary width
+    else:  # version 2 counts in cents and gives the box the default height, 7; version 3 adds a fee
         fee = 1 if version == 3 else 0
         item = {"cents": price * 100 + fee, "box": [4, 7]}
     item.update(parts=[], spares={}, inner=None)
@@ -98,8 +98,8 @@ def _record(name: str, *fields: Any, **options: Any) -> Any:
 def _item(alias: str, cost_field: str, part_type: Any, *extra_box_fields: Any) -> Any:
     """Define a release's ``Item`` class. Each field is a tuple of its name, its type and any default.
 
-    Args:
-        alias: The global variable that will hold the class, by which it refers to itself.
+    ``alias`` is the global variable that will hold the class, which needs that name to contain itself. The
+    other parameters are what differs between releases: the price's name, the parts' class and the box.
     """
     box_type = _record("Box", ("width", int), *extra_box_fields, array_like=True)
     return _record(

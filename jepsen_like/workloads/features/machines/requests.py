@@ -1,14 +1,15 @@
-"""Recorded requests to the Machines service. All functions raise like ``FeatureClient.expect_ok``.
+"""Helpers that send requests to the Machines service, and record them in the history.
 
-``feature`` is a workload's client, which records each request in the history. A function raises
-``Indeterminate`` if an outcome is unknown, which ends the workload's iteration without failing the run. It
-raises ``Anomaly`` if a response is wrong. ``feature.recorder.shared`` is a dict that lasts for the whole run.
+``feature`` is a workload's client. Like its ``expect_ok``, these functions raise ``Indeterminate`` if an
+outcome is unknown, which ends the workload's iteration without failing the run. They raise ``Anomaly`` if a
+response is wrong. ``feature.recorder.shared`` is a dict that all clients share for the whole run.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from random import Random
 from typing import Any, Final, NamedTuple, NoReturn, TypeAlias, TypeVar
@@ -25,12 +26,14 @@ from tercet.sim.faults.operator import call_unary
 from ..base import Anomaly, FeatureClient, Indeterminate
 
 __all__ = [
+    "END_OF_ITERATION",
     "TIME_WAS_RESET",
     "AuthStatus",
     "Step",
     "auth_status",
     "call",
-    "expect",
+    "expect_ok",
+    "expect_status",
     "export",
     "inspect_all",
     "polling_rounds",
@@ -39,6 +42,7 @@ __all__ = [
     "send",
     "time_out",
     "unique_number",
+    "was_time_reset",
     "weighted_choice",
 ]
 
@@ -46,10 +50,12 @@ T = TypeVar("T")
 #: An idempotent part of an iteration.
 Step: TypeAlias = Callable[[FeatureClient], Awaitable[object]]
 
-#: A key of ``Recorder.shared``. Once it exists, the replicated time may go back at any moment.
+#: Separates the iterations in the sequence of steps for ``run_steps``.
+END_OF_ITERATION: Final = None
+#: A workload stores this key in ``Recorder.shared`` before it calls ``ResetTime``.
 TIME_WAS_RESET: Final = "g/machines/time-was-reset"
-_ATTEMPTS: Final = 3
-_POLL_SECONDS: Final = (0.03, 0.1, 0.2, 0.4, 0.8)
+_ATTEMPTS: Final = 3  # of ``retry``
+_POLL_SECONDS: Final = (0.03, 0.1, 0.2, 0.4, 0.8)  # the pause after each round of ``polling_rounds``
 _SERVICE: Final = rpc.DESCRIPTOR.services_by_name["Machines"]
 
 
@@ -71,6 +77,11 @@ def unique_number(feature: FeatureClient) -> int:
     return feature.recorder.time(feature.context.now())
 
 
+def was_time_reset(feature: FeatureClient) -> bool:
+    """Return whether any workload has called ``ResetTime``, so that the replicated time may go back."""
+    return TIME_WAS_RESET in feature.recorder.shared
+
+
 async def auth_status(feature: FeatureClient) -> AuthStatus:
     """Return the cluster's current state of authentication."""
     attempt = partial(call_unary, feature.client, "Auth/AuthStatus", AuthStatusRequest())
@@ -86,27 +97,35 @@ async def call(feature: FeatureClient, method: Method[..., T], *arguments: Any) 
 
 
 async def send(feature: FeatureClient, method: str, request: Any, client: RpcClient | None = None) -> Any:
-    """Send one attempt of a unary RPC. Return its response or its definite ``RpcError``.
+    """Send a request once. Return its response, or the ``RpcError`` with which the cluster has rejected it.
 
     Args:
-        method: The name of a method of the Machines service, such as "Inspect".
+        method: The name of a unary method of the Machines service, such as "Inspect".
         client: The client to use instead of the workload's own.
+
+    Raises:
+        Indeterminate: The outcome is unknown, or the cluster is not ready to serve state machines.
     """
-    # The service's protobuf descriptor names the class of the response.
-    response_class = getattr(rpc, _SERVICE.methods_by_name[method].output_type.name)
+    response_class_name = _SERVICE.methods_by_name[method].output_type.name
+    response_class = getattr(rpc, response_class_name)
     sender = client or feature.client
     attempt = partial(sender.call, f"/{_SERVICE.full_name}/{method}", request, response_class.FromString)
     response = await feature.request(method, attempt, client=client)
-    # Until the members have announced their state machines, this rejection says nothing about the request.
+    # The cluster rejects even valid requests until its members have announced which classes they run.
     if isinstance(response, RpcError) and NOT_ANNOUNCED in response.message:
         raise Indeterminate(response.message)
     return response
 
 
-async def expect(feature: FeatureClient, method: str, request: Any, status: Status = Status.OK) -> Any:
-    """Like ``send``, but raise ``Anomaly`` unless the response has the given status."""
+async def expect_ok(feature: FeatureClient, method: str, request: Any) -> Any:
+    """Send a request once, and return its response. Raise ``Anomaly`` if the cluster rejects it."""
+    return await expect_status(feature, method, request, Status.OK)
+
+
+async def expect_status(feature: FeatureClient, method: str, request: Any, status: Status) -> Any:
+    """Send a request once, and return its response or error. Raise ``Anomaly`` if it has another status."""
     response = await send(feature, method, request)
-    # Count the check, as ``feature.check`` would. This avoids formatting the messages unless it fails.
+    # This does the work of ``feature.check``, but formats the large messages only after a mismatch.
     feature.checked += 1
     actual_status = response.code if isinstance(response, RpcError) else Status.OK
     if actual_status != status:
@@ -125,47 +144,58 @@ async def retry(attempt: Callable[[], Awaitable[T]]) -> T:
     return await attempt()
 
 
-async def run_steps(feature: FeatureClient, all_steps: Callable[[Random], Iterator[Step | None]]) -> None:
-    """Run one iteration of a workload that is a sequence of idempotent steps.
+@dataclass
+class _StepCursor:
+    """A workload's position in its endless sequence of steps."""
 
-    The position in the sequence outlives the client. If a step does not finish, the next call begins with
-    that step, also after a restart.
+    upcoming: Iterator[Step | None]
+    unfinished: Step | None = None  # the step that has begun; None between iterations
+
+
+async def run_steps(feature: FeatureClient, all_steps: Callable[[Random], Iterator[Step | None]]) -> None:
+    """Run a workload's idempotent steps in order, up to the next ``END_OF_ITERATION``.
+
+    If a step raises or the client is killed, the next call of this function begins with that step again.
 
     Args:
-        all_steps: Returns the endless sequence, in which None ends each iteration. It is called once per run.
+        all_steps: Returns the endless sequence of steps. It is called once per run.
     """
+    # The cursor is in the run's shared state, so that it survives a restart of this client.
     shared = feature.recorder.shared
-    steps_key = f"g/{feature.kind}/steps"
-    current_key = f"g/{feature.kind}/step"
-    if steps_key not in shared:
-        # The sequence gets its own random generator, because it may outlive this client.
-        shared[steps_key] = all_steps(Random(feature.rng.random()))
-    steps = shared[steps_key]
-    if shared.get(current_key) is None:  # the previous iteration has finished
-        shared[current_key] = next(steps)
-    while shared[current_key] is not None:
-        # If this raises, the step remains the current one.
-        await retry(partial(shared[current_key], feature))
-        shared[current_key] = next(steps)
+    key = f"g/{feature.kind}/steps"
+    if key not in shared:
+        own_rng = Random(feature.rng.random())  # the sequence may outlive this client's generator
+        shared[key] = _StepCursor(upcoming=all_steps(own_rng))
+    cursor: _StepCursor = shared[key]
+
+    if cursor.unfinished is None:
+        cursor.unfinished = next(cursor.upcoming)
+    while cursor.unfinished is not END_OF_ITERATION:
+        await retry(partial(cursor.unfinished, feature))
+        cursor.unfinished = next(cursor.upcoming)
 
 
-def polling_rounds(feature: FeatureClient, what: str) -> AsyncIterator[None]:
-    """Wait for background work of the leader, by repeating an ``async for`` loop at growing intervals.
+def polling_rounds(feature: FeatureClient, *, waiting_for: str) -> AsyncIterator[None]:
+    """Return an iterator that repeats the body of an ``async for`` loop at growing intervals.
 
-    The body of the loop returns or breaks once the work is done.
+    Such a loop waits for background work of the leader. Its body returns or breaks once the work is done.
+
+    Args:
+        waiting_for: Describes that work in the message of a timeout.
 
     Raises:
-        Indeterminate: It never did. That fails the run only in the final iteration, which has no faults.
+        Indeterminate: The body has not left the loop after the last round. That fails the run only in the
+            final iteration, which has no faults.
     """
-    return _PollingRounds(feature, what)
+    return _PollingRounds(feature, waiting_for)
 
 
 class _PollingRounds(AsyncIterator[None]):
     """An iterator that pauses between its rounds. Unlike a generator, it needs no cleanup after a break."""
 
-    def __init__(self, feature: FeatureClient, what: str) -> None:
+    def __init__(self, feature: FeatureClient, waiting_for: str) -> None:
         self._feature = feature
-        self._what = what  # describes what the loop waits for
+        self._waiting_for = waiting_for  # for the message of a timeout
         self._rounds = 0  # the number of rounds that have begun
 
     async def __anext__(self) -> None:
@@ -173,41 +203,42 @@ class _PollingRounds(AsyncIterator[None]):
         if self._rounds > 0:
             await self._feature.clock.sleep(_POLL_SECONDS[self._rounds - 1])
         if self._rounds == len(_POLL_SECONDS):
-            await time_out(self._feature, self._what)
+            await time_out(self._feature, waiting_for=self._waiting_for)
         self._rounds += 1
 
 
-async def time_out(feature: FeatureClient, what: str) -> NoReturn:
-    """Give up waiting for ``what`` by raising ``Indeterminate``.
+async def time_out(feature: FeatureClient, *, waiting_for: str) -> NoReturn:
+    """Give up a wait by raising ``Indeterminate``, with a message that names the cause.
 
-    A full database is a legal reason for the delay. So this first writes a key, which raises with the
-    database's own error in that case.
+    A full database stops background work, and excuses an iteration that does not complete. To detect one,
+    this first writes a key. If the database is full, that write raises, with the database's own message.
     """
     await feature.expect_ok("put", partial(feature.client.put, f"g/{feature.kind}/space".encode(), b""))
-    raise Indeterminate(f"timed out while waiting for {what}")
+    raise Indeterminate(f"timed out while waiting for {waiting_for}")
 
 
-async def inspect_all(feature: FeatureClient, elements: str, limit: int, **fields: Any) -> list[Any]:
-    """Request all pages of an ``Inspect``, and return their elements.
+async def inspect_all(feature: FeatureClient, elements: str, *, page_size: int, **fields: Any) -> list[Any]:
+    """Request all pages of an ``Inspect``, check the pagination, and return the elements of all pages.
 
     Args:
-        elements: The repeated field of the responses to collect, such as "timers".
-        limit: The page size.
-        fields: The other fields of the ``InspectRequest``.
+        elements: The name of the repeated field of the responses to collect, such as "timers".
+        page_size: The number of elements to request per page.
+        fields: The other fields of the ``InspectRequest``, such as ``machine``.
     """
     collected: list[Any] = []
-    # Each response has the token of the next page, or "" after the last. The first page needs none.
-    page_tokens = [""]
+    token = ""  # requests the first page; each response has the token of the next one
+    used_tokens = set()
     while True:
-        request = rpc.InspectRequest(limit=limit, after=page_tokens[-1], **fields)
-        page = await retry(partial(expect, feature, "Inspect", request))
+        request = rpc.InspectRequest(limit=page_size, after=token, **fields)
+        page = await retry(partial(expect_ok, feature, "Inspect", request))
         page_elements = getattr(page, elements)
-        feature.check(len(page_elements) <= limit, f"a page has more than {limit} {elements}")
+        feature.check(len(page_elements) <= page_size, f"a page has more than {page_size} {elements}")
         collected += page_elements
-        if not page.next:
+        used_tokens.add(token)
+        token = page.next
+        if not token:  # this was the last page
             return collected
-        feature.check(page.next not in page_tokens, f"Inspect repeats the page token {page.next}")
-        page_tokens.append(page.next)
+        feature.check(token not in used_tokens, f"Inspect repeats the page token {token}")
 
 
 async def _receive_export(feature: FeatureClient, machine: str) -> rpc.ExportResponse:

@@ -1,7 +1,15 @@
 """Check sessions, idempotency keys and fenced calls, up to and beyond their limits.
 
-Unlike the public client, raw requests choose their sequence numbers and show the revision of a command.
-The result of ``Gate.enter`` names the previous run of the same call, so a second run shows in one response.
+A client that has lost a response sends its call again. The cluster must recognize that retry, by the
+session's sequence number or by the idempotency key, and return the stored outcome without running the call.
+
+All checks call ``Gate.enter``, with a unique number, the token, that identifies the call. A run is one
+execution of that command. Each run gets a serial number, and its result names the previous run with the same
+token, so a second run shows in one response. A deferred check runs at the start of the next iteration, often
+after a change of leader.
+
+Most checks send raw requests. Unlike the public client, those can choose their sequence numbers, and their
+responses show the revision at which a command was applied.
 """
 
 from __future__ import annotations
@@ -23,17 +31,10 @@ from tercet.net.statemachine.declare import command, query
 from tercet.net.statemachine.table import Table
 
 from ..base import FeatureClient, Indeterminate
-from .requests import TIME_WAS_RESET, AuthStatus, auth_status, call, expect, export, retry, unique_number
+from .requests import AuthStatus, auth_status, call, expect_ok, export, retry, unique_number
+from .retry_limits import check_unless_user_changed, is_reachable, may_have_expired
 
-__all__ = [
-    "UNREACHED",
-    "Gate",
-    "check_fencing",
-    "check_for_user",
-    "check_keys",
-    "check_session",
-    "has_elapsed",
-]
+__all__ = ["Gate", "check_fencing", "check_keys", "check_session"]
 
 _Failure: Final = rpc.CallFailure
 #: Special values of ``size``, which make ``Gate.enter`` raise ``Rejected`` and an undeclared exception.
@@ -93,14 +94,12 @@ class Gate(StateMachine):
         return previous
 
 
-#: A limit on items or bytes above this is too high for any run to reach. A run may lower a limit below it.
-UNREACHED: Final = 5000
-_SIZES: Final = (0, 0, 0, 200, 600)  # of the padding in a result
-_DELAYS: Final = (0.0, 0.0005, 0.002)  # seconds before each request of a race
-_LATE_DELAY: Final = 0.05
+_PADDING_SIZES: Final = (0, 0, 0, 200, 600)  # of a result; the larger ones reach lowered limits on bytes
+_RACE_DELAYS: Final = (0.0, 0.0005, 0.002)  # seconds before each request of a race
+_LATE_DELAY: Final = 0.05  # seconds; long enough to lose a race
 _NEVER_RAN: Final = 0  # the serial number that ``Gate.serials`` returns for a token without a run
-_SESSION_CALLS: Final = 8
-_WINDOW: Final = 4  # a batch has sequence numbers below its ``first_pending`` plus this
+_CALLS_PER_SESSION: Final = 8
+_PENDING_MAX: Final = 4  # the calls of a session whose outcomes its client awaits at one time
 
 
 class _Run(NamedTuple):
@@ -144,66 +143,62 @@ def _enter_request(arguments: object, **fields: Any) -> rpc.CallRequest:
     return rpc.CallRequest(machine="gate", method="enter", arguments=text, inline_failure=True, **fields)
 
 
-async def check_for_user(feature: FeatureClient, auth: AuthStatus, holds: bool, text: str) -> None:
-    """Check an exactly-once condition that needs to hold only if all calls came from the same user.
-
-    Sessions and idempotency keys belong to a user, and enabling or disabling authentication changes the user.
-
-    Args:
-        auth: The state of authentication before the first call.
+async def _send_enter(feature: FeatureClient, request: rpc.CallRequest) -> Any:
+    """Send a request from ``_enter_request``. Return its response, which has a ``result`` or a ``failure``.
 
     Raises:
-        Indeterminate: The condition does not hold, but the user may have changed.
+        Indeterminate: The outcome is unknown, or the database is full.
     """
-    if not holds:
-        current = await auth_status(feature)
-        # After authentication was disabled, a member that lags still identifies the former user.
-        # A revision above 1 shows that authentication has been configured at some time.
-        may_have_been_disabled = not current.is_enabled and current.revision > 1
-        if current != auth or may_have_been_disabled:
-            raise Indeterminate("the user may have changed")
-    feature.check(holds, text, violates="exactly-once")
-
-
-def has_elapsed(feature: FeatureClient, seconds: float, limit: float) -> bool:
-    """Return whether a limit may have passed while the replicated time has advanced by ``seconds``."""
-    return seconds >= limit - 1e-6 or TIME_WAS_RESET in feature.recorder.shared
+    response = await expect_ok(feature, "Call", request)
+    if response.failure.code == Status.RESOURCE_EXHAUSTED:
+        raise Indeterminate(response.failure.message)
+    return response
 
 
 def _may_forget_key(feature: FeatureClient, first_use: _Run, later: _Run) -> bool:
-    """Return whether the limit on keys or their retention lets a key be dropped between two executions."""
-    may_be_evicted = later.serial - first_use.serial > idempotency.KEYS_MAX
-    may_have_expired = has_elapsed(feature, later.time - first_use.time, idempotency.RETENTION_SECONDS)
-    return may_be_evicted or may_have_expired
+    """Return whether the cluster may have dropped an idempotency key between its first use and a later run.
+
+    The cluster keeps a key until ``KEYS_MAX`` newer ones exist, or until its retention has passed.
+    """
+    newer_keys_max = later.serial - first_use.serial  # each run since then has added at most one key
+    if newer_keys_max > idempotency.KEYS_MAX:
+        return True
+    return may_have_expired(feature, age=later.time - first_use.time, lifetime=idempotency.RETENTION_SECONDS)
+
+
+# -- sessions -------------------------------------------------------------------------------------
 
 
 async def check_session(feature: FeatureClient) -> None:
-    """Send overlapping batches in one session. The deferred check repeats them, often to another leader."""
-    rng = feature.rng
-    # If the session expires, these two show whether a change of the user or the idle time can explain it.
+    """Check that each call of a session runs once, although it is sent in several batches.
+
+    The session has eight calls, numbered from 0. This sends two rounds of overlapping batches of them. The
+    next iteration then sends all eight again, often to another leader.
+    """
+    session = await _open_session(feature)
+    # With each batch, a client reports the lowest number for which it still awaits an outcome. That number
+    # never decreases, and here it leaves room for a full window of pending calls.
+    highest_first_pending = _CALLS_PER_SESSION - _PENDING_MAX
+    earlier, later = sorted(feature.rng.choices(range(highest_first_pending + 1), k=2))
+    await session.send_overlapping_batches(first_pending=earlier)
+    await session.send_overlapping_batches(first_pending=later)
+    feature.deferred_check = partial(session.repeat_all, first_pending=later)
+
+
+async def _open_session(feature: FeatureClient) -> _Session:
+    """Open a session. First note the user and the time, which may later explain why it has expired."""
     auth = await auth_status(feature)
     opened_at = await call(feature, Gate.time)
-    opened = await expect(feature, "OpenSession", _enter_request(arguments=[]))
-    session = _Session(feature, auth, opened.id, opened_at)
-    # Two rounds of two concurrent batches. A client's ``first_pending`` never decreases.
-    first_pendings = sorted(rng.choices(range(_SESSION_CALLS - _WINDOW + 1), k=2))
-    for first_pending in first_pendings:
-        senders = []
-        for _ in range(2):
-            batch_size = rng.randint(1, _WINDOW)
-            # The batches overlap, and may include calls below ``first_pending``, as a delayed request would.
-            sequences = rng.sample(range(first_pending + _WINDOW), batch_size)
-            senders.append(partial(session.send_batch, first_pending, sequences))
-        await feature.concurrently(*senders)
-    feature.deferred_check = partial(session.repeat_all, first_pendings[-1])
+    opened = await expect_ok(feature, "OpenSession", _enter_request(arguments=[]))
+    return _Session(feature, auth, opened.id, opened_at)
 
 
 class _Session:
     """A session with a fixed list of calls. However often a call is sent, it must have one outcome.
 
-    Each call runs ``Gate.enter``, and has a sequence number by which the cluster recognizes a retry. A
-    request consists of groups of calls. Its ``first_pending`` is the lowest sequence number whose outcome the
-    client still needs. A run may lower the limits in ``sessions``; one above ``UNREACHED`` is never reached.
+    Each call runs ``Gate.enter``. Its index in the list is its sequence number, by which the cluster
+    recognizes a retry. A batch is one request, which consists of groups of calls. Its ``first_pending`` is
+    the lowest sequence number whose outcome the client still needs, so the cluster may forget lower ones.
     """
 
     def __init__(self, feature: FeatureClient, auth: AuthStatus, session_id: int, opened_at: float) -> None:
@@ -211,37 +206,61 @@ class _Session:
         self.auth = auth  # from before the session was opened
         self.id = session_id
         self.used_at = opened_at  # the latest replicated time at which the session is known to have been used
-        # By sequence number.
+        # The arguments of each call. Most calls return some padding, and a few raise ``Rejected``.
         self.calls = [
-            _EnterArguments(token=unique_number(feature), size=feature.rng.choice((*_SIZES, _REJECT)))
-            for _ in range(_SESSION_CALLS)
+            _EnterArguments(token=unique_number(feature), size=feature.rng.choice((*_PADDING_SIZES, _REJECT)))
+            for _ in range(_CALLS_PER_SESSION)
         ]
         self.outcomes: dict[int, str] = {}  # by sequence number, the first result or error message
         self.serials: dict[int, int] = {}  # by token, the serial number in the result
 
-    async def send_batch(self, first_pending: int, sequences: list[int]) -> None:
-        """Send the calls with these sequence numbers in one request, in one or two groups, and check them.
+    async def send_overlapping_batches(self, first_pending: int) -> None:
+        """Send two random batches concurrently, so that a call often races with its own retry."""
+        rng = self.feature.rng
+        # These include the calls below ``first_pending``, which a delayed request could still contain.
+        started_calls = range(first_pending + _PENDING_MAX)
+        senders = []
+        for _ in range(2):
+            batch_size = rng.randint(1, _PENDING_MAX)
+            sequences = rng.sample(started_calls, batch_size)
+            senders.append(partial(self._send_batch, first_pending, sequences))
+        await self.feature.concurrently(*senders)
 
-        Args:
-            first_pending: The session may forget the calls with lower sequence numbers.
-        """
+    async def repeat_all(self, first_pending: int) -> None:
+        """Send all calls again, and check that none has run since the run that its result names."""
+        all_calls = list(range(_CALLS_PER_SESSION))
+        await self._send_batch(first_pending, all_calls)
+        # At a lowered limit, that batch has made the session forget its oldest calls. They must not run now.
+        await self._send_batch(first_pending, all_calls)
+        tokens = list(self.serials)
+        returned_serials = list(self.serials.values())
+        stored_serials = await call(self.feature, Gate.serials, tokens)
+        self.feature.check_equal("the last runs of a session's calls", stored_serials, returned_serials)
+
+    async def _send_batch(self, first_pending: int, sequences: list[int]) -> None:
+        """Send the calls with these sequence numbers in one request, and check the outcome of each."""
         feature = self.feature
         # Concurrent batches advance ``used_at``, but only an earlier use can have kept the session alive.
         used_before = self.used_at
-        cut = feature.rng.randrange(len(sequences))
-        groups = [sequences[:cut], sequences[cut:]] if cut > 0 else [sequences]
-        response = await retry(partial(expect, feature, "CallMany", self._request(first_pending, groups)))
+        groups = self._split_into_groups(sequences)
+        response = await retry(partial(expect_ok, feature, "CallMany", self._request(first_pending, groups)))
+
         result_counts = [len(outcomes.results) for outcomes in response.groups]
         feature.check_equal("the numbers of results", result_counts, [len(group) for group in groups])
         expired: list[int] = []
         for group, outcomes in zip(groups, response.groups, strict=True):
             self._check_group(group, outcomes)
-            for failure in outcomes.failures:
-                if failure.cause == _Failure.SESSION_EXPIRED:
-                    expired.append(group[failure.position])
-        # The cluster may report any call below ``first_pending`` as expired. Any other call needs a reason.
+            expired += _expired_calls(group, outcomes)
+        # The cluster may forget the calls below ``first_pending`` at any time. For others it needs a reason.
         if any(sequence >= first_pending for sequence in expired):
             await self._check_expiry_is_justified(used_before)
+
+    def _split_into_groups(self, sequences: list[int]) -> list[list[int]]:
+        """Divide the calls of a batch at random into one or two groups, none of which is empty."""
+        cut = self.feature.rng.randrange(len(sequences))
+        if cut == 0:
+            return [sequences]
+        return [sequences[:cut], sequences[cut:]]
 
     def _request(self, first_pending: int, groups: list[list[int]]) -> rpc.CallManyRequest:
         """Return the request for these groups of sequence numbers."""
@@ -252,290 +271,354 @@ class _Session:
             request.calls.add(machine="gate", method="enter", arguments=arguments, session=session)
         return request
 
-    def _check_group(self, sequences: list[int], outcomes: Any) -> None:
-        """Check the outcomes of a group of calls, except for those whose session has expired."""
+    def _check_group(self, sequences: list[int], outcomes: rpc.CallResults) -> None:
+        """Check the outcome of each call in a group, given the calls' sequence numbers and their results."""
         failures = {failure.position: failure for failure in outcomes.failures}
         for position, sequence in enumerate(sequences):
-            # A successful call has no failure. The empty message has the code OK and no cause.
-            failure = failures.get(position, _Failure())
-            if failure.cause == _Failure.SESSION_EXPIRED:
-                continue
-            if failure.cause == _Failure.RESULT_DROPPED:
-                # The cluster knows that the call has run, but has not kept its result. Only a low limit
-                # allows that.
-                is_limited = min(sessions.ROW_BYTES_MAX, sessions.RESULT_BYTES_MAX) < UNREACHED
+            failure = failures.get(position)
+            result_json = outcomes.results[position]
+            if failure is None:
+                self._check_outcome(sequence, result_json, error_message="")
+            elif failure.cause == _Failure.SESSION_EXPIRED:
+                pass  # ``_send_batch`` checks whether the expiry is justified
+            elif failure.cause == _Failure.RESULT_DROPPED:
+                # The call has run, but the cluster has not kept its result. Only a byte limit allows that.
+                is_limited = is_reachable(sessions.ROW_BYTES_MAX) or is_reachable(sessions.RESULT_BYTES_MAX)
                 self.feature.check(is_limited, "a session has dropped a result below its limits")
-            elif failure.code != Status.RESOURCE_EXHAUSTED:  # a call that finds no space has no outcome yet
-                self._check_outcome(sequence, outcomes.results[position], failure.message)
+            elif failure.code == Status.RESOURCE_EXHAUSTED:
+                pass  # there was no space for the call, so it has no outcome yet
+            else:
+                self._check_outcome(sequence, result_json, failure.message)
 
     def _check_outcome(self, sequence: int, result_json: str, error_message: str) -> None:
-        """Check that a call has its earlier outcome, and ran once. ``result_json`` is "" if it failed."""
-        feature = self.feature
-        arguments = self.calls[sequence]
+        """Check that a call has the same outcome as before, and that this outcome fits its arguments.
+
+        Args:
+            result_json: The call's result, or "" if it has failed.
+            error_message: The message of its failure, or "" if it has succeeded.
+        """
         what = f"call {sequence} of a session"
         outcome = result_json or error_message
         first_outcome = self.outcomes.setdefault(sequence, outcome)
-        feature.check_equal(what, outcome, first_outcome)
-        # The special size ``_REJECT`` makes the command raise ``Rejected``.
-        must_succeed = arguments.size != _REJECT
-        feature.check(bool(result_json) == must_succeed, f"{what} returned {outcome}")
-        if result_json:
-            result = _parse_result(json.loads(result_json))
-            self.serials[result.token] = result.run.serial
-            feature.check(result.previous_run is None, f"{what} ran twice", violates="exactly-once")
-            feature.check_equal(what, (result.token, result.size), (arguments.token, arguments.size))
-            self.used_at = max(self.used_at, result.run.time)
+        self.feature.check_equal(what, outcome, first_outcome)
+
+        has_succeeded = bool(result_json)
+        asks_for_rejection = self.calls[sequence].size == _REJECT
+        self.feature.check(has_succeeded != asks_for_rejection, f"{what} returned {outcome}")
+        if has_succeeded:
+            self._check_result(sequence, _parse_result(json.loads(result_json)))
+
+    def _check_result(self, sequence: int, result: _EnterResult) -> None:
+        """Check that a result comes from the first run of its call, and record that run."""
+        arguments = self.calls[sequence]
+        what = f"call {sequence} of a session"
+        self.serials[result.token] = result.run.serial
+        self.feature.check(result.previous_run is None, f"{what} ran twice", violates="exactly-once")
+        self.feature.check_equal(what, (result.token, result.size), (arguments.token, arguments.size))
+        self.used_at = max(self.used_at, result.run.time)
 
     async def _check_expiry_is_justified(self, used_at: float) -> None:
-        """Check that the session has expired only at a limit, after its idle time, or for another user."""
-        if min(sessions.SESSIONS_MAX, sessions.COMMANDS_PER_SESSION_MAX) <= UNREACHED:
-            # This run has lowered a limit so far that the cluster may have evicted the session.
+        """Check that the cluster had a reason to expire this session, which was last used at ``used_at``.
+
+        The valid reasons are a limit on sessions or calls, a long idle time, and a change of the user.
+        """
+        if is_reachable(sessions.SESSIONS_MAX) or is_reachable(sessions.COMMANDS_PER_SESSION_MAX):
             return
         now = await call(self.feature, Gate.time)
         idle_seconds = now - used_at
-        is_idle = has_elapsed(self.feature, idle_seconds, sessions.IDLE_SECONDS)
-        await check_for_user(
-            self.feature, self.auth, is_idle, f"a session expired after {idle_seconds:.3f} s"
-        )
+        was_idle = may_have_expired(self.feature, age=idle_seconds, lifetime=sessions.IDLE_SECONDS)
+        text = f"a session expired after {idle_seconds:.3f} s"
+        await check_unless_user_changed(self.feature, was_idle, text, auth_before=self.auth)
 
-    async def repeat_all(self, first_pending: int) -> None:
-        """Send all calls again, and check that none has run since the execution that its result names."""
-        for _ in range(2):  # the first batch can make the session forget its oldest commands
-            await self.send_batch(first_pending, list(range(_SESSION_CALLS)))
-        stored_serials = await call(self.feature, Gate.serials, list(self.serials))
-        what = "the last runs of a session's calls"
-        self.feature.check_equal(what, stored_serials, list(self.serials.values()))
+
+def _expired_calls(sequences: list[int], outcomes: rpc.CallResults) -> list[int]:
+    """Return the sequence numbers of those calls of a group that have failed with an expired session."""
+    return [
+        sequences[failure.position]
+        for failure in outcomes.failures
+        if failure.cause == _Failure.SESSION_EXPIRED
+    ]
+
+
+# -- idempotency keys -----------------------------------------------------------------------------
 
 
 async def check_keys(feature: FeatureClient) -> None:
-    """Use three idempotency keys repeatedly, now and in the deferred check. Each call must run only once."""
-    rng = feature.rng
+    """Check that a call with an idempotency key runs once, although it is sent several times.
+
+    This sends four random picks of three calls, so at least one of them is sent twice. The next iteration
+    repeats some of them, often after a change of leader.
+    """
     auth = await auth_status(feature)
-    sizes = {unique_number(feature): rng.choice(_SIZES) for _ in range(3)}  # by token, which is also the key
-
-    async def call_concurrently(count: int) -> None:
-        tokens = rng.choices(list(sizes), k=count)
-        calls = [partial(_call_with_key, feature, auth, token, sizes[token]) for token in tokens]
-        await feature.concurrently(*calls)
-
-    async def repeat() -> None:
-        await call_concurrently(3)
-        await _check_stored_keys(feature)
-
-    # The next iteration begins with this, often after a change of leader. It is set first, so that it also
-    # runs if the calls below have an unknown outcome.
-    feature.deferred_check = repeat
-    # Four calls with three keys use at least one key twice.
-    await call_concurrently(4)
-    # A rejection uses up a key but gets no serial number, so ``_may_forget_key`` would miss an eviction.
-    # So check failing calls only if the limit on keys is too high for this run to reach.
-    if idempotency.KEYS_MAX > UNREACHED:
-        await _check_failed_keys(feature, auth)
+    keyed_calls = _KeyedCalls(feature, auth, count=3)
+    # This is set first, so that it also runs if the calls below have an unknown outcome.
+    feature.deferred_check = keyed_calls.repeat
+    await keyed_calls.send_random_picks(count=4)
+    # The checks of failing calls accept that a key expires, but not that newer keys push it out.
+    if not is_reachable(idempotency.KEYS_MAX):
+        await _check_key_after_failure(feature, auth)
 
 
-async def _call_with_key(feature: FeatureClient, auth: AuthStatus, token: int, size: int) -> None:
-    """Call ``Gate.enter`` with its token as the idempotency key, and check that it does not run again."""
-    # The cluster must recognize the arguments of these two forms as equal.
-    # They differ in the order of the keywords and of the set's elements, and in the type of the sequence.
+class _KeyedCalls:
+    """A few calls of ``Gate.enter``, each of which has its token as its idempotency key."""
+
+    def __init__(self, feature: FeatureClient, auth: AuthStatus, count: int) -> None:
+        self.feature = feature
+        self.auth = auth  # from before the first call
+        # The arguments of each call.
+        self.calls = [
+            _EnterArguments(token=unique_number(feature), size=feature.rng.choice(_PADDING_SIZES))
+            for _ in range(count)
+        ]
+
+    async def send_random_picks(self, count: int) -> None:
+        """Send ``count`` randomly chosen calls concurrently. The same call may be chosen several times."""
+        picks = self.feature.rng.choices(self.calls, k=count)
+        senders = [partial(self._send_and_check, arguments) for arguments in picks]
+        await self.feature.concurrently(*senders)
+
+    async def repeat(self) -> None:
+        """Send some of the calls again, and check the rows in which the cluster stores the keys."""
+        await self.send_random_picks(count=len(self.calls))
+        await _check_stored_keys(self.feature)
+
+    async def _send_and_check(self, arguments: _EnterArguments) -> None:
+        """Send one call. It must return its own result, from its first run, unless a limit excuses it."""
+        feature = self.feature
+        result = await _enter_with_key(feature, arguments)
+        if result is None:
+            # The cluster may drop an outcome that is too large, or if all outcomes together are.
+            is_too_large = arguments.size > sessions.ROW_BYTES_MAX
+            may_drop = is_too_large or is_reachable(idempotency.OUTCOME_BYTES_MAX)
+            feature.check(may_drop, "an idempotency key has lost its outcome below its limits")
+            return
+
+        what = "the result for an idempotency key"
+        feature.check_equal(what, (result.token, result.size), (arguments.token, arguments.size))
+        previous_run = result.previous_run
+        if previous_run is not None:
+            # The call has run twice. That is legal only if the cluster may have forgotten the key in between.
+            may_be_forgotten = _may_forget_key(feature, previous_run, result.run)
+            runs = f"{list(previous_run)} and again as {list(result.run)}"
+            text = f"a call with an idempotency key ran as {runs}"
+            await check_unless_user_changed(feature, may_be_forgotten, text, auth_before=self.auth)
+
+
+async def _enter_with_key(feature: FeatureClient, arguments: _EnterArguments) -> _EnterResult | None:
+    """Call ``Gate.enter`` through the public client, with its token as the idempotency key.
+
+    Returns:
+        The result, or None if the cluster knows that the call has run but has dropped its outcome.
+    """
+    token, size = arguments
+    # A retry may come from a program that writes the same arguments differently. These two forms differ in
+    # the order of the keywords and of the set's elements, and in the type of the sequence.
     by_method = partial(feature.db.call, Gate.enter, token=token, size=size, tags=({8, 0},))
     by_name = partial(feature.db.call, "gate.enter", tags=[{0, 8}], size=size, token=token)
     send = feature.rng.choice((by_method, by_name))
 
     async def enter() -> Any:
-        """Return the result, or None if the cluster knows the key but has dropped its outcome."""
         try:
             return await send(idempotency_key=str(token))
         except SessionExpired as error:
-            if error.__cause__ is not None:  # the client has retried, so its session may be the cause
+            # The client raises this for a dropped outcome, but also if its session expires during a retry.
+            client_has_retried = error.__cause__ is not None
+            if client_has_retried:
                 raise
             return None
 
     returned = await retry(partial(feature.expect_ok, "enter", enter, value=token))
-    if returned is None:
-        # The cluster may drop an outcome only if it is too large, or if this run has lowered the limit on
-        # all stored outcomes so far that it can be reached.
-        is_limited = size > sessions.ROW_BYTES_MAX or idempotency.OUTCOME_BYTES_MAX < UNREACHED
-        feature.check(is_limited, "an idempotency key has lost its outcome below its limits")
-        return
-    result = _parse_result(returned)
-    feature.check_equal("the result for an idempotency key", (result.token, result.size), (token, size))
-    previous_run = result.previous_run
-    if previous_run is not None:
-        # The call has run twice. That is legal only if the cluster may have forgotten the key in between.
-        text = f"a call with an idempotency key ran as {list(previous_run)} and again as {list(result.run)}"
-        await check_for_user(feature, auth, _may_forget_key(feature, previous_run, result.run), text)
+    return None if returned is None else _parse_result(returned)
 
 
-async def _call_inline(feature: FeatureClient, request: rpc.CallRequest) -> Any:
-    """Return the response to a request from ``_enter_request``. A lack of space is ``Indeterminate``."""
-    response = await expect(feature, "Call", request)
-    if response.failure.code == Status.RESOURCE_EXHAUSTED:
-        raise Indeterminate(response.failure.message)
-    return response
+async def _check_key_after_failure(feature: FeatureClient, auth: AuthStatus) -> None:
+    """Let a call with a new idempotency key fail, and then send a valid call with the same key.
 
-
-async def _check_failed_keys(feature: FeatureClient, auth: AuthStatus) -> None:
-    """Check that a rejection uses up an idempotency key, and that a bug in the method does not.
-
-    After a call that fails in one of these ways, a call with other arguments uses the same key.
+    If the command has raised ``Rejected``, that is its outcome, so the key is taken and the cluster must
+    reject the second call. If it has crashed with another exception, the key is free and the call must run.
     """
     token = unique_number(feature)
     # As the argument ``size``, these two values make ``Gate.enter`` raise ``Rejected`` or ``ValueError``.
     failure_kind = feature.rng.choice((_REJECT, _CRASH))
-    began_at = await call(feature, Gate.time)
     failing_call = _enter_request(_EnterArguments(token, size=failure_kind), idempotency_key=str(token))
     valid_call = _enter_request(arguments=[token], idempotency_key=str(token))
-    await _call_inline(feature, failing_call)
-    response = await _call_inline(feature, valid_call)
+
+    began_at = await call(feature, Gate.time)
+    await _send_enter(feature, failing_call)
+    response = await _send_enter(feature, valid_call)
+
     text = (
         f"after a failure of the kind {failure_kind}, other arguments for its idempotency key "
         f"returned {response}"
     )
     if failure_kind == _CRASH:
-        # The key is still unused, so the valid call must run.
         feature.check(response.failure.code == Status.OK, text)
-    elif response.result:
-        # The valid call has run, which is legal only if the key has expired between the two calls.
-        elapsed = _result_of(response).run.time - began_at
-        may_have_expired = has_elapsed(feature, elapsed, idempotency.RETENTION_SECONDS)
-        await check_for_user(feature, auth, may_have_expired, text)
-    else:
-        # The key is in use with other arguments, which the cluster must report.
+    elif not response.result:
         feature.check(response.failure.code == Status.INVALID_ARGUMENT, text)
+    else:
+        # The second call has run although the key was taken. That is legal only if the key has expired.
+        key_age = _result_of(response).run.time - began_at
+        is_key_expired = may_have_expired(feature, age=key_age, lifetime=idempotency.RETENTION_SECONDS)
+        await check_unless_user_changed(feature, is_key_expired, text, auth_before=auth)
 
 
 async def _check_stored_keys(feature: FeatureClient) -> None:
-    """Check that the exported rows of the idempotency keys agree with each other.
+    """Export ``Gate``, and check that the rows that store its idempotency keys agree with each other.
 
-    Each key has a record and a row in an index. Each user has a row with the totals of its keys.
+    ``net.statemachine.idempotency`` stores a record for each key, an index that finds the records, and a row
+    for each user with the totals of that user's records.
     """
     exported = await export(feature, "gate")
-    expected_index = {}
-    outcome_sizes = {}
-    for row in exported.rows:
-        if row.group == "/keys":
-            # A record begins with the key of its row in the index, and ends with the stored outcome.
-            index_key, *_, outcome = msgpack.decode(row.value)
-            expected_index[row.key] = index_key
-            outcome_sizes[row.key] = _outcome_size(outcome)
-    # A row of the index points back to the key of a record, so invert it for the comparison.
-    index = {row.value: row.key for row in exported.rows if row.group == "/key-index"}
-    feature.check_equal("the index of the keys", index, expected_index)
-    for row in exported.rows:
-        if row.group == "/key-users":
-            # The key of a record starts with the key of its user's row.
-            sizes = [size for key, size in outcome_sizes.items() if key.startswith(row.key)]
-            _check_user_totals(feature, row.value, key_count=len(sizes), total_size=sum(sizes))
+    records = [_parse_key_record(row) for row in exported.rows if row.group == "/keys"]
+    index_rows = [row for row in exported.rows if row.group == "/key-index"]
+    user_rows = [row for row in exported.rows if row.group == "/key-users"]
+
+    # A record and its row in the index name each other. Both dicts map a record's key to that of its index.
+    according_to_index = {row.value: row.key for row in index_rows}
+    according_to_records = {record.key: record.index_key for record in records}
+    feature.check_equal("the index of the keys", according_to_index, according_to_records)
+
+    for user_row in user_rows:
+        # The key of a record starts with the key of its user's row.
+        records_of_user = [record for record in records if record.key.startswith(user_row.key)]
+        _check_user_totals(feature, user_row, records_of_user)
 
 
-def _outcome_size(outcome: Any) -> int:
-    """Return the bytes that a stored outcome counts for: a result, a failure, or None if it was dropped."""
-    if not outcome:
-        return 0
-    if isinstance(outcome, bytes):
-        return len(outcome)
-    _code, failure_message, *_ = outcome
-    return len(failure_message)
+class _KeyRecord(NamedTuple):
+    """The parts of the stored record of an idempotency key that the checks need."""
+
+    key: bytes  # of the record's own row
+    index_key: bytes  # of its row in the index
+    outcome_size: int  # in bytes
 
 
-def _check_user_totals(feature: FeatureClient, user_row: bytes, key_count: int, total_size: int) -> None:
-    """Check that a user's row agrees with the records of its keys, and that they are within the limits."""
-    # A user's keys are numbered consecutively. Its row has that range, and the size of their outcomes.
-    first_number, _first_with_outcome, end_number, stored_size = msgpack.decode(user_row)
-    stored_totals = (end_number - first_number, stored_size)
-    feature.check_equal("the number and size of the keys", stored_totals, (key_count, total_size))
+def _parse_key_record(row: rpc.MachineRow) -> _KeyRecord:
+    """Decode a row of the group "/keys", whose value is an ``idempotency._Record`` as an array."""
+    index_key, _time, _method, _arguments, outcome = msgpack.decode(row.value)
+    if outcome is None:  # it was dropped
+        outcome_size = 0
+    elif isinstance(outcome, bytes):  # a result
+        outcome_size = len(outcome)
+    else:  # a failure
+        _code, failure_message, *_ = outcome
+        outcome_size = len(failure_message)
+    return _KeyRecord(row.key, index_key, outcome_size)
+
+
+def _check_user_totals(feature: FeatureClient, user_row: rpc.MachineRow, records: list[_KeyRecord]) -> None:
+    """Check that a user's row has the number and size of that user's records, and that both are in bounds."""
+    key_count = len(records)
+    total_size = sum(record.outcome_size for record in records)
+    # A user's keys are numbered consecutively, so the row stores a range instead of a count.
+    first_number, _first_with_outcome, end_number, stored_size = msgpack.decode(user_row.value)
+    stored_count = end_number - first_number
+    what = "the number and size of the keys"
+    feature.check_equal(what, (stored_count, stored_size), (key_count, total_size))
     fits = key_count <= idempotency.KEYS_MAX and total_size <= idempotency.OUTCOME_BYTES_MAX
     feature.check(fits, f"{key_count} idempotency keys with {total_size} bytes exceed their limits")
 
 
-async def check_fencing(feature: FeatureClient, late_fraction: float = 0.5) -> None:
-    """Delete a lock at about the time of a call that depends on it, and check that call and its retry.
+# -- fenced calls ---------------------------------------------------------------------------------
+
+
+async def check_fencing(feature: FeatureClient, late_deletion_probability: float = 0.5) -> None:
+    """Check that a fenced call, which may run only while its lock exists, never runs after the lock is gone.
+
+    This creates a lock, lets the call race with the lock's deletion, and then retries the call. Either side
+    may win the race, but the retry must not run the command in either case.
 
     Args:
-        late_fraction: The probability of a delay that lets the call win. The deletion wins most close races.
+        late_deletion_probability: How likely the deletion is delayed. Without that, it wins most races.
     """
     lock = feature.name()
     token = unique_number(feature)
     auth = await auth_status(feature)
     create_lock = partial(feature.client.put, lock.encode(), b"")
     put = await feature.expect_ok("put", create_lock, key=lock)
-    # A fenced call names a lock by its key and creation revision. It may run only while that key exists.
     held = rpc.Held(key=lock.encode(), create_revision=put.header.revision)
-    request = _enter_request([token], held=held, idempotency_key=lock)
+    fenced_call = _enter_request([token], held=held, idempotency_key=lock)
 
-    response, lost_at = await _race_with_deletion(feature, request, late_fraction)
-    if feature.rng.random() < 0.5:  # another holder has the same key
+    response, deleted_at = await _race_with_deletion(feature, fenced_call, late_deletion_probability)
+    if feature.rng.random() < 0.5:
+        # Another client takes the lock. Its key has a new creation revision, so it must not admit the retry.
         await feature.expect_ok("put", create_lock, key=lock)
-    retry_response = await retry(partial(_call_inline, feature, request))
+    retry_response = await retry(partial(_send_enter, feature, fenced_call))
 
-    if response.result:
-        # The call has won the race, so it must have been applied before the deletion.
-        run = _result_of(response).run
-        applied_at = response.header.revision
-        text = f"a fenced command was applied at revision {applied_at}, but its lock was lost at {lost_at}"
-        feature.check(applied_at < lost_at, text, violates="fencing")
-        # The retry should return the stored outcome, although the lock is gone. It may fail for the lock only
-        # if the cluster has forgotten the idempotency key.
-        if retry_response.failure.cause == _Failure.NOT_HELD:
-            await _check_key_may_be_forgotten(feature, auth, run)
-        await _check_stored_serial(feature, token, expected=run.serial)
-    else:
-        # The deletion has won, so neither the call nor its retry may have run.
+    if not response.result:  # the deletion has won
         feature.check_equal("the failure of a fenced call", response.failure.cause, _Failure.NOT_HELD)
-        await _check_stored_serial(feature, token, expected=_NEVER_RAN)
+        await _check_last_run(feature, token, expected_serial=_NEVER_RAN)
+        return
+
+    run = _result_of(response).run
+    applied_at = response.header.revision
+    text = f"a fenced command was applied at revision {applied_at}, but its lock was lost at {deleted_at}"
+    feature.check(applied_at < deleted_at, text, violates="fencing")
+    # Because of its idempotency key, the retry should get the stored result, although the lock is gone.
+    if retry_response.failure.cause == _Failure.NOT_HELD:
+        await _check_key_may_be_forgotten(feature, auth, first_use=run)
+    await _check_last_run(feature, token, expected_serial=run.serial)
 
 
 async def _race_with_deletion(
-    feature: FeatureClient, fenced: rpc.CallRequest, late_fraction: float
+    feature: FeatureClient, fenced_call: rpc.CallRequest, late_deletion_probability: float
 ) -> tuple[Any, int]:
-    """Send a fenced call, an unfenced call and the deletion of the lock at about the same time.
+    """Send a call that needs a lock, the deletion of that lock, and an ordinary call at about the same time.
 
-    ``fenced`` is a call that may run only while its lock exists. ``late_fraction`` is the probability that
-    the deletion is delayed long enough for that call to win.
+    The ordinary call may share a log entry with the fenced one. Whichever way the race ends, it must run
+    exactly once.
 
     Returns:
         The response to the fenced call, and the revision of the deletion.
     """
     rng = feature.rng
-    unfenced = _enter_request([unique_number(feature)])
+    ordinary_call = _enter_request([unique_number(feature)])
     responses: dict[str, Any] = {}
 
-    async def call_soon(name: str, request: rpc.CallRequest) -> None:
-        await feature.clock.sleep(rng.choice(_DELAYS))
-        responses[name] = await _call_inline(feature, request)
+    async def send_call(name: str, request: rpc.CallRequest) -> None:
+        await feature.clock.sleep(rng.choice(_RACE_DELAYS))
+        responses[name] = await _send_enter(feature, request)
 
-    async def delete_soon() -> None:
-        is_late = rng.random() < late_fraction
-        await feature.clock.sleep(_LATE_DELAY if is_late else rng.choice(_DELAYS))
-        responses["delete"] = await feature.expect_ok(
-            "delete", partial(feature.client.delete, fenced.held.key)
-        )
+    async def delete_lock() -> None:
+        is_late = rng.random() < late_deletion_probability
+        await feature.clock.sleep(_LATE_DELAY if is_late else rng.choice(_RACE_DELAYS))
+        delete = partial(feature.client.delete, fenced_call.held.key)
+        responses["deletion"] = await feature.expect_ok("delete", delete)
 
     await feature.concurrently(
-        partial(call_soon, "fenced", fenced), partial(call_soon, "unfenced", unfenced), delete_soon
+        partial(send_call, "fenced", fenced_call),
+        partial(send_call, "ordinary", ordinary_call),
+        delete_lock,
     )
-    # The unfenced call may share an entry with the fenced one, but must not fail or run again with it.
-    response = responses["unfenced"]
-    has_run_once = bool(response.result) and _result_of(response).previous_run is None
-    feature.check(has_run_once, f"an unfenced call got {response}")
-    return responses["fenced"], responses["delete"].header.revision
+    ordinary = responses["ordinary"]
+    has_run_once = bool(ordinary.result) and _result_of(ordinary).previous_run is None
+    feature.check(has_run_once, f"an unfenced call got {ordinary}")
+    return responses["fenced"], responses["deletion"].header.revision
 
 
-async def _check_key_may_be_forgotten(feature: FeatureClient, auth: AuthStatus, run: _Run) -> None:
-    """Check that the retry of an applied fenced call was rejected only because its key may be gone."""
-    response = await _call_inline(
-        feature, _enter_request([unique_number(feature)])
-    )  # shows the serial and time now
+async def _check_key_may_be_forgotten(feature: FeatureClient, auth: AuthStatus, first_use: _Run) -> None:
+    """Check that the cluster was allowed to forget the idempotency key of a fenced call that it has run.
+
+    Nothing else explains why the cluster has rejected the call's retry instead of returning its result.
+    """
+    # The result of a new call shows how many runs and how much time have passed since the key's first use.
+    new_call = _enter_request([unique_number(feature)])
+    response = await _send_enter(feature, new_call)
     feature.check(bool(response.result), f"an unfenced call got {response}")
-    may_be_forgotten = _may_forget_key(feature, run, _result_of(response).run)
-    await check_for_user(feature, auth, may_be_forgotten, "the retry of an applied fenced call was rejected")
+    may_be_forgotten = _may_forget_key(feature, first_use, later=_result_of(response).run)
+    text = "the retry of an applied fenced call was rejected"
+    await check_unless_user_changed(feature, may_be_forgotten, text, auth_before=auth)
 
 
-async def _check_stored_serial(feature: FeatureClient, token: int, expected: int) -> None:
-    """Check that the last run of a fenced call is the one in its response. It may be ``_NEVER_RAN``."""
+async def _check_last_run(feature: FeatureClient, token: int, expected_serial: int) -> None:
+    """Query which run of the fenced call with this token was the last, and compare it with its response.
+
+    Args:
+        expected_serial: The serial number in the response, or ``_NEVER_RAN`` if the call was rejected.
+    """
+    is_serializable = feature.rng.random() < 0.3
+    read = partial(feature.db.call, Gate.serials, [token], serializable=is_serializable)
+    (serial,) = await feature.expect_ok("serials", read)
     # A serializable query may read from a member that has not applied the call yet.
-    may_be_stale = feature.rng.random() < 0.3
-    read = partial(feature.db.call, Gate.serials, [token], serializable=may_be_stale)
-    (stored,) = await feature.expect_ok("serials", read)
-    text = f"a fenced call has the serial number {stored}, but its response says {expected}"
-    feature.check(stored == expected or (may_be_stale and stored == _NEVER_RAN), text, violates="fencing")
+    is_legally_stale = is_serializable and serial == _NEVER_RAN
+    text = f"a fenced call has the serial number {serial}, but its response says {expected_serial}"
+    feature.check(serial == expected_serial or is_legally_stale, text, violates="fencing")

@@ -27,7 +27,7 @@ from .requests import call, inspect_all, unique_number, weighted_choice
 
 __all__ = ["run_machines"]
 
-#: Calls without a delay share a batch. The others meet entries that are in flight.
+#: Seconds before a call. Calls without a delay share a batch, and the others meet entries that are in flight.
 _DELAYS: Final = (0.0, 0.0, 0.0, 0.0, 0.001, 0.004)
 
 
@@ -47,36 +47,41 @@ _DELAYS: Final = (0.0, 0.0, 0.0, 0.0, 0.001, 0.004)
     },
 )
 async def run_machines(feature: FeatureClient) -> None:
-    """Run concurrent programs, next to an iteration of the ``exactly-once`` workload."""
+    """Run random programs on ``Ledger`` and compare them with the model, while ``exactly-once`` adds load."""
     # The model lasts for the whole run, even if this client is restarted.
     model: _Model = feature.recorder.shared.setdefault("g/machines/ledger", _Model())
-
-    async def run_batches() -> None:
-        for _ in range(2):  # the second batch changes items that are already stored
-            command_count = feature.rng.randrange(2, 8)
-            commands = [partial(model.call_random_command, feature) for _ in range(command_count)]
-            await feature.concurrently(*commands)
-
     try:
-        await feature.concurrently(partial(run_exactly_once, feature), run_batches)
+        await feature.concurrently(partial(run_exactly_once, feature), partial(model.run_batches, feature))
         if feature.rng.random() < 0.35:
-            await model.inspect(feature)
+            await model.compare_inspected_state(feature)
     finally:
-        # The next iteration begins by comparing the whole state, even if an unknown outcome has ended this
-        # one.
-        feature.deferred_check = partial(model.read, feature)
+        # The next iteration begins by comparing the whole state, even if this one has ended early.
+        feature.deferred_check = partial(model.compare_queried_state, feature)
 
 
 class _Model:
-    """The commands that are known to be applied, in order, and the state before and after each."""
+    """The commands that are known to be applied to ``Ledger``, in order, and the state after each.
+
+    Each command runs the random program that its unique seed determines. A position is a number of applied
+    commands. A call passes the position that this model has reached as ``since``, and its report lists the
+    seeds of the commands that the cluster has applied from there on. That tells the model in which state
+    the call's own program has run.
+    """
 
     def __init__(self) -> None:
-        self.seeds: list[int] = []  # of the applied commands; a seed identifies a command and its program
+        self.seeds: list[int] = []  # of the applied commands, in order
         self.states = [pickle.dumps(plain_state())]  # ``states[n]`` is the pickled state after n commands
         self.pending: set[int] = set()  # the seeds of the commands that may still be applied
 
-    async def call_random_command(self, feature: FeatureClient) -> None:
-        """Call a command with a new program. Afterwards it commits, rolls back, or makes a mistake."""
+    async def run_batches(self, feature: FeatureClient) -> None:
+        """Call two batches of concurrent commands. The second changes items that the first has stored."""
+        for _ in range(2):
+            command_count = feature.rng.randrange(2, 8)
+            commands = [partial(self._call_random_command, feature) for _ in range(command_count)]
+            await feature.concurrently(*commands)
+
+    async def _call_random_command(self, feature: FeatureClient) -> None:
+        """Call a command that runs a new program, and then commits, rolls back, or makes a mistake."""
         rng = feature.rng
         await feature.clock.sleep(rng.choice(_DELAYS))
         seed = unique_number(feature)
@@ -90,22 +95,28 @@ class _Model:
                 await self._check_mistake(feature, seed, mistake)
 
     async def _check_commit(self, feature: FeatureClient, seed: int) -> None:
-        """Run a program whose writes are kept, compare its observations, and apply it to the model."""
-        since = len(self.seeds)
+        """Run a program whose writes are kept, compare what it has read, and apply it to the model."""
         self.pending.add(seed)
-        attempt = partial(_call_ledger, feature, seed, since, ending="commit")
-        report = await feature.expect_ok("run", attempt, key="commit", value=seed)
-        position = self._catch_up(feature, since, report)
-        _compare(feature, report, expected=run_program(self._state_at(position), seed))
+        position = await self._run_and_compare(feature, seed, ending="commit")
         self._record_applied(feature, position, seed)
 
     async def _check_rollback(self, feature: FeatureClient, seed: int) -> None:
-        """Run a program whose writes are discarded, and compare its observations."""
+        """Run a program whose writes are discarded, and compare what it has read."""
+        await self._run_and_compare(feature, seed, ending="roll back")
+
+    async def _run_and_compare(self, feature: FeatureClient, seed: int, ending: str) -> int:
+        """Run a program on the cluster, and check that it reads the same as on a copy of the model's state.
+
+        Returns:
+            The number of commands that the cluster had applied before it ran the program.
+        """
         since = len(self.seeds)
-        attempt = partial(_call_ledger, feature, seed, since, ending="roll back")
-        report = await feature.expect_ok("run", attempt, key="roll back", value=seed)
+        attempt = partial(_call_ledger, feature, seed, since, ending=ending)
+        report = await feature.expect_ok("run", attempt, key=ending, value=seed)
         position = self._catch_up(feature, since, report)
-        _compare(feature, report, expected=run_program(self._state_at(position), seed))
+        expected = run_program(self._state_at(position), seed)
+        _compare_observations(feature, report, expected)
+        return position
 
     async def _check_mistake(self, feature: FeatureClient, seed: int, mistake: str) -> None:
         """Check that a command fails if it makes one of the ``MISTAKES`` after its program."""
@@ -113,35 +124,37 @@ class _Model:
         outcome = await feature.request("run", attempt, key=mistake, value=seed)
         feature.check(isinstance(outcome, RpcError), f"a command succeeded despite its mistake: {mistake}")
 
-    async def read(self, feature: FeatureClient) -> None:
-        """Compare the whole state, and the observations of a query's program, with the model."""
+    async def compare_queried_state(self, feature: FeatureClient) -> None:
+        """Call a query that reads all tables and then runs a new program, and compare both with the model."""
         seed = unique_number(feature)
         since = len(self.seeds)
         report = await call(feature, Ledger.read, seed, since)
         position = self._catch_up(feature, since, report)
+        # Repeat the steps of ``Ledger.read`` on a copy, because the writes of a query are discarded.
         state = self._state_at(position)
         expected = contents(state)
         expected += run_program(state, seed)
-        _compare(feature, report, expected)
+        _compare_observations(feature, report, expected)
 
-    async def inspect(self, feature: FeatureClient) -> None:
+    async def compare_inspected_state(self, feature: FeatureClient) -> None:
         """Compare what ``Inspect`` shows of the fields and of one random table with the model."""
         table = feature.rng.choice(list(KEYS))
-        command_count = len(self.seeds)
-        state = self._state_at(command_count)
+        position = len(self.seeds)
+        state = self._state_at(position)
         expected_items = sorted(getattr(state, table).items())
-        fields = await inspect_all(feature, "fields", limit=6, machine="ledger")
-        page_size = len(expected_items) // 2 + 1  # for two pages
-        items = await inspect_all(feature, "items", page_size, machine="ledger", field=table)
+
+        # Both page sizes are small enough to exercise the pagination.
+        fields = await inspect_all(feature, "fields", page_size=6, machine="ledger")
+        more_than_half = len(expected_items) // 2 + 1
+        items = await inspect_all(feature, "items", page_size=more_than_half, machine="ledger", field=table)
+
+        # The pages are comparable only if no command with an unknown outcome was applied in the meantime. A
+        # query finds that out, because it makes the model catch up.
         if self.pending:
-            await self.read(feature)  # finds out whether a pending command has been applied
-        if len(self.seeds) != command_count:
-            return  # a late command may have run between the pages
-        _compare_fields(feature, fields, state)
-        inspected_items = [[json.decode(item.key), json.decode(item.value)] for item in items]
-        # The round trip through JSON turns tuples, bytes and dates into the forms that ``Inspect`` shows.
-        expected_json = json.decode(json.encode(expected_items))
-        feature.check_equal(f"the inspected items of {table}", inspected_items, expected_json)
+            await self.compare_queried_state(feature)
+        if len(self.seeds) == position:
+            _compare_fields(feature, fields, state)
+            _compare_items(feature, table, items, expected_items)
 
     def _state_at(self, position: int) -> Any:
         """Return a copy of the state after the first ``position`` commands."""
@@ -154,14 +167,17 @@ class _Model:
         return since + len(report.seeds)
 
     def _record_applied(self, feature: FeatureClient, position: int, seed: int) -> None:
-        """Record that the cluster has applied a command at a position. Earlier reports must agree."""
-        is_new_position = position == len(self.seeds)
-        if is_new_position:
+        """Record that the cluster has applied the command with this seed after ``position`` other commands.
+
+        The first report of a position applies the command to the model. Later reports must agree with it.
+        """
+        is_first_report = position == len(self.seeds)
+        if is_first_report:
             text = f"program {seed} was applied twice, or although it has failed"
             feature.check(seed in self.pending, text, violates="exactly-once")
             self.pending.remove(seed)
             state = self._state_at(position)
-            run_program(state, seed)
+            run_program(state, seed)  # changes ``state``
             self.seeds.append(seed)
             self.states.append(pickle.dumps(state))
         feature.check_equal(f"the program at position {position}", seed, self.seeds[position])
@@ -188,7 +204,15 @@ def _compare_fields(feature: FeatureClient, fields: list[Any], state: Any) -> No
     feature.check_equal("the inspected note", repr(note), repr(state.note))
 
 
-def _compare(feature: FeatureClient, report: Report, expected: list[str]) -> None:
+def _compare_items(feature: FeatureClient, table: str, items: list[Any], expected: list[Any]) -> None:
+    """Compare the items that ``Inspect`` shows of a table with the model's pairs of a key and a value."""
+    inspected = [[json.decode(item.key), json.decode(item.value)] for item in items]
+    # The round trip through JSON turns tuples, bytes and dates into the forms that ``Inspect`` shows.
+    expected_json = json.decode(json.encode(expected))
+    feature.check_equal(f"the inspected items of {table}", inspected, expected_json)
+
+
+def _compare_observations(feature: FeatureClient, report: Report, expected: list[str]) -> None:
     """Check that a program has observed the same on the cluster as on the model."""
     for number, (on_cluster, on_model) in enumerate(zip(report.observed, expected, strict=False)):
         text = f"operation {number} of a program observed {on_cluster!r}, but {on_model!r} on plain dicts"

@@ -13,7 +13,7 @@ from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import command, query
 
 from ..base import FeatureClient
-from .requests import TIME_WAS_RESET, call, expect, inspect_all, polling_rounds, retry, unique_number
+from .requests import TIME_WAS_RESET, call, expect_ok, inspect_all, polling_rounds, retry, unique_number
 
 __all__ = ["Bell", "check_timers"]
 
@@ -85,25 +85,26 @@ def _name(check: int, kind: str) -> str:
 
 _BACKOFF_SECONDS: Final = 0.5  # each failure of a timer delays its next attempt by at least this
 _ROUNDING_SECONDS: Final = 0.002  # ``Inspect`` shows due times in whole milliseconds
+#: The kinds of timers that succeed without the help of an operator.
+_SUCCEED_BY_THEMSELVES: Final = ("plain", "repeating", "repeated")
 
 
 async def check_timers(feature: FeatureClient) -> None:
-    """Set the timers of a new check. The deferred check waits until one fails, and retries or cancels it."""
+    """Set a new group of timers. The next iteration checks them, often after a change of leader."""
     number = unique_number(feature)
     armed_at = await retry(partial(call, feature, Bell.arm, number))
     feature.deferred_check = _TimerCheck(feature, number, armed_at).run
 
 
 class _TimerCheck:
-    """Checks the timers that one call of ``Bell.arm`` has set. It refers to each by its kind.
+    """Checks the six timers that one call of ``Bell.arm`` has set. It refers to each by its kind:
 
-    There are six kinds. "plain", "rejected" and "repeating" fire immediately; "rejected" raises ``Rejected``,
-    and "repeating" sets itself once more, which is recorded as "repeated". "broken" fails until
-    ``Bell.repair`` is called, and the cluster retries it with a backoff until it suspends it. "far" and
-    "last" are never due.
-
-    ``TIME_WAS_RESET`` is in the run's shared state once any check has called ``ResetTime``. From then on, the
-    replicated time may go back, so times are no longer comparable.
+    - "plain" fires immediately, and succeeds.
+    - "rejected" fires immediately, and raises ``Rejected``, which ends the timer without a trace.
+    - "repeating" fires immediately, and sets itself once more. That second run is recorded as "repeated".
+    - "broken" fails until ``Bell.repair`` is called. The cluster retries it with a backoff, and suspends it
+      after ``TIMER_FAILURES_MAX`` failures.
+    - "far" and "last" are never due. The check may cancel "far", but "last" always remains.
     """
 
     def __init__(self, feature: FeatureClient, number: int, armed_at: float) -> None:
@@ -112,29 +113,48 @@ class _TimerCheck:
         self.armed_at = armed_at  # the replicated time at which the timers were set
         self.stored: dict[str, Any] = {}  # by kind, the timers that the latest ``Inspect`` has shown
 
+    @property
+    def _was_time_reset(self) -> bool:
+        """Whether any check has called ``ResetTime``, after which the replicated time may go back."""
+        return TIME_WAS_RESET in self.feature.recorder.shared
+
     async def run(self) -> None:
         """Wait until the broken timer has failed, and then cancel or retry it as an operator would."""
-        feature = self.feature
-        # The three immediate timers must disappear. The small page size makes ``Inspect`` need several pages.
-        remaining = ("broken", "far", "last")
-        async for _ in polling_rounds(feature, "a timer to fail"):
-            await self._inspect(page_size=2)
-            self._check_stored(required=remaining)
-            if self.stored["broken"].failures > 0 and set(self.stored) == set(remaining):
-                break
-        if TIME_WAS_RESET not in feature.recorder.shared:
-            self._check_due_times()
-        if feature.rng.random() < 0.4:
-            await self._cancel_failed()
+        rng = self.feature.rng
+        await self._wait_for_failure()
+        if not self._was_time_reset:
+            self._check_due_time_of_far_timer()
+            self._check_backoff_of_broken_timer()
+        if rng.random() < 0.4:
+            await self._cancel_timers()
         else:
-            await self._retry_failed()
-        # A reset weakens the checks of all workloads for the rest of the run, so it is rare, and happens
-        # once.
-        if feature.rng.random() < 0.15 and TIME_WAS_RESET not in feature.recorder.shared:
+            await self._repair_and_retry_timers()
+        # A reset weakens the checks of all workloads for the rest of the run, so it is rare.
+        if rng.random() < 0.15 and not self._was_time_reset:
             await self._check_time_reset()
 
+    async def _wait_for_failure(self) -> None:
+        """Wait until the timers that fire immediately are gone, and the broken one has failed."""
+        remaining = ("broken", "far", "last")
+        async for _ in polling_rounds(self.feature, waiting_for="a timer to fail"):
+            await self._read_timers(page_size=2)  # so that ``Inspect`` needs several pages
+            self._check_stored(required=remaining)
+            if self.stored["broken"].failures > 0 and set(self.stored) == set(remaining):
+                return
+
+    async def _read_timers(self, page_size: int = 100) -> None:
+        """Read the timers that are set into ``stored``."""
+        inspected = await inspect_all(
+            self.feature, "timers", page_size=page_size, machine="bell", part=rpc.InspectRequest.TIMERS
+        )
+        self.stored = {}
+        for timer in inspected:
+            # The name of a timer ends with "/" and its kind.
+            _, _, kind = timer.name.rpartition("/")
+            self.stored[kind] = timer
+
     def _check_stored(self, required: tuple[str, ...]) -> None:
-        """Check that ``stored`` has at least the required kinds, and that each timer's failures are legal."""
+        """Check that the timers of the required kinds are set, and that each timer's failures are legal."""
         text = f"the timers are {list(self.stored)}, without all of {required}"
         self.feature.check(all(kind in self.stored for kind in required), text)
         # A timer must be suspended exactly when it has reached the limit on failures. Only "broken" may fail.
@@ -144,82 +164,85 @@ class _TimerCheck:
             is_right = timer.is_suspended == must_be_suspended and not has_unexpected_failures
             self.feature.check(is_right, f"a timer is {timer}")
 
-    async def _inspect(self, page_size: int = 100) -> None:
-        """Read the timers into ``stored``."""
-        part = rpc.InspectRequest.TIMERS
-        inspected = await inspect_all(self.feature, "timers", page_size, machine="bell", part=part)
-        self.stored = {}
-        for timer in inspected:
-            # The name of a timer ends with "/" and its kind.
-            _, _, kind = timer.name.rpartition("/")
-            self.stored[kind] = timer
-
     def _due_time(self, kind: str) -> float:
         """Return the replicated time, in seconds, at which a timer in ``stored`` is due."""
         return float(self.stored[kind].due_unix_ms / 1000)
 
-    def _check_due_times(self) -> None:
-        """Check that a timer is due after its delay, and that the failed one is retried with a backoff."""
-        far_delay = self._due_time("far") - self.armed_at
-        text = f"a timer is due after {far_delay} s instead of {_NEVER} s"
-        self.feature.check(abs(far_delay - _NEVER) < _ROUNDING_SECONDS, text)
+    def _check_due_time_of_far_timer(self) -> None:
+        """Check that a timer that has never fired is due after the delay with which it was set."""
+        requested_delay = _DELAYS["far"]
+        delay = self._due_time("far") - self.armed_at
+        text = f"a timer is due after {delay} s instead of {requested_delay} s"
+        self.feature.check(abs(delay - requested_delay) < _ROUNDING_SECONDS, text)
+
+    def _check_backoff_of_broken_timer(self) -> None:
+        """Check that each retry of the failing timer has postponed it by at least the minimum backoff."""
         broken = self.stored["broken"]
-        # The failure that suspends a timer schedules no retry.
+        # Each failure schedules a retry, except for the one that suspends the timer.
         retry_count = broken.failures - 1 if broken.is_suspended else broken.failures
-        broken_delay = self._due_time("broken") - self.armed_at
+        delay = self._due_time("broken") - self.armed_at
         text = f"a timer was retried without backoff: {broken}"
-        self.feature.check(broken_delay >= _BACKOFF_SECONDS * retry_count, text)
+        self.feature.check(delay >= _BACKOFF_SECONDS * retry_count, text)
 
-    async def _cancel_failed(self) -> None:
-        """Cancel the failed timer, a timer that has fired, and one that is not due yet."""
-        failures = await self._change(["broken", "plain", "far"], cancel=True)
-        self.feature.check_equal("the failures of ChangeTimers", failures, {"plain": Status.NOT_FOUND})
-        await self._check_final_state(remaining=("last",), fired=["plain", "repeated", "repeating"])
+    async def _cancel_timers(self) -> None:
+        """Cancel three timers in one request, as an operator would, and check the outcome for each.
 
-    async def _retry_failed(self) -> None:
-        """Repair the failed timer and retry it. The retry of a timer that has not failed is rejected."""
+        The failing timer "broken" and the pending timer "far" must disappear without firing. "plain" has
+        already fired, so the cluster must report that it does not exist.
+        """
+        errors = await self._cancel_or_retry(["broken", "plain", "far"], cancel=True)
+        self.feature.check_equal("the failures of ChangeTimers", errors, {"plain": Status.NOT_FOUND})
+        await self._check_final_state(remaining=("last",), succeeded=_SUCCEED_BY_THEMSELVES)
+
+    async def _repair_and_retry_timers(self) -> None:
+        """Remove the cause of the failure, retry three timers as an operator would, and check each outcome.
+
+        The timer "broken" must now succeed. The cluster must refuse to retry "plain", which has fired and no
+        longer exists, and "far", which has never failed.
+        """
         await retry(partial(call, self.feature, Bell.repair, self.number))
-        # Without ``cancel``, this asks for a retry. "plain" has already fired, and "far" has never failed.
-        failures = await self._change(["broken", "plain", "far"], cancel=False)
+        errors = await self._cancel_or_retry(["broken", "plain", "far"], cancel=False)
         if not self.stored["broken"].is_suspended:
-            failures.pop("broken", None)  # it may have succeeded by itself
+            # The cluster's own retry may have succeeded first, so that the operator's finds no such timer.
+            errors.pop("broken", None)
         expected = {"plain": Status.NOT_FOUND, "far": Status.FAILED_PRECONDITION}
-        self.feature.check_equal("the failures of ChangeTimers", failures, expected)
+        self.feature.check_equal("the failures of ChangeTimers", errors, expected)
         await self._check_final_state(
-            remaining=("last", "far"), fired=["broken", "plain", "repeated", "repeating"]
+            remaining=("last", "far"), succeeded=("broken", *_SUCCEED_BY_THEMSELVES)
         )
 
-    async def _change(self, kinds: list[str], *, cancel: bool) -> dict[str, int]:
-        """Cancel or retry timers. Return the status code of each one for which that has failed."""
+    async def _cancel_or_retry(self, kinds: list[str], *, cancel: bool) -> dict[str, int]:
+        """Cancel timers or else retry them. Return the status code of each that the cluster has refused."""
         names = [_name(self.number, kind) for kind in kinds]
         request = rpc.ChangeTimersRequest(machine="bell", names=names, cancel=cancel)
-        response = await expect(self.feature, "ChangeTimers", request)
+        response = await expect_ok(self.feature, "ChangeTimers", request)
         return {kinds[failure.position]: failure.code for failure in response.failures}
 
-    async def _check_final_state(self, remaining: tuple[str, ...], fired: list[str]) -> None:
-        """Wait until only the timers ``remaining`` are set, and check that exactly ``fired`` have run."""
-        async for _ in polling_rounds(self.feature, "a retried timer"):
-            await self._inspect()
+    async def _check_final_state(self, remaining: tuple[str, ...], succeeded: tuple[str, ...]) -> None:
+        """Wait until only the kinds ``remaining`` are set, and check that each of ``succeeded`` ran once."""
+        async for _ in polling_rounds(self.feature, waiting_for="a retried timer"):
+            await self._read_timers()
             self._check_stored(required=remaining)
             if set(self.stored) == set(remaining):
                 break
-        succeeded = await call(self.feature, Bell.read)
-        self.feature.check_equal("the timers that have fired", succeeded, fired)
+        recorded = await call(self.feature, Bell.read)
+        self.feature.check_equal("the timers that have fired", recorded, sorted(succeeded))
 
     async def _check_time_reset(self) -> None:
-        """Check that ``ResetTime`` does not lengthen the time that remains until a timer is due."""
+        """Call ``ResetTime``, and check that it does not lengthen the wait for the timer "last"."""
         feature = self.feature
-        # Announce the reset first, because it may take effect even if its response is lost.
+        # Tell the other checks first, because the reset may take effect even if its response is lost.
         feature.recorder.shared[TIME_WAS_RESET] = True
-        remaining_before = await self._time_until_due("last")
-        await expect(feature, "ResetTime", rpc.ResetTimeRequest())
-        await self._inspect()
+        wait_before = await self._time_until_due("last")
+        await expect_ok(feature, "ResetTime", rpc.ResetTimeRequest())
+        await self._read_timers()
         self._check_stored(required=("last",))
-        remaining_after = await self._time_until_due("last")
-        text = f"ResetTime has delayed a timer by {remaining_after - remaining_before} s"
-        feature.check(remaining_after <= remaining_before + _ROUNDING_SECONDS, text)
+        wait_after = await self._time_until_due("last")
+        text = f"ResetTime has delayed a timer by {wait_after - wait_before} s"
+        feature.check(wait_after <= wait_before + _ROUNDING_SECONDS, text)
 
     async def _time_until_due(self, kind: str) -> float:
         """Return the seconds from the current replicated time to the due time of a timer in ``stored``."""
-        now = await call(self.feature, Bell.repair, self.number)  # only a command can read the time
+        # Only a command can read the time. ``repair`` returns it, and the broken timer is gone by now.
+        now = await call(self.feature, Bell.repair, self.number)
         return self._due_time(kind) - now

@@ -68,11 +68,21 @@ class TallyNext(StateMachine, name="tally", version=2):
         return [self.old, self.new, self.kept]
 
 
+_NOT_UPGRADED: Final = -1  # the count at the upgrade that ``counted`` returns while there has been none
+
+
 class _ReceivedResults(msgspec.Struct):
-    """The highest and lowest results that any client has received. Negative ones come from version 2."""
+    """The highest and lowest results that any client has received; 0 if there is none.
+
+    Version 1 returns 1, 2, 3, ..., and version 2 returns -1, -2, -3, .... So these are the latest of each.
+    """
 
     highest: int = 0
     lowest: int = 0
+
+    def snapshot(self) -> _ReceivedResults:
+        """Return the results so far, in a copy that the calls of the other client do not change."""
+        return _ReceivedResults(self.highest, self.lowest)
 
 
 @feature_workload(
@@ -96,28 +106,27 @@ async def run_upgrades(feature: FeatureClient) -> None:
 
 
 async def _check_counts(feature: FeatureClient, received: _ReceivedResults) -> None:
-    """Check that each version has counted only while it was active, and that no count was lost."""
-    highest = received.highest  # as of before the query; the other client changes ``received`` meanwhile
-    lowest = received.lowest
-    # ``old`` and ``new`` count the calls of version 1 and of version 2. Before the upgrade, the third is -1.
-    old, new, old_at_upgrade = await feature.expect_ok("counted", partial(feature.db.call, Tally.counted))
-    has_upgraded = old_at_upgrade != -1
-    feature.check(
-        not has_upgraded or old_at_upgrade == old,
-        f"version 1 counted {old} calls, but its count was {old_at_upgrade} at the upgrade",
-    )
-    # If version 1 was never active, the state machine starts at version 2 and ``upgrade`` does not run.
-    have_both_counted = old > 0 and new > 0
-    feature.check(
-        has_upgraded or not have_both_counted, f"version 2 counted {new} calls before it was active"
-    )
-    # The query must include every call that had returned. Version 2 returns its count as a negative number.
-    returned_by_version_1 = highest
-    returned_by_version_2 = -lowest
-    feature.check(
-        old >= returned_by_version_1 and new >= returned_by_version_2,
-        f"the counts are {old} and {new}, but clients received {highest} and {lowest}",
-    )
+    """Query how many calls each version has counted, and check these counts against the calls so far."""
+    before = received.snapshot()
+    query_counts = partial(feature.db.call, Tally.counted)
+    count_v1, count_v2, count_v1_at_upgrade = await feature.expect_ok("counted", query_counts)
+    has_upgraded = count_v1_at_upgrade != _NOT_UPGRADED
+
+    # Version 1 must count nothing after the upgrade.
+    text = f"version 1 counted {count_v1} calls, but its count was {count_v1_at_upgrade} at the upgrade"
+    feature.check(not has_upgraded or count_v1 == count_v1_at_upgrade, text)
+
+    # Version 2 must count nothing before the upgrade. But if version 1 was never active, the state machine
+    # starts at version 2 without an upgrade.
+    have_both_counted = count_v1 > 0 and count_v2 > 0
+    text = f"version 2 counted {count_v2} calls before it was active"
+    feature.check(has_upgraded or not have_both_counted, text)
+
+    # The counts must include every call that had returned. Version 2 returns its count as a negative number.
+    includes_returned_calls = count_v1 >= before.highest and count_v2 >= -before.lowest
+    returned = f"{before.highest} and {before.lowest}"
+    text = f"the counts are {count_v1} and {count_v2}, but clients received {returned}"
+    feature.check(includes_returned_calls, text)
 
 
 async def _add(feature: FeatureClient, received: _ReceivedResults) -> None:
@@ -125,18 +134,17 @@ async def _add(feature: FeatureClient, received: _ReceivedResults) -> None:
 
     The results are 1, 2, 3, ... under version 1, and then -1, -2, -3, ... under version 2.
     """
-    # Copy these before the call, because the other client changes ``received`` meanwhile.
-    highest = received.highest
-    lowest = received.lowest
+    before = received.snapshot()
     result = await feature.request("add", partial(feature.db.call, Tally.add))
     if isinstance(result, RpcError):
-        # All faults have healed in the final iteration, so a rejection is a failure only then.
+        # While members restart, the leader may lack the active version. By the final iteration it has it.
         feature.check(not feature.is_final, f"a call was rejected: {result}")
-        raise Indeterminate(str(result))  # no leader has the active version yet
-    # Once any client has received a negative result, version 1 must never answer again.
-    continues_version_1 = lowest == 0 and result > highest
-    continues_version_2 = result < lowest
-    text = f"a call returned {result} after {highest} and {lowest} had been returned"
+        raise Indeterminate(str(result))
+
+    has_version_2_answered = before.lowest < 0
+    continues_version_1 = result > before.highest and not has_version_2_answered
+    continues_version_2 = result < before.lowest
+    text = f"a call returned {result} after {before.highest} and {before.lowest} had been returned"
     feature.check(continues_version_1 or continues_version_2, text)
     received.highest = max(received.highest, result)
     received.lowest = min(received.lowest, result)
