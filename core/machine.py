@@ -221,12 +221,13 @@ class Machine:
         if entry.index != self.applied_index + 1:
             raise Corruption(f"entry {entry.index} cannot follow {self.applied_index}")
         data = entry.data
-        before = self.applied_term
+        # Mark the entry as applied now. An unknown or an expensive command takes that back below.
+        previous_term = self.applied_term
         self.applied_index = entry.index
         self.applied_term = entry.term
         if entry.kind == _CONF_CHANGE:
             data = command_of(entry)
-        if not data:
+        if not data:  # a no-op, which has no proposer and no sequence number
             return ApplyResult(0, 0, self.store.revision)
         if len(data) < HEADER.size:
             raise Corruption(
@@ -243,20 +244,24 @@ class Machine:
         except RpcError as rejected:
             error = rejected.with_traceback(None)
         except CannotApply:
-            self.applied_index, self.applied_term = entry.index - 1, before
+            self.applied_index = entry.index - 1
+            self.applied_term = previous_term
             raise
         except DecodeError:
             error = rpc_errors.undecodable(f"command {kind}")
         else:
-            if type(handled) is tuple:
+            if type(handled) is tuple:  # the command is complete, with its response and its events
                 body, delta = handled
                 if delta:
                     self._advance(delta)
-                if type(body) is References:
+                if type(body) is References:  # the response will be encoded later, from the stored values
                     return ApplyResult(member, sequence, self.store.revision, b"", None, delta, (), body)
                 return ApplyResult(member, sequence, self.store.revision, body, None, delta)  # type: ignore[arg-type]
-            self.applied_index, self.applied_term = entry.index - 1, before
+            # The handler has returned a generator, so the entry is applied only with its last step.
+            self.applied_index = entry.index - 1
+            self.applied_term = previous_term
             return self._in_steps(entry, member, sequence, handled)  # type: ignore[arg-type]  # no tuple
+        # A rejected command is applied too, and its error is its result.
         return ApplyResult(member, sequence, self.store.revision, b"", error)
 
     def _execute(self, kind: int, payload: bytes) -> Handled:

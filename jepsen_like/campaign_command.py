@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from pathlib import Path
 from random import SystemRandom
 from typing import Any
@@ -309,46 +309,59 @@ def _run_seeds(
     failures: list[RunResult],
 ) -> None:
     """Run the seeds, count and print the results, and append those that are not valid to ``failures``."""
-    if run_options.endpoints:
-        outcomes = run_observing(_with_progress(plans, bar), folder)
-    elif run_options.against:
-        outcomes = run_against(_with_progress(plans, bar), folder, bar.show)
-    else:
-        outcomes = run_campaign(
-            plans,
-            jobs=run_options.jobs,
-            dask_scheduler=run_options.dask_scheduler,
-            folder=folder,
-            check_determinism=run_options.check_determinism,
-            coverage=run_options.coverage,
-            listener=bar,
-        )
+    outcomes = _start_runs(run_options, plans, folder, bar)
     try:
         for outcome in outcomes:
             summary.add(outcome)
             bar.show()
             if outcome.verdict != "valid":
                 failures.append(outcome)
-                with bar.hidden():
-                    if run_options.as_json:
-                        echo_json(outcome)
-                    else:
-                        show_failure(outcome, folder)
-                    _write_report(folder / f"seed-{outcome.seed}", as_json=run_options.as_json)
-            elif run_options.as_json:
-                with bar.hidden():
-                    echo_json(outcome)
-            elif outcome.plan.is_real:
-                bar.on_message(valid_line(outcome))
+            _print_outcome(outcome, folder, bar, as_json=run_options.as_json)
             if run_options.should_stop(outcome, bar.elapsed - bar.search_seconds):
                 break
     except (NoWorkers, NeverStarted) as error:
+        # The campaign cannot continue, but the user still gets the results of the runs so far.
         if summary.runs and not run_options.as_json:
             with bar.hidden():
                 _print_summary(run_options, folder, summary, failures, bar.elapsed)
         raise click.UsageError(str(error)) from error
     finally:
         outcomes.close()
+
+
+def _start_runs(
+    run_options: _RunOptions, plans: Iterable[Plan], folder: Path, bar: CampaignProgress
+) -> Generator[RunResult, None, None]:
+    """Return a generator that runs the plans: on an existing cluster, on real processes, or in simulation."""
+    if run_options.endpoints:
+        return run_observing(_with_progress(plans, bar), folder)
+    if run_options.against:
+        return run_against(_with_progress(plans, bar), folder, bar.show)
+    return run_campaign(
+        plans,
+        jobs=run_options.jobs,
+        dask_scheduler=run_options.dask_scheduler,
+        folder=folder,
+        check_determinism=run_options.check_determinism,
+        coverage=run_options.coverage,
+        listener=bar,
+    )
+
+
+def _print_outcome(outcome: RunResult, folder: Path, bar: CampaignProgress, *, as_json: bool) -> None:
+    """Print the result of one run, and write the report of a failure. A valid simulation prints only JSON."""
+    if outcome.verdict != "valid":
+        with bar.hidden():
+            if as_json:
+                echo_json(outcome)
+            else:
+                show_failure(outcome, folder)
+            _write_report(folder / f"seed-{outcome.seed}", as_json=as_json)
+    elif as_json:
+        with bar.hidden():
+            echo_json(outcome)
+    elif outcome.plan.is_real:
+        bar.on_message(valid_line(outcome))
 
 
 def _with_progress(plans: Iterable[Plan], bar: CampaignProgress) -> Iterator[Plan]:

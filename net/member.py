@@ -152,32 +152,22 @@ class _Member:
         self, world: World, config: MemberConfig, start: BootstrapResult, recovered: RecoveredState
     ) -> None:
         recorder = FlightRecorder(world)
-        self._world = world = recorder.world
+        world = recorder.world  # all parts must use this one, so that their steps are recorded
+        self._world = world
         self._config = config
         self._committer = recovered.committer
         self._hints = start.peer_urls  # peers to dial until the log provides the membership
         self._ready = trio.Event()
         self._failed = False
-        identity, flusher = Identity(start.identity.cluster_id, start.identity.member_id), Flusher()
-        # A dialed peer can ask for a reverse connection and send on it, so it must not be revoked either.
-        dialer = Dialer(world, peer_client_tls(config.peer_tls), crl_file=config.peer_tls.crl_file)
-        # The check of a client certificate's names waits for the name server.
+        # The time for a peer's greeting. The check of a client certificate's names waits for the name server.
         self._hello_seconds = (
             HANDSHAKE_SECONDS if config.peer_tls.wants_client_certificates else HELLO_SECONDS
         )
-        own_urls = config.initial_advertise_peer_urls
-        calls_max = config.shared_limits.peer_calls
-        is_tls_only = all(read_url(url).secure for url in config.listen_peer_urls)
-        self._peers = Peers(
-            world,
-            identity,
-            start.peer_urls,
-            own_urls,
-            dialer,
-            calls_max,
-            self._hello_seconds,
-            requires_certificates=is_tls_only and config.peer_tls.wants_client_certificates,
-        )
+        identity = Identity(start.identity.cluster_id, start.identity.member_id)
+        flusher = Flusher()
+
+        self._peers = self._create_peers(identity)
+        # The node and the snapshot driver need each other, so the driver looks the node up when it is called.
         self._snapshots = SnapshotDriver(
             world, identity.member_id, lambda event: self.node.post_event(event), self._peers, self._committer
         )
@@ -195,7 +185,8 @@ class _Member:
             incarnation=recovered.incarnation,
         )
         self._committer.attach(self.node)
-        self._parts = parts = MemberParts(
+
+        self._parts = MemberParts(
             node=self.node,
             peer_calls=PeerCalls(world.probe, self.node, self._peers.call),
             gate=StartupGate(world.clock, self.node),
@@ -204,11 +195,28 @@ class _Member:
             database_size=self._committer.sizes,
             flush=flusher.flush,
         )
-        self._build_background_tasks(world, config, self.node, parts.peer_calls)
-        self._services = Services(parts, world, config)
+        self._build_background_tasks(world, config, self.node, self._parts.peer_calls)
+        self._services = Services(self._parts, world, config)
         self._build_peer_server(world, config, self.node, identity)
         self._build_client_servers(world, config, self.node, flusher)
         self._subscribe(world, self.node, self._peers)
+
+    def _create_peers(self, identity: Identity) -> Peers:
+        """Return the component that keeps this member connected to the other members."""
+        config = self._config
+        # A dialed peer can ask for a reverse connection and send on it, so it must not be revoked either.
+        dialer = Dialer(self._world, peer_client_tls(config.peer_tls), crl_file=config.peer_tls.crl_file)
+        is_tls_only = all(read_url(url).secure for url in config.listen_peer_urls)
+        return Peers(
+            self._world,
+            identity,
+            self._hints,
+            config.initial_advertise_peer_urls,
+            dialer,
+            config.shared_limits.peer_calls,
+            self._hello_seconds,
+            requires_certificates=is_tls_only and config.peer_tls.wants_client_certificates,
+        )
 
     def _build_background_tasks(
         self, world: World, config: MemberConfig, node: Node, peer_calls: PeerCalls

@@ -242,7 +242,9 @@ def run_simulation(
             anomaly or violation. With None, the faults continue, so that clients can see the consequences.
         hypothetical: Also check events that the run does not have (``Violation.is_hypothetical``).
     """
-    knobs = generate_knobs(seed) if knobs is None else knobs
+    if knobs is None:
+        knobs = generate_knobs(seed)
+    # The simulation needs its listeners first, so this one looks it up only when it is called.
     changes = ChangeLog(lambda name: simulation.cluster.nodes.get(name))
     simulation: Simulation = Simulation(
         seed,
@@ -256,11 +258,15 @@ def run_simulation(
     )
     if mixed_settings:
         simulation.cluster.vary = partial(generate_settings, fixed=options or {})
-    plan = generate_schedule(seed, simulation.cluster.names, seconds, kinds) if schedule is None else schedule
-    run = _Run(simulation, experiment, plan, seconds, clients)
+    if schedule is None:
+        schedule = generate_schedule(seed, simulation.cluster.names, seconds, kinds)
+    run = _Run(simulation, experiment, schedule, seconds, clients)
+
     started = time.process_time()
+    # The watchdog reports a step that does not end, and then aborts the run by raising ``_Stalled`` in it.
     watchdog = interrupt_stalls(run.progress, STEP_CPU_SECONDS, _Stalled, run.report_stall)
     with override_knobs(knobs), suppress(_Stalled), watchdog:
+        # These errors end the run early too, but they are findings, so they become violations in its result.
         try:
             simulation.run(run.main, drill, until, has_failed)
         except Escape as error:

@@ -94,11 +94,12 @@ class Simulation:
         #: The hosts, the network and the virtual clock.
         self.sim = SimWorld(seed, full_log=full_log, scheduler_hook=scheduler_hook, file_system=file_system)
         #: Writes the trace, or is None.
-        self.recording = Recording(self.sim, trace) if trace is not None and members else None
+        self.recording = Recording(self.sim, trace) if trace is not None and members > 0 else None
         #: Observe every step of the members, and the calls of their clients.
         self.checkers: Checkers = Checkers(
             self.sim, lambda: self.cluster, probes=probes, hypothetical=hypothetical
         )
+        # Counts the coverage marks that the steps of each member hit.
         marks = Marks(lambda name, mark: self.sim.hosts[name].count(mark))
         #: The events of the run.
         self.timeline = Timeline(lambda: self.sim.now, self.add_to_trace)
@@ -111,7 +112,7 @@ class Simulation:
             members,
             listeners=(*self.checkers.listeners, *self._listeners),
             recorder=self.recording,
-            options={"bcrypt_cost": 4, **(options or {})},
+            options={"bcrypt_cost": 4, **(options or {})},  # the lowest cost, to save CPU time
             upgrade=upgrade,
         )
         self.cluster.on_started = self._on_started

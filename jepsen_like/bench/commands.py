@@ -124,17 +124,18 @@ def bench(
             elif kubernetes:
                 rows = _kubernetes_rows(_targets(against, v2), seconds, rounds, status.update)
             else:
-                targets, progress = _targets(against, v2), status.update
-                found = compare(
-                    targets, members, loads, seconds=seconds, rounds=rounds, progress=progress, v2=v2
+                targets = _targets(against, v2)
+                results = compare(
+                    targets, members, loads, seconds=seconds, rounds=rounds, progress=status.update, v2=v2
                 )
-                rows = _request_rows(found, latencies)
+                rows = _request_rows(results, latencies)
             table = _collect(rows, as_json)
     except (LoadFailed, TargetFailed) as error:
         raise _NotRun(str(error)) from error
     if not as_json:
         console = Console()
-        console.width = console.width if console.is_terminal else 160
+        if not console.is_terminal:
+            console.width = 160  # so that a table in a file or pipe is not wrapped
         console.print(table)
 
 

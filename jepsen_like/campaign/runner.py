@@ -125,7 +125,9 @@ def run_campaign(
     Raises:
         NoWorkers: The scheduler has no usable workers. Earlier results remain saved.
     """
-    listener, stack = listener or CampaignListener(), ExitStack()
+    if listener is None:
+        listener = CampaignListener()
+    stack = ExitStack()
 
     def open_pool(hash_seed: int) -> _Pool:
         if dask_scheduler:
@@ -133,20 +135,25 @@ def run_campaign(
         return stack.enter_context(Pool(jobs, hash_seed))
 
     with stack:
-        pool = open_pool(0)
-        other = open_pool(_OTHER_HASH_SEED) if check_determinism else None
+        pool = open_pool(hash_seed=0)
+        second_pool = open_pool(_OTHER_HASH_SEED) if check_determinism else None
         results_file = None
         if folder is not None:
             folder.mkdir(parents=True, exist_ok=True)
             results_file = stack.enter_context((folder / "campaign.jsonl").open("wb"))
-        searched: set[tuple[str, str]] = set()
-        for first, second in _run_all(plans, pool, other, coverage, listener):
-            outcome = first if second is None else _compared(first, second)
-            if outcome.is_hypothetical and len(searched) < _SEARCHES_MAX:
+
+        searched_causes: set[tuple[str, str]] = set()
+        for outcome, second_outcome in _run_all(plans, pool, second_pool, coverage, listener):
+            if second_outcome is not None:
+                outcome = _compared(outcome, second_outcome)
+            # A hypothetical failure needs an event, such as a power cut, that its run did not have. Once per
+            # cause, search for a run that has it.
+            if outcome.is_hypothetical and len(searched_causes) < _SEARCHES_MAX:
                 cause = outcome.violations[0].cause()
-                if cause not in searched:
-                    searched.add(cause)
+                if cause not in searched_causes:
+                    searched_causes.add(cause)
                     outcome = _made_concrete(outcome, pool, folder, listener)
+            # Run a failure again, to prove that it is reproducible and to save its files.
             if outcome.verdict != "valid" and outcome.checker not in _NOT_OF_THE_STORE:
                 outcome = confirm(outcome, pool, _run_folder(folder, outcome))
             if results_file is not None:

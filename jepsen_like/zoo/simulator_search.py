@@ -132,43 +132,66 @@ def search_simulator(
     seconds: float | None = None,
     replays: int = 1,
 ) -> MutationResult:
-    """Search for one planted bug within a seed and a time limit. Each run lasts ``seconds`` (None: the
-    hint's).
+    """Search for a run that detects one planted bug, and then shrink and replay that run.
 
-    A failure is shrunk, and the shrunk plan is replayed ``replays`` >= 1 times. The bug's hint selects the
-    fault scenarios; their timing and targets are random.
+    The bug's hint selects the fault scenarios; their timing and targets are random.
+
+    Args:
+        mutation: The name of the planted bug.
+        seeds: The search gives up after this many seeds, starting at ``first_seed``.
+        minutes: It also gives up after this much real time.
+        shrink_runs: The number of runs that the shrinking may use.
+        seconds: The virtual length of each run. None uses that of the hint.
+        replays: How often the shrunk plan is run again, >= 1.
     """
     started = time.monotonic()
-    tried, used = 0, 0.0
-    found: RunResult | None = None
+    seeds_tried = 0
+    cpu_seconds = 0.0
+    failure: RunResult | None = None
     outcomes = run_campaign(_plans(mutation, first_seed, seeds, seconds), jobs=jobs)
     for outcome in outcomes:
-        tried += 1
-        used += outcome.cpu_seconds + outcome.check_seconds
+        seeds_tried += 1
+        cpu_seconds += outcome.cpu_seconds + outcome.check_seconds
+        # A run that also fails without the planted bug has found something else.
         if outcome.verdict == "invalid" and _passes_without_mutation(outcome.plan):
-            found = outcome
+            failure = outcome
             break
         if time.monotonic() - started > minutes * 60:
             break
     outcomes.close()
+
     result = MutationResult(
-        mutation=mutation, found=found is not None, seeds_tried=tried, cpu_seconds=used, worst_seconds=used
+        mutation=mutation,
+        found=failure is not None,
+        seeds_tried=seeds_tried,
+        cpu_seconds=cpu_seconds,
+        worst_seconds=cpu_seconds,
     )
-    if found is None:
+    if failure is None:
         return result
-    shrunk, last = shrink_run(found.plan, runs=shrink_runs)
-    again = [run_plan(shrunk.plan)[0] for _ in range(replays)]
+    return _with_shrunk_failure(result, failure, shrink_runs, replays)
+
+
+def _with_shrunk_failure(
+    result: MutationResult, failure: RunResult, shrink_runs: int, replays: int
+) -> MutationResult:
+    """Shrink a failing run, check that the shrunk plan replays identically, and add both to ``result``."""
+    shrunk, shrunk_run = shrink_run(failure.plan, runs=shrink_runs)
+    replayed_runs = [run_plan(shrunk.plan)[0] for _ in range(replays)]
+    is_reproducible = all(
+        run.digest == shrunk_run.digest and run.verdict == shrunk_run.verdict for run in replayed_runs
+    )
     return msgspec.structs.replace(
         result,
-        violation=": ".join(last.violations[0].cause()),
-        reason=last.reason,
-        faults=len(found.plan.schedule or ()),
+        violation=": ".join(shrunk_run.violations[0].cause()),
+        reason=shrunk_run.reason,
+        faults=len(failure.plan.schedule or ()),
         shrunk_to=len(shrunk.plan.schedule or ()),
         replays=replays,
-        replayed=all((one.digest, one.verdict) == (last.digest, last.verdict) for one in again),
+        replayed=is_reproducible,
         valid_without_mutation=_passes_without_mutation(shrunk.plan),
         plan=shrunk.plan,
-        is_hypothetical=last.is_hypothetical,
+        is_hypothetical=shrunk_run.is_hypothetical,
     )
 
 

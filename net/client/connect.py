@@ -70,17 +70,29 @@ def connect(
     if world is None:
         world = CURRENT_WORLD.get(None) or client_world("client")
     environment = world.environment
-    given = [text for one in endpoints for text in ([one] if isinstance(one, str) else one)]
-    if not endpoints or given == [""]:
-        given = [environment.get("ETCDCTL_ENDPOINTS") or DEFAULT_ENDPOINT]
-    urls = [part.strip() for text in given for part in text.split(",") if part.strip()]
+    urls = _endpoint_urls(environment, endpoints)
     tls = _tls(environment, cacert, cert, key, insecure_skip_tls_verify)
+    # ``secure`` is False for an http URL, and None for an endpoint without a scheme.
     if tls is not None and any(read_url(url).secure is not False for url in urls):
         ClientCredentials(world, tls).context()  # report unusable files now instead of after the timeout
     login = _login(environment, user, password)
     keepalive = KeepaliveParams(wait_for_settings=True, probe=timeout * PROBE_FRACTION)
     client = RpcClient(world, urls, request_timeout=timeout, tls=tls, login=login, keepalive=keepalive)
     return Client(client, auto_sync_interval)
+
+
+def _endpoint_urls(environment: Mapping[str, str], endpoints: tuple[str | Iterable[str], ...]) -> list[str]:
+    """Flatten the endpoint arguments of ``connect`` into single addresses, or return the default ones."""
+    texts: list[str] = []
+    for argument in endpoints:
+        if isinstance(argument, str):
+            texts.append(argument)
+        else:
+            texts.extend(argument)
+    if not endpoints or texts == [""]:
+        texts = [environment.get("ETCDCTL_ENDPOINTS") or DEFAULT_ENDPOINT]
+    addresses = [address.strip() for address in ",".join(texts).split(",")]
+    return [address for address in addresses if address]
 
 
 def _tls(

@@ -44,22 +44,37 @@ SUBSCRIPTION: Final = "/tercetpb.Machines/Subscription"
 
 
 async def call_machine(
-    client: RpcClient, method: Method[..., Any] | str, args: Sequence[Any], named: Mapping[str, Any], *,
-    held: LockHandle | None = None, idempotency_key: str | None = None, serializable: bool = False,
-) -> Any:  # fmt: skip
-    """Call a method, given as an object or as ``machine.method``, and return its result.
+    client: RpcClient,
+    method: Method[..., Any] | str,
+    args: Sequence[Any],
+    named: Mapping[str, Any],
+    *,
+    held: LockHandle | None = None,
+    idempotency_key: str | None = None,
+    serializable: bool = False,
+) -> Any:
+    """Call a command or a query, and return its result. This implements ``Client.call``.
 
-    Raises ``Unreachable``, which callers can retry, while no majority has started with the class.
+    Args:
+        method: The method of a class, whose declared types encode the arguments and decode the result. Or its
+            name as ``machine.method``, in which case the result consists of plain JSON values.
+        args: The positional arguments.
+        named: The keyword arguments.
+
+    Raises:
+        Unreachable: No majority has started with the class yet. The caller can retry.
     """
     if not isinstance(method, Method) and not (isinstance(method, str) and "." in method):
         raise TypeError(f"expected a command or query such as Counter.add, or its name, got {method!r}")
     options = None
     if held is not None or idempotency_key is not None or serializable:
         options = _options(held, idempotency_key, serializable)
-    outcome: str | rpc.CallFailure
+
+    outcome: str | rpc.CallFailure  # a str is the result as JSON
     try:
         if isinstance(method, Method):
             function = method.function
+            # The cluster compares the arguments of calls with the same key, so their encoding must be stable.
             arguments = encode_arguments(function, args, named, is_stable=idempotency_key is not None)
             if method.is_query:
                 outcome = await client.commands.query((method.machine, method.name), arguments, options)
@@ -67,7 +82,8 @@ async def call_machine(
                 outcome = await client.commands.call((method.machine, method.name), arguments, options)
             if isinstance(outcome, str):
                 try:
-                    return json_reader(function, "return")(outcome)
+                    decode_result = json_reader(function, "return")
+                    return decode_result(outcome)
                 except msgspec.ValidationError as problem:
                     raise _unreadable_result(method, problem) from None
             module = function.__module__
@@ -79,7 +95,7 @@ async def call_machine(
             arguments = encode(named or args).decode()
             if serializable:  # the cluster rejects a command with this option, so a retry needs no session
                 outcome = await client.commands.query((name, method_name), arguments, options)
-            else:
+            else:  # it may be a command or a query; a batch would give a query a needless log entry
                 outcome = await client.commands.call((name, method_name), arguments, options, batch=False)
             if isinstance(outcome, str):
                 return msgspec.json.decode(outcome)
@@ -88,6 +104,8 @@ async def call_machine(
         if error.code == Status.FAILED_PRECONDITION and NOT_ANNOUNCED in error.message:
             raise Unreachable(error.message) from error
         raise
+
+    # The call has failed. ``module`` is where the class of an error that the method has raised may be found.
     if held is not None and outcome.cause == rpc.CallFailure.NOT_HELD:
         raise Conflict(f"{decode(held.key)!r} is no longer held at revision {held.revision}")
     raise error_of(outcome, module) or rpc_error(outcome.code, outcome.message)

@@ -111,7 +111,9 @@ def member(
         raise ValueError(f"timeout must be > 0 seconds, got {timeout}")
     flags = {"name": name, "log_level": "warn", **flags}
     login = (user, password) if user else None
-    return _MemberScope(partial(_run, flags, tuple(map(definition_of, machines)), timeout, login), timeout)
+    definitions = tuple(definition_of(machine) for machine in machines)
+    run_member = partial(_run, flags, definitions, timeout, login)
+    return _MemberScope(run_member, timeout)
 
 
 class _MemberScope:

@@ -75,6 +75,8 @@ __all__ = ["Limits", "MemberView", "Node"]
 ROUNDING: Final = 1e-6
 #: The core's rule ID for dropped proposals that must not be retried.
 UNCOMMITTED_LIMIT_RULE: Final = "propose/uncommitted-limit"
+#: The low bits of a proposal's or read's ID, which count requests. The bits above hold the incarnation.
+_SEQUENCE_BITS: Final = 40
 
 
 @dataclass(slots=True, kw_only=True)
@@ -119,7 +121,7 @@ class Node:
         self.cluster_id = cluster_id
         self.machine = machine
         self.limits = limits
-        self.leader_id = 0
+        self.leader_id = 0  # 0: no leader is known
         self.role = Role.FOLLOWER
         self.term = state.current_term
         self.leader_changes = 0  # since startup
@@ -127,6 +129,7 @@ class Node:
         self.is_learner = False
         #: Set when this member applies its own removal or a peer reports it.
         self.removed = trio.Event()
+        #: Whether this member was the leader when it applied its own removal.
         self.led_when_removed = False
         #: Set when a remaining voter reports that it has saved the removal of this member.
         self.removal_confirmed = trio.Event()
@@ -146,20 +149,28 @@ class Node:
         self.on_installed: list[Callable[[int], None]] = []
         #: Called once when ``run`` ends, after the pending requests have failed.
         self.on_stopped: list[Callable[[], None]] = []
+
         self._world = world
-        self._state = state
+        self._state = state  # of the Raft core
         self._outbox = outbox
         self._snapshots = snapshots
         self._flush = flush
         self._tick_seconds = state.config.tick_ms / 1000
         self._fast_start = True  # at startup, a sole voter skips the election timeout
-        self._members_version = -1
-        self._pending = PendingProposals(incarnation << 40)
+        self._members_version = -1  # of the membership that this node has last acted on; -1: none
+
+        # The drivers, which carry out the core's effects and complete the callers' requests.
+        first_request_id = incarnation << _SEQUENCE_BITS
+        self._pending = PendingProposals(first_request_id)
         self._applier = Applier(
-            machine, member_id, self._pending, WorkBudget(world.clock.monotonic), state.log.last_index,
-            ApplyObserver(world, machine),
-        )  # fmt: skip
-        self._reads = ReadIndexQueue(incarnation << 40)
+            machine,
+            member_id,
+            self._pending,
+            WorkBudget(world.clock.monotonic),
+            replayed=state.log.last_index,
+            observer=ApplyObserver(world, machine),
+        )
+        self._reads = ReadIndexQueue(first_request_id)
         self._proposals = ProposalQueue(member_id, self._pending, limits.propose_bytes)
         #: Ends the requests that a former leader has left without a response.
         self.leader_change = LeaderChange(self._pending, self._proposals)
@@ -167,23 +178,26 @@ class Node:
         self._persister = Persister(storage, self._waker, self._on_durable)
         self.disk_monitor = DiskMonitor(world.probe, self._persister, self._tick_seconds)
         self._installer = SnapshotInstaller(world.clock, self._persister)
-        self._now = world.clock.monotonic()
+
+        self._now = world.clock.monotonic()  # as last read, so that a request need not read the clock
         self._default_deadline = self._now + limits.request_timeout  # deadline for requests that arrive now
         self._proposal_limit = limits.max_request_bytes  # current proposal size limit; -1 rejects all
         self._last_leader = 0  # most recent known leader, even if it was lost
         self._leader_replaced_at = float("-inf")  # time of the last leader change
-        self._stopped = False
-        self._lease = state.config.read_only_lease
+        self._stopped = False  # ``run`` has ended
+        self._lease = state.config.read_only_lease  # whether a leader serves reads under its lease
         self._ticked_until = self._now  # time accounted for by ticks (a lower bound)
+
         # Queued inputs other than proposals and reads.
         self._tick_due = False
         self._stall_seconds: float | None = None  # requested by a failpoint
-        self._durable: list[WalBatch] = []
-        self._inbox: list[Message] = []
+        self._durable: list[WalBatch] = []  # the WAL writes that have been synced
+        self._inbox: list[Message] = []  # from peers
         self._events: list[Event] = []  # reported by drivers
+
         # Collected during one iteration.
-        self._send: list[Message] = []
-        self._soft_state: SoftState | None = None
+        self._send: list[Message] = []  # to peers
+        self._soft_state: SoftState | None = None  # a change that ``on_soft_state`` has yet to receive
         self._commit_notifier = CommitNotifier()
 
     # Status.

@@ -488,6 +488,26 @@ def _ignore_failpoint(name: str) -> None:
     """Do nothing: failpoints are inactive in production unless a test enables them."""
 
 
+def _open_log_queue(
+    outputs: Sequence[str], rotation: Rotation | None, clock: RealClock, metrics: Metrics, *, console: bool
+) -> LogQueue:
+    """Open the log outputs behind a queue, so that a slow output drops records instead of blocking.
+
+    The number of dropped records is both logged and added to ``metrics``. ``console`` selects the log format.
+    """
+    from ..telemetry.metrics import Sample  # slow to import, and clients do not need it
+
+    output = open_outputs(outputs, rotation)
+    direct_log = JsonLog(output, clock.wall, console=console)  # bypasses the queue and the log level
+
+    def report_gap(count: int) -> None:
+        direct_log.log("warn", "dropped log records, because the log output is too slow", {"dropped": count})
+
+    queue = LogQueue(output, report_gap)
+    metrics.add_source(lambda: [Sample("tercet_log_records_dropped_total", queue.dropped)])
+    return queue
+
+
 def real_world(
     name: str,
     *,
@@ -520,16 +540,13 @@ def real_world(
     Raises:
         OSError: A log file cannot be opened.
     """
-    from ..telemetry.metrics import Metrics, Sample  # slow to import, and clients do not need it
+    from ..telemetry.metrics import Metrics  # slow to import, and clients do not need it
 
-    clock, metrics, console = RealClock(), Metrics(), log_format == "console"
+    clock = RealClock()
+    metrics = Metrics()
+    console = log_format == "console"
     if write_log is None:
-        output = open_outputs(log_outputs, log_rotation)
-        unqueued = JsonLog(output, clock.wall, console=console)  # reports a gap at every log level
-        message = "dropped log records, because the log output is too slow"
-        queue = LogQueue(output, lambda count: unqueued.log("warn", message, {"dropped": count}))
-        metrics.add_source(lambda: [Sample("tercet_log_records_dropped_total", queue.dropped)])
-        write_log = queue.write
+        write_log = _open_log_queue(log_outputs, log_rotation, clock, metrics, console=console).write
     probe = RealProbe(JsonLog(write_log, clock.wall, log_level, console=console), metrics)
     return World(
         name=name,

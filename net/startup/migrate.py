@@ -49,11 +49,9 @@ async def adopt_etcd_directory(
     """Migrate the etcd data in ``data_dir``. Do nothing if there is none.
 
     Args:
-        wal_dir: The WAL directory, both etcd's and the new one: inside the data directory, or
-            ``--wal-dir``.
+        wal_dir: The WAL directory, both etcd's and the new one: inside the data directory, or ``--wal-dir``.
         force_new_cluster: The member will force a new cluster, so the log may end before the database
-        (``etcdctl backup
-            --with-v3`` omits entries).
+            (``etcdctl backup --with-v3`` omits entries).
 
     Raises:
         MigrationError: etcd is still running, or its log ends with entries that Tercet cannot apply.
@@ -67,8 +65,10 @@ async def adopt_etcd_directory(
         return
     segments = _segments(world, wal_dir)
     if disk.exists(posixpath.join(member, "backend")):
-        # After a rollback, etcd's WAL is back in its directory, and etcd may be using the database.
-        if all(posixpath.dirname(path) == _etcd_wal_dir(wal_dir) for path in segments):
+        # An earlier start has migrated the data, but may have crashed before it renamed etcd's database. That
+        # must stay if an operator has moved etcd's WAL back for a rollback, because etcd may be using it.
+        is_rolled_back = any(posixpath.dirname(path) != _etcd_wal_dir(wal_dir) for path in segments)
+        if not is_rolled_back:
             # The previous process may have stopped before it synced the backend's name. A power cut would
             # then leave neither the backend nor the database.
             disk.sync_dir(member)
@@ -76,8 +76,9 @@ async def adopt_etcd_directory(
         return
     if not segments:
         return
+
     try:
-        lock = disk.lock(database)
+        lock = disk.lock(database)  # a running etcd holds this lock
     except BlockingIOError:
         raise MigrationError(f"etcd is still running on {data_dir}") from None
     file = disk.open(database)

@@ -65,16 +65,15 @@ async def recover(
     )
     resources.callback(storage.close)
     mark_directory(world.disk, config.data_dir)
-    hard_state, entries = recovered.hard_state, recovered.entries
-    if start.entries and recovered.next_index == 1 and hard_state == HardState():
-        hard_state, entries = HardState(start.entries[-1].term, 0, len(start.entries)), start.entries
-        await storage.append(hard_state, entries)
+    log = await _with_bootstrap_entries(storage, recovered, start.entries)
+
     committer = Committer(world, config.data_dir, storage, _committer_config(config))
     resources.callback(committer.close)
     await _defragment(world, committer, config.bootstrap_defrag_threshold_megabytes)
-    log = msgspec.structs.replace(recovered, hard_state=hard_state, entries=entries)
+
     hard_state, entries, base_term = await match_log(storage, log, committer.meta)
     world.probe.point("start.matched")
+    # The membership in the backend, or None if it has applied no entry yet.
     applied = committer.meta.configuration if committer.meta.index else None
     if config.force_new_cluster and not recovered.fresh:
         hard_state, added = force_new_cluster(member_id, hard_state, entries, applied, config.own_peer_urls)
@@ -90,13 +89,33 @@ async def recover(
     )
     if recovered.fresh:
         save_token(world, config)
-    raft_config = _raft_config(config, member_id, entries, read_promise(world, config.data_dir))
-    if leader_lease.promise_ms(raft_config) > raft_config.earlier_promise_ms:
-        write_promise(world, config.data_dir, leader_lease.promise_ms(raft_config))
+
+    earlier_promise_ms = read_promise(world, config.data_dir)
+    raft_config = _raft_config(config, member_id, entries, earlier_promise_ms)
+    # A follower promises its leader not to vote for some time. A later incarnation must keep that promise, so
+    # a longer duration must be on disk before this one makes it.
+    promise_ms = leader_lease.promise_ms(raft_config)
+    if promise_ms > earlier_promise_ms:
+        write_promise(world, config.data_dir, promise_ms)
     state = raft.restart(raft_config, hard_state, entries, committer.meta.index, applied, base_term=base_term)
     incarnation = _next_incarnation(world, config.data_dir)
     world.probe.point("start.counted")
     return RecoveredState(storage, committer, state, incarnation)
+
+
+async def _with_bootstrap_entries(
+    storage: Storage, recovered: Recovered, bootstrap_entries: tuple[Entry, ...]
+) -> Recovered:
+    """Write the first entries of a new cluster to a WAL that is still empty. Return what the WAL then has."""
+    is_empty = recovered.next_index == 1 and recovered.hard_state == HardState()
+    if not (bootstrap_entries and is_empty):
+        return recovered
+    # All initial members start with these same entries, so they count as committed.
+    no_vote = 0
+    commit_index = len(bootstrap_entries)
+    hard_state = HardState(bootstrap_entries[-1].term, no_vote, commit_index)
+    await storage.append(hard_state, bootstrap_entries)
+    return msgspec.structs.replace(recovered, hard_state=hard_state, entries=bootstrap_entries)
 
 
 async def _defragment(world: World, committer: Committer, megabytes: int) -> None:

@@ -147,18 +147,21 @@ class Storage:
             raise error from None
         except OSError as problem:
             raise failure("open", data_dir, problem) from problem
+
+        # From here on, ``storage`` owns the lock, so every failure must close it.
         storage = cls(world, directory, lock, identity, segment_bytes)
         try:
             # The previous process may have been killed before it synced these directories.
             for path in directories:
                 disk.sync_dir(path)
-            return storage, await storage._recover()
+            recovered = await storage._recover()
         except OSError as problem:
             storage.close()
             raise failure("recover", directory, problem) from problem
         except BaseException:
             storage.close()
             raise
+        return storage, recovered
 
     async def append(self, hard_state: HardState | None, entries: tuple[Entry, ...]) -> None:
         """Persist a hard state and entries with one write and one fsync, in a thread.

@@ -56,6 +56,7 @@ class Checkers:
         probes: bool = True,
         hypothetical: bool = True,
     ) -> None:
+        # The checkers look up a member's components on each use, because a restart replaces them.
         def node(name: str) -> Node | None:
             return cluster().nodes.get(name)
 
@@ -68,7 +69,7 @@ class Checkers:
 
         self._safety = SafetyChecker(sim, may_be_restored=may_be_restored, hypothetical=hypothetical)
         self._cluster = cluster
-        self._replay = Replay()
+        self._replay = Replay()  # collects the committed log, which several checkers replay at the end
         durability = DurabilityChecker(sim, lambda name: cluster().config(name), hypothetical=hypothetical)
         self._hypothetical = hypothetical  # whether to recover copies of the disks
         #: Checks the steps of the Raft core, and has those of a failed probe.
@@ -82,6 +83,7 @@ class Checkers:
         self._pending_work = PendingWorkChecker(sim)
         self._applied = 0  # the highest index that any member has applied
         self._replayed: list[Violation | None] = []  # the results of ``finish``
+        # The checkers that are called after every step, besides ``_safety``.
         self._checkers = (
             durability,
             self._state,

@@ -135,7 +135,9 @@ class SimulatedWorld:
         self._server_directory: Path | None = None
         #: If the test passes, the servers' data becomes their initial data.
         self._saves_servers = False
-        scheduler_hook = HostScheduler(Priorities(stream(seed, "priorities")) if pct else None)
+
+        priorities = Priorities(stream(seed, "priorities")) if pct else None
+        scheduler_hook = HostScheduler(priorities)
         scheduler_hook.on_stop = self._on_paused
         self._simulation = Simulation(
             seed,
@@ -147,25 +149,32 @@ class SimulatedWorld:
             make_nemesis=partial(TestbedNemesis, on_thread_error=self._on_thread_error),
             probes=False,  # steps that the members do not take cannot affect the programs
         )
+        # Short names for the parts of the simulation.
         assert isinstance(self._simulation.nemesis, TestbedNemesis)
         self._nemesis = self._simulation.nemesis
         self._sim = self._simulation.sim
         self._cluster = self._simulation.cluster
         self._timeline = self._simulation.timeline
         self._kernel = self._nemesis.kernel
+
         self._kernel.on_log = self._on_log
         self._kernel.shared_packages = tuple(shared_packages)
         self._sim.engine.describe = blocked_tasks
-        if not members and seed % 3:
+        seed_has_jitter = seed % 3 != 0  # two of three seeds
+        if seed_has_jitter and not members:
             self._sim.network.jitter_ns = _JITTER_NS
+
+        #: The faults that the nemesis injects. The kernel carries out the preemptions of the schedule.
         self._schedule = tuple(fault for fault in schedule if not isinstance(fault, Preemption))
         #: A search has chosen the schedule, so it may name a host that this run does not create.
         self._is_generated = False
         #: The faults that the test has passed to ``play``.
         self._played: list[Fault] = []
-        self._kernel.preemptor.plan(preempt, (one for one in schedule if isinstance(one, Preemption)))
+        preemptions = (fault for fault in schedule if isinstance(fault, Preemption))
+        self._kernel.preemptor.plan(preempt, preemptions)
         self._kernel.preemptor.on_preempt = self._on_preempt
         self._kernel.preemptor.own_frame = own_frame
+
         self._clients = clients
         self._limit = limit
         self._scope = trio.CancelScope()

@@ -212,10 +212,18 @@ class CallBatcher:
         self._result_bytes = RESULT_BYTES  # per call, in the last successful response
 
     async def call(
-        self, command: tuple[str, str], arguments: str, metadata: Metadata, timeout: float,
-        session: ClientSession, number: int, slot: int,
-    ) -> str | rpc.CallFailure | None:  # fmt: skip
+        self,
+        command: tuple[str, str],
+        arguments: str,
+        metadata: Metadata,
+        timeout: float,
+        session: ClientSession,
+        session_id: int,
+        slot: int,
+    ) -> str | rpc.CallFailure | None:
         """Call a command as part of a batch.
+
+        The first caller of a batch waits briefly for others to join, sends it, and enforces its deadline.
 
         Args:
             command: The names of the state machine and the method.
@@ -223,7 +231,7 @@ class CallBatcher:
             metadata: The request metadata, including the auth token.
             timeout: The timeout in seconds.
             session: The client's sequence numbers.
-            number: The ID of the session; 0: none.
+            session_id: The ID of the session; 0: none.
             slot: The call's sequence number.
 
         Returns:
@@ -235,14 +243,16 @@ class CallBatcher:
         """
         if len(arguments) > BYTES_MAX:
             return None
-        if self._pending is not None and self._pending.number != number:
-            self._send(self._pending)
+        if self._pending is not None and self._pending.number != session_id:
+            self._send(self._pending)  # all calls of a batch must belong to one session
         batch = self._pending
         is_first = batch is None
         if batch is None:
-            batch = self._pending = _Batch(self._clock.monotonic() + timeout, session, number)
+            batch = _Batch(self._clock.monotonic() + timeout, session, session_id)
+            self._pending = batch
         batch.join(command, slot, arguments, metadata)
-        batch.size += self._result_bytes
+        batch.size += self._result_bytes  # an estimate of this call's result, to bound the response too
+
         try:
             if is_first:
                 await self._wait_for_others()
@@ -250,21 +260,24 @@ class CallBatcher:
                 await batch.wait(self._clock)
             else:
                 if batch.slots == BATCH_CALLS_MAX or batch.size > BYTES_MAX:
-                    self._send(batch)
-                sleeps = batch.is_timed and not batch.has_ended
-                if sleeps:
+                    self._send(batch)  # it is full
+                # While the first caller enforces the deadline, this one needs no timer of its own.
+                if batch.is_timed and not batch.has_ended:
                     await batch.callers.sleep()
-                if not (sleeps and batch.has_ended):
+                    if not batch.has_ended:  # the first caller was cancelled
+                        await batch.wait(self._clock)
+                else:
                     await batch.wait(self._clock)
         finally:
-            if not batch.has_ended:
+            if not batch.has_ended:  # this caller was cancelled
                 batch.leave(command, slot)
             if is_first:
                 self._send(batch)  # send it for the other callers even if this one was cancelled
                 batch.share_deadline()
+
         if batch.error is not None:
             self._raise_batch_error(batch, batch.error)
-            return None
+            return None  # another call may have caused the error, so this one must be sent on its own
         self._result_bytes = batch.result_bytes
         return batch.results[slot]
 

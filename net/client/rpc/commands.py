@@ -134,45 +134,62 @@ class CommandSender:
             SessionExpired: The original outcome is no longer stored.
             OutcomeUnknown: There was no response within the client's timeout.
         """
-        client, session = self._client, self._session
-        left, batch = client.request_timeout, batch and options is None
-        deadline = client.world.clock.monotonic() + left
+        client = self._client
+        session = self._session
+        may_batch = batch and options is None
+        seconds_left = client.request_timeout
+        deadline = client.world.clock.monotonic() + seconds_left
+        # The loop repeats only if the command has certainly not run: its session had expired, or the response
+        # to its batch was full. ``_send`` makes the retries after an unknown outcome.
         while True:
             if not session.id:
                 await self._open(command, deadline, options.idempotency_key if options else "")
-                left = deadline - client.world.clock.monotonic()
-            number, sequence = session.id, session.begin()
+                seconds_left = deadline - client.world.clock.monotonic()
+            session_id = session.id  # still 0 for a query; another call may reset ``session.id`` meanwhile
+            sequence = session.begin()
             try:
                 outcome: str | rpc.CallFailure | None = None
-                unknown_outcome: TercetError | None = None
+                unknown_outcome: TercetError | None = None  # the error of an attempt that may have applied
+                # First try a batch, unless the last call of this method got no response.
                 connection = client.current_connection
-                if batch and self.batches and connection is not None and command not in self._suspects:
-                    timeout = left * (ATTEMPT_SHARE if number else 1)
+                if may_batch and self.batches and connection is not None and command not in self._suspects:
+                    # Only a session makes a retry safe, so only then is time reserved for one.
+                    timeout = seconds_left * ATTEMPT_SHARE if session_id else seconds_left
                     had_token = bool(client.metadata)
                     try:
                         outcome = await connection.batcher.call(
-                            command, arguments, client.metadata, timeout, session, number, sequence
+                            command, arguments, client.metadata, timeout, session, session_id, sequence
                         )
                     except (RpcError, NotProcessed, OutcomeUnknown) as error:
-                        decision = RetryState(CALL, b"", False).decide(error, had_token, client.has_login)
-                        if decision.switch_endpoint:
-                            client.rotate_from(connection)
-                        if number and isinstance(error, OutcomeUnknown):
+                        gives_up = self._on_batch_error(error, connection, had_token)
+                        if session_id and isinstance(error, OutcomeUnknown):
                             unknown_outcome = error
-                        elif decision.give_up:
+                        elif gives_up:
                             raise
                 if outcome is None:
                     outcome, unknown_outcome = await self._send(
-                        command, arguments, number, sequence, deadline, unknown_outcome, options
+                        command, arguments, session_id, sequence, deadline, unknown_outcome, options
                     )
             finally:
                 del session.pending[sequence]
+
             if isinstance(outcome, str):
                 return outcome
-            if batch and outcome.code == Status.RESOURCE_EXHAUSTED and outcome.message == RESPONSE_FULL:
-                batch = False  # the caller did not choose the batch, so it must not fail because of it
-            elif self._is_final(outcome, number, unknown_outcome):
+            if may_batch and outcome.code == Status.RESOURCE_EXHAUSTED and outcome.message == RESPONSE_FULL:
+                may_batch = False  # the caller did not choose the batch, so it must not fail because of it
+            elif self._is_final(outcome, session_id, unknown_outcome):
                 return outcome
+
+    def _on_batch_error(self, error: TercetError, connection: GrpcChannel, had_token: bool) -> bool:
+        """Switch to another member if a batch's error calls for it. Return whether the error ends the call.
+
+        The decision is that for the first attempt of any RPC that is not idempotent.
+        """
+        retry = RetryState(CALL, message=b"", idempotent=False)
+        decision = retry.decide(error, had_token, self._client.has_login)
+        if decision.switch_endpoint:
+            self._client.rotate_from(connection)
+        return decision.give_up
 
     def _is_final(self, failure: rpc.CallFailure, number: int, unknown_outcome: TercetError | None) -> bool:
         """Return whether a failure is the command's outcome; if not, it can be sent in a new session."""

@@ -68,13 +68,13 @@ async def run_proxy(
             because the cluster would treat that name as the user of every forwarded request.
     """
     _check_common_name(world, config.tls)
+    # The proxy listens for clients as a member does, but it has no peers.
     front_config = with_auto_certificates(world, replace(config.front, listen_peer_urls=()))
     listeners = Listeners(world)
     try:
         await listeners.open(front_config)
-        world.probe.log(
-            "info", "listening for gRPC proxy client requests", address=listeners.client[0].address
-        )
+        address = listeners.client[0].address
+        world.probe.log("info", "listening for gRPC proxy client requests", address=address)
         async with (
             open_client(world, config.endpoints, tls=config.tls, keepalive=config.keepalive) as client,
             trio.open_nursery() as nursery,
@@ -90,21 +90,31 @@ async def run_proxy(
             )
             if config.auto_sync_seconds > 0:
                 client.follow_members(config.auto_sync_seconds)
-            http_handler = make_router_handler(ProxyHandler(client, front_config))
-            front = ClientServer(world, relay, http_handler, limits=server_limits(front_config))
-            nursery.start_soon(front.run)
-            for listener in listeners.client:
-                nursery.start_soon(listeners.client_limiter.accept_loop, listener, front.serve)
-            for listener in listeners.metrics:
-                nursery.start_soon(
-                    listeners.metrics_limiter.accept_loop, listener, only_http(world, http_handler)
-                )
-            world.probe.log("info", "started gRPC proxy", address=listeners.client[0].address)
-            metrics = tuple(listener.address for listener in listeners.metrics)
-            task_status.started(RunningProxy(listeners.client[0].address, metrics))
+            _start_serving(world, front_config, listeners, client, relay, nursery)
+            world.probe.log("info", "started gRPC proxy", address=address)
+            metrics_addresses = tuple(listener.address for listener in listeners.metrics)
+            task_status.started(RunningProxy(address, metrics_addresses))
             await trio.sleep_forever()
     finally:
         listeners.close()
+
+
+def _start_serving(
+    world: World,
+    front_config: MemberConfig,
+    listeners: Listeners,
+    client: RpcClient,
+    relay: Relay,
+    nursery: trio.Nursery,
+) -> None:
+    """Start the tasks that accept connections: gRPC and HTTP on the client ports, only HTTP for metrics."""
+    http_handler = make_router_handler(ProxyHandler(client, front_config))
+    server = ClientServer(world, relay, http_handler, limits=server_limits(front_config))
+    nursery.start_soon(server.run)
+    for listener in listeners.client:
+        nursery.start_soon(listeners.client_limiter.accept_loop, listener, server.serve)
+    for listener in listeners.metrics:
+        nursery.start_soon(listeners.metrics_limiter.accept_loop, listener, only_http(world, http_handler))
 
 
 def _members(

@@ -328,53 +328,78 @@ class Leader:
             self._reject(self._queue.popleft(), rpc_errors.NOT_PROPOSED)
 
     async def _evaluate(self, evaluator: Evaluator) -> None:
-        """Evaluate and propose one entry."""
-        node, rollout, now = self._node, self.rollout, self._world.clock.monotonic()
-        term, auth_revision = node.term, node.machine.auth.active_revision
+        """Run the next queued requests, due timers and activations, and propose their writes as one entry.
+
+        This runs for every entry, so its four phases are not separate functions.
+        """
+        node = self._node
+        rollout = self.rollout
+        now = self._world.clock.monotonic()
+        # These may change while user code runs, but the entry must name those that it was evaluated under.
+        term = node.term
+        auth_revision = node.machine.auth.active_revision
+
+        # 1. Choose the requests and the new classes. A denied request does not run, but it is rejected only
+        # with the entry, whose commit proves that its permissions were current.
         taken = [self._queue.popleft() for _ in range(min(len(self._queue), _REQUESTS_PER_ENTRY))]
         self._is_suspect_queued = False
-        admitted = [one for one in taken if self._admit(one, evaluator, now)]
-        denied = [one for one in admitted if one.error is not None]
-        requests = [one for one in admitted if one.error is None] if denied else admitted
-        schemas, ready, rollout.activations = evaluator.schemas, rollout.activations, []
-        if ready:
-            ready = [one for one in ready if one.name not in evaluator.lifecycle.operations]
+        admitted = [pending for pending in taken if self._admit(pending, evaluator, now)]
+        denied = [pending for pending in admitted if pending.error is not None]
+        requests = [pending for pending in admitted if pending.error is None] if denied else admitted
+        schemas = evaluator.schemas
+        ready = rollout.activations
+        rollout.activations = []
+        if ready:  # no class is activated while its state machine is being imported, renamed or deleted
+            operations = evaluator.lifecycle.operations
+            ready = [definition for definition in ready if definition.name not in operations]
         batch = Batch(
             time=rollout.clock.after(evaluator.time, now),
             wall=(rollout.clock.offset or 0.0) + now,
             room=0 if node.alarms and self._has_alarm(rpc.NOSPACE) else self._quota.room(),
             requests=requests,
-            activations=[one for one in ready if one.schema != schemas.get(one.name)],
+            activations=[new for new in ready if new.schema != schemas.get(new.name)],
         )
-        seconds = self._call_seconds
-        if ready and any(Plan(one.schema, schemas.get(one.name)).moved for one in batch.activations):
-            seconds *= _MOVE_TIME_FACTOR
+
+        # 2. Run the user code. It stops when the entry is full, so it may not reach all requests.
+        time_limit = self._call_seconds
+        if ready and any(Plan(new.schema, schemas.get(new.name)).moved for new in batch.activations):
+            time_limit *= _MOVE_TIME_FACTOR
         try:
-            await self._world.user_code.run(evaluator.evaluate(batch), seconds, batch.close)
+            await self._world.user_code.run(evaluator.evaluate(batch), time_limit, batch.close)
         finally:
             self._queue.extendleft(reversed(requests))  # so that they get a response if the member stops
+
+        # 3. Take the requests that it has reached from the queue again, and requeue the unfinished ones.
         started = [self._queue.popleft() for _ in range(batch.started)]
-        if waiting := [one for one in started if one.waits]:
-            started = [one for one in started if not one.waits]
+        if waiting := [pending for pending in started if pending.waits]:
+            started = [pending for pending in started if not pending.waits]
             self._postpone(waiting)
-        self._queue.extend(one for one in started if not one.is_complete)  # last, so that others get a turn
+        # They go last, so that others get a turn.
+        self._queue.extend(pending for pending in started if not pending.is_complete)
         if self._queue and self._world.clock.monotonic() - self._queue[0].arrived > _BACKLOG_SECONDS:
             self._take_turns(started)
         for pending in started:
             if pending.on_results is not None or not pending.is_complete:
                 self._count_results(pending)
         self._report(batch)
-        if started or denied or evaluator.has_writes:
-            self._number = max(self._number, evaluator.last[1]) + 1
-            payload = msgspec.msgpack.encode(evaluator.take_entry(term, self._number, auth_revision))
-            for pending in started:
-                pending.entries, pending.evaluator = pending.entries + 1, evaluator
-            parts = [(one, one.is_complete or one.error is not None) for one in (*started, *denied)]
-            self._in_flight += evaluator is self._evaluator
-            self._quota.count(len(payload))
-            self._backpressure.count_entry(len(payload))
-            done = partial(self._on_result, evaluator, parts, evaluator.attempts.take_written())
-            node.propose_internal(Command.MACHINE_WRITES, payload, done)
+
+        # 4. Propose the entry. ``_on_result`` responds to its requests once it is applied.
+        if not (started or denied or evaluator.has_writes):
+            return
+        _last_term, last_number = evaluator.last
+        self._number = max(self._number, last_number) + 1
+        payload = msgspec.msgpack.encode(evaluator.take_entry(term, self._number, auth_revision))
+        for pending in started:
+            pending.entries += 1
+            pending.evaluator = evaluator
+        # Each request in the entry, and whether this is its last entry.
+        parts = [(pending, pending.is_complete or pending.error is not None) for pending in started + denied]
+        if evaluator is self._evaluator:  # it may have been discarded while the user code ran
+            self._in_flight += 1
+        self._quota.count(len(payload))
+        self._backpressure.count_entry(len(payload))
+        done = partial(self._on_result, evaluator, parts, evaluator.attempts.take_written())
+        node.propose_internal(Command.MACHINE_WRITES, payload, done)
 
     def _take_turns(self, started: list[_Pending]) -> None:
         """Move the queued requests of the recipients that have just had a turn behind all others.

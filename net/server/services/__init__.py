@@ -55,59 +55,83 @@ class Services:
     """
 
     def __init__(self, parts: MemberParts, world: World, config: MemberConfig) -> None:
-        node, peer_calls = parts.node, parts.peer_calls
-        responses = ResponseWriter(node, world.probe)
-        election_timeout = config.election_timeout_ms / 1000
-        checkpoints = config.lease_checkpoint_interval if config.enable_lease_checkpoint else None
-        self.leases = LeaseExpirer(
-            world, node, peer_calls, election_timeout=election_timeout, checkpoint_interval=checkpoints
-        )
+        node = parts.node
         limits = config.shared_limits
-        self._leader = leader = LeaderCalls(
-            world, peer_calls, timeout=5 + 2 * election_timeout, window=limits.peer_calls
+        election_timeout = config.election_timeout_ms / 1000
+
+        # The components that several services share.
+        responses = ResponseWriter(node, world.probe)
+        checkpoint_interval = config.lease_checkpoint_interval if config.enable_lease_checkpoint else None
+        self.leases = LeaseExpirer(
+            world,
+            node,
+            parts.peer_calls,
+            election_timeout=election_timeout,
+            checkpoint_interval=checkpoint_interval,
         )
+        forwarding_timeout = 5 + 2 * election_timeout  # etcd's request timeout, which allows for an election
+        leader = LeaderCalls(world, parts.peer_calls, timeout=forwarding_timeout, window=limits.peer_calls)
+        self._leader = leader
         tokens = open_tokens(world, lambda: node.machine.auth, config.auth_token, config.auth_token_ttl)
-        self._authenticator = authenticator = Authenticator(
+        authenticator = Authenticator(
             node, tokens, world.clock, config.behavior, client_cert_auth=config.client_tls.client_cert_auth
         )
+        self._authenticator = authenticator
         world.request_memory.is_authenticated = authenticator.is_known
-        self.traffic = traffic = TrafficMonitor(world, authenticator.name_of)
+        self.traffic = TrafficMonitor(world, authenticator.name_of)
         self.console = Console(world, parts, config, authenticator)
-        self.quota = quota = Quota(
-            node, parts.database_size, config.quota_backend_bytes, parts.committer.file_room
-        )
-        self.read_scheduler = reads = ReadScheduler(
+        self.quota = Quota(node, parts.database_size, config.quota_backend_bytes, parts.committer.file_room)
+        reads = ReadScheduler(
             WorkBudget(world.clock.monotonic), responses.fail, world.response_memory, parts.flush
         )
+        self.read_scheduler = reads
         self.write_queue = WriteQueue(world.clock, parts, responses)
         self._write_responses = WriteResponses(world.clock, node, responses, reads)
+
+        # The services that this class uses again later, for example to run or stop them.
         self.watch = WatchService(
-            world, node, responses, authenticator, traffic,
-            election_timeout=election_timeout, fragment_bytes=config.max_request_bytes,
-            progress_needs_watch=config.behavior.progress_needs_watch, limits=limits,
-        )  # fmt: skip
+            world,
+            node,
+            responses,
+            authenticator,
+            self.traffic,
+            election_timeout=election_timeout,
+            fragment_bytes=config.max_request_bytes,
+            progress_needs_watch=config.behavior.progress_needs_watch,
+            limits=limits,
+        )
         self._progress_interval = config.watch_progress_notify_interval
         self._key_waiters = KeyWaiters(node)
         self._health = HealthService()
         self._lease = LeaseService(
-            world, node, responses, authenticator, self.leases, leader, quota, reads,
-            election_timeout_ms=config.election_timeout_ms, limits=limits,
-        )  # fmt: skip
-        self._machines = MachineService(
-            world, parts, config, responses, authenticator, quota, self.write_queue
+            world,
+            node,
+            responses,
+            authenticator,
+            self.leases,
+            leader,
+            self.quota,
+            reads,
+            election_timeout_ms=config.election_timeout_ms,
+            limits=limits,
         )
-        self._machine_events = MachineEventService(world.clock, node, [one.name for one in config.machines])
-
-        methods = Dispatcher(world.probe, node, authenticator, responses, reads, traffic)
+        self._machines = MachineService(
+            world, parts, config, responses, authenticator, self.quota, self.write_queue
+        )
+        machine_names = [definition.name for definition in config.machines]
+        self._machine_events = MachineEventService(world.clock, node, machine_names)
+        methods = Dispatcher(world.probe, node, authenticator, responses, reads, self.traffic)
         locks = LockQueue(node, methods, authenticator, self._key_waiters, world.budget)
         on_defragment = self._health.pause if config.stop_grpc_service_on_defrag else lambda _: None
         self._maintenance = MaintenanceService(world, parts, config, on_defragment)
+
+        # Register the methods of all services.
         methods.add(
             KvService(
                 parts,
                 responses,
                 authenticator,
-                quota,
+                self.quota,
                 reads,
                 self.write_queue,
                 self._write_responses,
@@ -128,14 +152,17 @@ class Services:
             self._maintenance,
             DowngradeService(node),
             SnapshotService(world, partial(open_view, parts)),
-            TrafficService(world, parts, traffic),
+            TrafficService(world, parts, self.traffic),
             self._health,
             ReflectionService(),
         )
-        self.unary, self.stream, self.rules = methods.unary, methods.stream, methods.rules
+        #: The handlers of the unary and the streaming methods, and the rules of each method, by gRPC path.
+        self.unary = methods.unary
+        self.stream = methods.stream
+        self.rules = methods.rules
         #: The unary methods whose duration does not depend on other clients.
         self.timed_paths = {path for path in self.unary if not self.rules[path].may_block}
-        traffic.timed_paths = self.timed_paths
+        self.traffic.timed_paths = self.timed_paths
         self._subscribe(parts, world)
 
     def _subscribe(self, parts: MemberParts, world: World) -> None:

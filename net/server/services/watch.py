@@ -456,57 +456,75 @@ class _Stream:
         traffic.add(weight, _PATH, self._remote, user, key, sent=size)
 
     async def _take_events(self, limit: int) -> list[bytes]:
-        """Return about ``limit`` bytes: the next response of several ready watchers.
+        """Return the next encoded responses of the ready watchers, in turn, up to about ``limit`` bytes.
 
-        A replay of history is the last of them, unless it catches up in one step.
+        A lagging watcher must read its events from the history. If that takes more than one step, its
+        responses are the last ones in the result.
         """
         messages: list[bytes] = []
+        size = 0
         budget = self._service.world.budget
         started = budget.now()
-        store, encoder, encoded = self._hub.store(), self._service.encoder, 0
-        has_auth = self._service.authenticator.permissions_version
-        header, fields, previous = b"", list[bytes](), None
+        store = self._hub.store()
+        encoder = self._service.encoder
+        has_auth = self._service.authenticator.permissions_version  # 0 while auth is disabled
+        # The watchers of a stream often get the same events, so the latest encoding is kept for the next one.
+        encoded_input = None
+        header = b""
+        fields: list[bytes] = []
         for _ in range(_RESPONSES_PER_YIELD):
-            if not self._ready or self._control or encoded >= limit:
+            if not self._ready or self._control or size >= limit:
                 break
-            watcher = self._ready.popitem(False)[1]
+            _watch_id, watcher = self._ready.popitem(last=False)
             if has_auth and not self._still_allowed(watcher):
                 continue
+
             if watcher.lagging:
-                history = partial(self._read_history, watcher, watcher.next_revision, limit - encoded)
+                history = partial(self._read_history, watcher, watcher.next_revision, limit - size)
                 steps = restarting(lambda: self._service.member.machine, history)
-                at_once = run_first_step(steps)
+                result = run_first_step(steps)  # the responses, or the generator if more steps remain
                 started = budget.charge(started)
-                if isinstance(at_once, list):
-                    messages += at_once
-                    encoded += sum(map(len, at_once))
-                    if watcher.has_output or budget.is_spent:
-                        break
-                    continue
-                self._replaying = watcher
-                with closing(steps):
-                    if (replay := await budget.run(_first_steps(steps))) is None:
-                        async with self._service.long_read:
-                            replay = await budget.run(steps)
-                self._replaying = None
-                return messages + replay
+                if not isinstance(result, list):
+                    return messages + await self._finish_replay(watcher, steps)
+                messages += result
+                size += sum(map(len, result))
+                if watcher.has_output or budget.is_spent:
+                    break
+                continue
+
             if watcher.is_compacted(store):
                 self._cancel_compacted(watcher, store)
                 continue
-            events, revision = watcher.take(store, limit - encoded)
-            if watcher.needed:
+            events, revision = watcher.take(store, limit - size)
+            if watcher.needed:  # the bytes of a revision that does not fit into the rest of ``limit``
                 self._postpone(watcher)
                 break
             prev_kv_from = watcher.prev_kv_from(store)
-            if (events, prev_kv_from) != previous:  # the watchers of a stream often get the same events
+            if (events, prev_kv_from) != encoded_input:
                 # Encode the events now, because compacted values may be evicted later.
-                header, fields = self._writer.header(revision), encoder.encode(events, store, prev_kv_from)
-                previous = events, prev_kv_from
+                header = self._writer.header(revision)
+                fields = encoder.encode(events, store, prev_kv_from)
+                encoded_input = (events, prev_kv_from)
             for response in self._responses(watcher, fields, revision, header):
                 messages.append(response)
-                encoded += len(response)
+                size += len(response)
         budget.charge(started)
         return messages
+
+    async def _finish_replay(self, watcher: Watcher, steps: Steps[list[bytes]]) -> list[bytes]:
+        """Run the remaining steps that read a watcher's history, and return its responses.
+
+        A replay that needs more than a few steps waits for its turn, so only one long one runs at a time.
+        """
+        budget = self._service.world.budget
+        self._replaying = watcher
+        with closing(steps):
+            responses = await budget.run(_first_steps(steps))
+            if responses is None:
+                async with self._service.long_read:
+                    responses = await budget.run(steps)
+        self._replaying = None
+        return responses
 
     def _postpone(self, watcher: Watcher) -> None:
         """Make a watcher the next one, with a reservation for the revision that did not fit."""

@@ -297,49 +297,79 @@ async def _put_with_ttl(session: Session) -> None:
 
 
 async def _write_fenced(session: Session, lease: Lease) -> None:
-    """Write with ``held``. The write must succeed exactly if the lock's key is unchanged."""
+    """Check that a write with ``held`` takes effect only while its lock is held, even if it is retried.
+
+    This takes a lock, may lose it in one of several ways, and then makes a random kind of fenced write while
+    the proxy may drop its responses. Afterwards it reads the key to see whether the write has taken effect.
+    """
     feature = session.feature
     rng = feature.rng
     lock, revision = await _attach(session, lease)
     held = LockHandle(lock, revision, lease)
     state = rng.choice(_LOCK_STATES)
-    if state in ("deleted", "created again"):
-        await feature.expect_ok("evict", partial(feature.client.delete, lock))
-    if state in ("created again", "without its lease"):
-        put = partial(feature.client.put, lock, b"", lease=lease.id if state == "created again" else 0)
-        if await feature.request("evict", put) == rpc_errors.LEASE_NOT_FOUND:
-            raise Indeterminate("the lease has expired")
-    is_held = await session.attempt("is-held", partial(session.db.txn, when=[held.is_held()]))
-    if not isinstance(is_held, TercetError) and not lease.lost and not feature.clocks_jump:
-        was_deleted = state in ("deleted", "created again")
-        feature.check_equal(f"is_held() of a lock that was {state}", is_held.succeeded, not was_deleted)
+    await _change_lock(feature, lock, lease, state)
+    await _check_is_held(session, held, lease, state)
+
     # A write of the lock's own key loses the lock, so that its retry fails after it has been applied.
     key = lock if rng.random() < 0.3 else feature.name().encode()
-
-    async def put_key(txn: Transaction) -> None:
-        txn.put(key, b"fenced")
-
-    calls: dict[str, Callable[[], Awaitable[object]]] = {
-        "put": partial(session.db.put, key, b"fenced", held=held),
-        "idempotent put": partial(session.db.put, key, b"fenced", held=held, idempotent=True),
-        "put at a wrong revision": partial(session.db.put, key, b"fenced", held=held, if_revision=1),
-        "transaction": partial(session.db.transaction, put_key, held=held),
-    }
-    name = rng.choice((*calls, "idempotent put", "idempotent put"))
+    writes = _fenced_writes(session, key, held)
+    name = rng.choice((*writes, "idempotent put", "idempotent put"))
     faults = rng.choice(([], [CallFault.CLOSE], [CallFault.CLOSE], [CallFault.FAIL, CallFault.REJECT]))
     with session.proxy.failing_calls(WRITES, faults):
-        outcome = await session.attempt("fenced", calls[name])
+        outcome = await session.attempt("fenced", writes[name])
+
     row = await session.stored(key)
     has_effect = row is not None and row.value == b"fenced"
     what = f"a fenced {name} whose lock was {state}"
     is_allowed = state == "held" and name != "put at a wrong revision"
     feature.check(is_allowed or not has_effect, f"{what} took effect", violates="fencing")
+    # A new key must have been written only once, unless the caller has allowed a repetition.
     if row is not None and key != lock and name != "idempotent put":
         feature.check_equal(f"the version after {what}", row.version, 1)
+
+    # The outcome must agree with the effect. An unknown outcome agrees with both.
     if isinstance(outcome, Rejected):
         session.check_definite(what, outcome, has_effect)
         if not isinstance(outcome, Conflict):
             abandon(what, outcome)
-        feature.check(not is_allowed or lease.lost or feature.clocks_jump, f"{what} raised {outcome!r}")
+        may_have_expired = lease.lost or feature.clocks_jump
+        feature.check(not is_allowed or may_have_expired, f"{what} raised {outcome!r}")
     elif not isinstance(outcome, TercetError):
         feature.check(has_effect, f"{what} succeeded without an effect")
+
+
+async def _change_lock(feature: FeatureClient, lock: bytes, lease: Lease, state: str) -> None:
+    """Put the key of a held lock into one of the ``_LOCK_STATES``, as another client could."""
+    if state in ("deleted", "created again"):
+        await feature.expect_ok("evict", partial(feature.client.delete, lock))
+    if state in ("created again", "without its lease"):
+        lease_id = lease.id if state == "created again" else 0
+        put = partial(feature.client.put, lock, b"", lease=lease_id)
+        if await feature.request("evict", put) == rpc_errors.LEASE_NOT_FOUND:
+            raise Indeterminate("the lease has expired")
+
+
+async def _check_is_held(session: Session, held: LockHandle, lease: Lease, state: str) -> None:
+    """Check that the condition ``is_held()`` is true exactly if the lock's key has never been deleted."""
+    feature = session.feature
+    response = await session.attempt("is-held", partial(session.db.txn, when=[held.is_held()]))
+    if isinstance(response, TercetError) or lease.lost or feature.clocks_jump:
+        return  # there is no result, or the key may have expired with its lease
+    was_deleted = state in ("deleted", "created again")
+    feature.check_equal(f"is_held() of a lock that was {state}", response.succeeded, not was_deleted)
+
+
+def _fenced_writes(
+    session: Session, key: bytes, held: LockHandle
+) -> dict[str, Callable[[], Awaitable[object]]]:
+    """Return, by name, the ways to write the value "fenced" to a key under a lock."""
+
+    async def put_key(txn: Transaction) -> None:
+        txn.put(key, b"fenced")
+
+    return {
+        "put": partial(session.db.put, key, b"fenced", held=held),
+        "idempotent put": partial(session.db.put, key, b"fenced", held=held, idempotent=True),
+        "put at a wrong revision": partial(session.db.put, key, b"fenced", held=held, if_revision=1),
+        "transaction": partial(session.db.transaction, put_key, held=held),
+    }

@@ -5,8 +5,7 @@ session's sequence number or by the idempotency key, and return the stored outco
 
 All checks call ``Gate.enter``, with a unique number, the token, that identifies the call. A run is one
 execution of that command. Each run gets a serial number, and its result names the previous run with the same
-token, so a second run shows in one response. A deferred check runs at the start of the next iteration, often
-after a change of leader.
+token, so a second run shows in one response. A deferred check runs at the start of the next iteration.
 
 Most checks send raw requests. Unlike the public client, those can choose their sequence numbers, and their
 responses show the revision at which a command was applied.
