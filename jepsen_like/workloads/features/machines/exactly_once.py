@@ -373,14 +373,17 @@ class _Model:
         """
         feature = self.feature
         # ``timeout_scale`` lengthens the wait on slow real hosts.
-        with feature.clock.timeout(_WAIT_SECONDS * feature.timeout_scale):
+        with feature.clock.timeout(_WAIT_SECONDS * feature.timeout_scale) as scope:
             try:
-                return await anext(self.events)
+                event = await anext(self.events)
             except EventsLost as gap:
                 await self._check_gap_is_justified(gap)
                 self.has_lost_events = True
                 raise Indeterminate(str(gap)) from gap
-        await time_out(feature, waiting_for=f"event {self.last_event + 1}; {len(self.timers)} timers are set")
+        if scope.cancelled_caught:
+            next_event = f"event {self.last_event + 1}; {len(self.timers)} timers are set"
+            await time_out(feature, waiting_for=next_event)
+        return event
 
     async def _check_gap_is_justified(self, gap: EventsLost) -> None:
         """Check that the subscription is further behind than the retention, which a run may shorten."""
