@@ -97,7 +97,7 @@ from tercet.reports.lab import grader, parts
 from tercet.sim import run, simulation
 from tercet.sim.checkers import pending_work, restart
 from tercet.sim.faults import catalog, mixed_settings, nemesis
-from tercet.sim.host_os import kernel, preemption
+from tercet.sim.host_os import host_thread, preemption
 from tercet.sim.host_os.isolation import watchdog
 from tercet.sim.host_os.servers import lockstep, relay
 from tercet.sim.model.lab.election_rules import MAX_IDLE_TIMEOUTS
@@ -386,7 +386,7 @@ def faults_phrases() -> list[str]:
 def simulated_hosts_phrases() -> list[str]:
     return [
         f"up to {preemption._STALLS_MAX} **stalls**",
-        f"after {kernel._FREE_CALLS:,} system calls",
+        f"after {host_thread._FREE_CALLS:,} system calls",
         f"Of the last {call_log._CALLS_MAX:,} calls",
         f"{seconds(watchdog.BLOCKED_SECONDS)} blocked outside the simulator",
         f"{seconds(watchdog.CPU_SECONDS)} of CPU time without",

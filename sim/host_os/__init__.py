@@ -13,5 +13,7 @@ Layers (``pyproject.toml`` enforces them). A row imports only from the rows belo
     fs
     io
     kernel
-    nodes  ownership  preemption  disk_errors  durations
+    host_thread
+    process_state
+    waiting  nodes  ownership  preemption  disk_errors  durations
 """

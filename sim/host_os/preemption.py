@@ -129,7 +129,7 @@ class Preemption(Fault, frozen=True, order=True):
 
 
 class Preemptible(Protocol):
-    """The part of ``kernel.HostThread`` that the preemptor uses."""
+    """The part of ``HostThread`` that the preemptor uses."""
 
     process: Process
     thread: threading.Thread

@@ -20,12 +20,13 @@ import trio
 
 from ..engine.escape_guard import refuse
 from .io.descriptors import find, number_of
-from .kernel import current_kernel, os_error, until
+from .kernel import current_kernel, os_error
 from .network import sockets
 from .network.resolver import lookup_seconds, reverse_lookup_seconds
 from .network.sockets import Socket
 from .process import signals
 from .process.threads import run_in_thread
+from .waiting import until
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 

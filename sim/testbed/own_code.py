@@ -19,7 +19,8 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from ..engine.escape_guard import harness
-from ..host_os.kernel import HostThread, Kernel
+from ..host_os.host_thread import HostThread
+from ..host_os.kernel import Kernel
 from ..host_os.preemption import ORIGINS, TESTED
 from ..timeline import SourceLine
 

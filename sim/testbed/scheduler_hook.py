@@ -16,7 +16,7 @@ import trio
 
 from ..engine.engine import Engine, seconds_to_ns
 from ..engine.seeds import Shuffle, throw_into
-from ..host_os.kernel import polling_charge
+from ..host_os.host_thread import polling_charge
 from ..host_os.preemption import ORIGINS, TESTED
 from ..world.host import CURRENT_PROCESS, Host, ProcessDied
 

@@ -28,7 +28,8 @@ from types import CodeType, ModuleType
 from typing import Any, Final
 
 from ..fs.paths import working_directory
-from ..kernel import HostThread, block, current_kernel
+from ..host_thread import HostThread
+from ..kernel import block, current_kernel
 from .import_cache import ImportCache
 from .interpreter import Interpreter, Switcher
 from .sharing import MISSING, Attribute

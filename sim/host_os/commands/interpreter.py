@@ -31,7 +31,8 @@ import trio
 
 from ...engine import escape_guard
 from ...world.host import CURRENT_PROCESS, Process
-from ..kernel import HostThread, WaitQueue
+from ..host_thread import HostThread
+from ..waiting import WaitQueue
 from .sharing import MISSING, Attribute, SharedNames, SharedNamespaces
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks

@@ -22,9 +22,10 @@ from typing import Any, Final
 
 from ...engine.escape_guard import refuse
 from ...world.host import Process
-from ..kernel import Description, WaitQueue, block, current_kernel, current_process, system_call
+from ..kernel import Description, block, current_kernel, current_process, system_call
 from ..network.sockets import Socket
 from ..process.thread_locks import Lock
+from ..waiting import WaitQueue
 from .children import reporting_errors, start_child
 from .command_line import Command, Target, TargetKind
 from .fork_hints import hint_for_caller

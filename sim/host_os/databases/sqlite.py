@@ -30,8 +30,10 @@ from urllib.parse import parse_qsl, quote, unquote
 
 from ...engine.escape_guard import is_guarded_thread, refuse
 from ...world.host import Process, ProcessDied
-from ..kernel import HostThread, Kernel, WaitQueue, block, current_kernel, current_process, system_call
+from ..host_thread import HostThread
+from ..kernel import Kernel, block, current_kernel, current_process, system_call
 from ..process.threads import sleep
+from ..waiting import WaitQueue
 from . import sqlite_trusted, sqlite_vfs
 from .sqlite_vfs import pending
 

@@ -31,9 +31,9 @@ from ..kernel import (
     os_error,
     report_io,
     system_call,
-    until,
 )
 from ..nodes import Directory, Node
+from ..waiting import until
 from .directories import begin_disk_call, remove, require_creatable, use_disk
 from .file_system import Edit, FileSystem
 from .metadata import drop_privileges, status

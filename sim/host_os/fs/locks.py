@@ -24,7 +24,8 @@ from typing import Any, Final, NamedTuple
 
 from ...world.host import Process
 from ..io import descriptors
-from ..kernel import Description, WaitQueue, block, current_kernel, current_process, os_error
+from ..kernel import Description, block, current_kernel, current_process, os_error
+from ..waiting import WaitQueue
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 

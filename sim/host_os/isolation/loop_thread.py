@@ -26,7 +26,8 @@ import outcome
 
 from tercet.net.real.user_code import raise_in_thread
 
-from ..kernel import Kernel, freeze_thread
+from ..host_thread import freeze_thread
+from ..kernel import Kernel
 from .barrier import Barrier
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks

@@ -22,7 +22,8 @@ from typing import Any, Final
 from tercet.net.real.user_code import raise_in_thread
 
 from ...engine import escape_guard
-from ..kernel import HostThread, Kernel
+from ..host_thread import HostThread
+from ..kernel import Kernel
 from ..preemption import locate
 from ..process.thread_locks import current_locks
 from .loop_thread import LoopThread

@@ -26,7 +26,8 @@ import trio
 
 from ...engine.escape_guard import refuse
 from ...world.host import Process, ProcessDied
-from ..kernel import ProcessState, block, current_kernel, current_process, os_error, system_call
+from ..kernel import block, current_kernel, current_process, os_error, system_call
+from ..process_state import ProcessState
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 

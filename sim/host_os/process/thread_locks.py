@@ -36,18 +36,10 @@ import trio
 from ...engine.engine import seconds_to_ns
 from ...engine.escape_guard import is_guarded_thread
 from ...world.host import CURRENT_PROCESS, Process, ProcessDied
-from ..kernel import (
-    HostThread,
-    Kernel,
-    WaitQueue,
-    block,
-    current_process,
-    machine_of,
-    start_due_faults,
-    until,
-    with_slack,
-)
+from ..host_thread import HostThread
+from ..kernel import Kernel, block, current_process, machine_of, start_due_faults
 from ..preemption import HARNESS, LIBRARY, ORIGINS, SIMULATOR, TESTED, locate, tested_frame
+from ..waiting import WaitQueue, until, with_slack
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 

@@ -16,15 +16,9 @@ import outcome
 import trio
 
 from ...engine.escape_guard import refuse
-from ..kernel import (
-    HostThread,
-    block,
-    current_kernel,
-    current_process,
-    system_call,
-    until,
-    with_slack,
-)
+from ..host_thread import HostThread
+from ..kernel import block, current_kernel, current_process, system_call
+from ..waiting import NEVER_READY, until, with_slack
 from .thread_locks import current_locks
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -40,18 +34,32 @@ _real_is_alive = threading.Thread.is_alive
 _real_submit = ThreadPoolExecutor.submit
 
 
+def _start_host_thread(
+    thread: threading.Thread,
+    *,
+    on_exit: Callable[[outcome.Outcome[Any]], object],
+    main: threading.Thread | None,
+) -> HostThread:
+    """Start a simulated thread in the calling process. The arguments are those of ``HostThread``."""
+    kernel = current_kernel()
+    process = system_call()
+    return HostThread(kernel, process, kernel.state(process), thread, on_exit, main)
+
+
 async def run_in_thread(function: Callable[[], T], thread: threading.Thread) -> T:
-    """Call ``function`` in a simulated thread, and return its result. A cancellation abandons the thread.
+    """Call ``function`` in a simulated thread, and return its result or raise its error.
+
+    If the calling task is cancelled, the thread runs on.
 
     Args:
-        thread: It must not have been started. Unless it is a daemon, it becomes the main thread of a program.
+        thread: The thread to use, which must not have been started. A daemon thread becomes a worker of the
+            calling program, and any other the main thread of a program.
     """
-    results: list[outcome.Outcome[T]] = []
     thread.run = function  # type: ignore[method-assign, assignment]
-    main = main_thread() if thread.daemon else None
-    # Creating this object starts the thread. Its outcome is appended to ``results`` when it ends.
-    host_thread = HostThread(thread, results.append, main)
-    await until(lambda: results, None, [host_thread.exited])
+    main = main_thread() if thread.daemon else None  # None makes the new thread the main thread
+    results: list[outcome.Outcome[T]] = []  # receives one item when the thread ends
+    host_thread = _start_host_thread(thread, on_exit=results.append, main=main)
+    await until(lambda: results, seconds=None, queues=[host_thread.exited])
     if isinstance(results[0], outcome.Error):
         # The traceback refers to this frame, so an error that stayed in the list would form a cycle.
         raise results.pop().error  # type: ignore[attr-defined]
@@ -68,8 +76,8 @@ def start(thread: threading.Thread) -> None:
         if isinstance(result, outcome.Error) and not isinstance(result.error, SystemExit):
             kernel.on_thread_error(f"{host_thread.name} on {host}", result.error)
 
-    host_thread = HostThread(thread, on_exit, main_thread())
-    system_call()  # the new thread may run before ``start`` returns
+    host_thread = _start_host_thread(thread, on_exit=on_exit, main=main_thread())
+    system_call()  # allows a preemption, so that the new thread can run before ``start`` returns
 
 
 def start_new_thread(function: Callable[..., object], args: tuple[Any, ...], kwargs: Any = None) -> int:
@@ -195,4 +203,4 @@ def sleep(seconds: float) -> None:
         if thread is not None:
             # ``block`` returns at once for 0 s, so give up the turn explicitly.
             thread.call(trio.lowlevel.checkpoint)
-    block("time.sleep", bool, with_slack(seconds))  # ``bool()`` is False, so only the timeout ends the wait
+    block("time.sleep", NEVER_READY, with_slack(seconds))

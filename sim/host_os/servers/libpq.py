@@ -32,10 +32,11 @@ from typing import Any, Final, NamedTuple, NoReturn
 from ...engine.escape_guard import Escape, is_guarded_thread
 from ...world.host import ProcessDied
 from ..io.polling import new_poll
-from ..kernel import FIRST_DESCRIPTOR, Kernel, WaitQueue, block, current_kernel, current_process, os_error
+from ..kernel import FIRST_DESCRIPTOR, Kernel, block, current_kernel, current_process, os_error
 from ..network.sockets import Socket, address_of
 from ..ownership import Owner
 from ..process.environment import wall_ns
+from ..waiting import WaitQueue
 from .import_table import Library, exports, imports_of, loaded_libraries, replace_pointer
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks

@@ -1,0 +1,578 @@
+"""Simulated threads, which take turns with the simulation.
+
+A simulated thread is a real thread, but only one thread has the *turn* at a time: the simulation's Trio
+thread, or a simulated thread. Each simulated thread has a Trio task, which lends it the turn and gets it back
+at the thread's next blocking call or preemption. The task then waits on behalf of the thread. So the seed
+orders threads as it orders tasks, pauses and crashes apply to both, and no state of the simulation needs a
+lock.
+
+Python cannot kill a thread. Instead, every system call of a dead process raises ``ProcessDied``. A thread
+that does not end even then is *frozen*: it is blocked forever.
+
+A thread is *charged* when it is made to sleep for its calls, because computing takes no virtual time. It is
+*hurried* when its preemption is cut short.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+import warnings
+from _thread import LockType, allocate_lock, get_ident
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, nullcontext, suppress
+from contextvars import Context, copy_context
+from functools import partial
+from traceback import walk_stack
+from types import FrameType
+from typing import Any, Final, NoReturn, TypeVar
+from weakref import WeakValueDictionary
+
+import outcome
+import trio
+
+from tercet.net.real.user_code import raise_in_thread
+from tercet.net.world import CURRENT_WORLD
+
+from ..engine import escape_guard
+from ..engine.seeds import current_run_loop, join_run_loop
+from ..world.host import CURRENT_PROCESS, Process, ProcessDied
+from ..world.world import SimWorld
+from .ownership import Owner
+from .preemption import Preemptor
+from .process_state import ProcessState
+from .waiting import NEVER_READY, WaitQueue, until
+
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
+
+__all__ = ["HostThread", "ThreadTable", "freeze_thread", "polling_charge"]
+
+T = TypeVar("T")
+
+#: A thread that makes this many system calls at one virtual time is charged time for them.
+_FREE_CALLS: Final = 1000
+#: After a thread has caught this many ``ProcessDied`` errors, a trace function interrupts its handlers.
+_CATCHES_BEFORE_TRACE: Final = 10
+#: After a thread has caught this many, it is frozen.
+_CATCHES_MAX: Final = 200
+_CLOSE_ATTEMPTS: Final = 10  # for the coroutine of one asyncio task
+_POLLING_CHARGE_MIN_SECONDS: Final = 1e-4
+#: A polling thread is charged one more second for each 50 s that it has been polling, which is 2%.
+_BUSY_NS_PER_CHARGED_SECOND: Final = 50e9
+
+_start_real_thread = threading.Thread.start
+_join_real_thread = threading.Thread.join
+_real_acquire = LockType.acquire
+_real_release = LockType.release
+
+
+class ThreadTable:
+    """The simulated threads of a run, and which of them has the turn. This is the base of ``Kernel``."""
+
+    def __init__(self, sim: SimWorld) -> None:
+        self.sim = sim  # the hosts, the network and the engine
+        self.nursery: trio.Nursery  # for the tasks of threads; set while the run lasts
+        self.thread: HostThread | None = None  # has the turn; None: the Trio thread has it
+        self.threads: dict[int, HostThread] = {}  # unfinished ones, by the ``id`` of their ``Thread``
+        self.turns = 0  # how often a thread has been given the turn; the watchdog takes it as progress
+        self.preemptor = Preemptor(sim.engine)  # decides where threads are preempted
+        self.on_thread_killed: Callable[[], object] = lambda: None  # called after the thread has unwound
+        #: Returns a context manager that gives a thread the test runner's thread-local state.
+        self.inherit: Callable[[], AbstractContextManager[object]] = nullcontext
+        #: The nemesis is injecting a fault, possibly in a program's thread, which must then keep its turn.
+        self.is_injecting_fault = False
+        #: Puts the modules of a process in place. Its tasks and their threads need not call this.
+        self.switch_to: Callable[[Process | None], None] = lambda process: None
+
+
+class HostThread:
+    """A simulated thread: a real thread, and the Trio task that lets it run and performs its waits.
+
+    The two alternate, and the one that runs has the *turn*. To wait, the thread stores a request
+    (an async function) and blocks. The task awaits the request, stores its result, and resumes the thread.
+
+    Creating an instance starts ``thread``.
+
+    Args:
+        process: The process that starts the thread, and to which it belongs.
+        state: The kernel's record of that process.
+        on_exit: Called on Trio with the outcome of ``thread.run``, unless the process has died.
+        main: The first thread of the program; None if it is this one.
+    """
+
+    def __init__(
+        self,
+        kernel: ThreadTable,
+        process: Process,
+        state: ProcessState,
+        thread: threading.Thread,
+        on_exit: Callable[[outcome.Outcome[Any]], object],
+        main: threading.Thread | None,
+    ) -> None:
+        self.kernel = kernel
+        self.process = process
+        self.state = state
+        self.thread = thread  # the real thread
+        self.main = main or thread  # the program's main thread, which handles signals
+        #: For people: the name of the process, and unless this is its main thread, a unique one within it.
+        self.name = self._choose_name()
+        self.exited = WaitQueue()  # fires when the thread has ended
+        #: The asyncio tasks that were created in this thread, by increasing number.
+        self.tasks: WeakValueDictionary[int, Any] = WeakValueDictionary()
+        self._context = Context()  # identifies the process, for the thread and for its task
+        self._context.run(CURRENT_PROCESS.set, self.process)
+        self._context.run(CURRENT_WORLD.set, self.process.world)
+
+        self._resumed = _Gate()  # the task releases it to give the thread the turn
+        self._yielded = _Gate()  # the thread releases it to give the turn back
+        self._request: Callable[[], Awaitable[Any]] | None = None  # what the thread waits for
+        self._result: outcome.Outcome[Any] | None = None  # of the request, and finally of ``thread.run``
+        self._scope = trio.CancelScope()  # around the task's waits; cancelled when the process dies
+
+        self._killed = False  # each further system call raises ``ProcessDied``
+        self._frozen = False  # the real thread is blocked forever; see ``freeze``
+        self._returned = False  # ``thread.run`` has ended
+        self._catches = 0  # how many ``ProcessDied`` errors have been raised in the thread
+
+        #: The calls since virtual time last advanced, by the ``free_calls`` argument of ``charge``.
+        self._calls: dict[int, int] = {}
+        self._counted_at = -1  # the virtual time in ns to which ``_calls`` refers
+        self._busy_since = -1  # since this virtual time in ns, it has waited only for its charges
+
+        self.is_preemptible = False  # the run has preemptions, and other code of its host could run meanwhile
+        self.preempted_at: str | None = None  # the name of the preemption site, while it is preempted
+        self.pending_error: type[BaseException] | None = None  # from ``PyThreadState_SetAsyncExc``
+        self._giving_way: trio.CancelScope | None = None  # around the wait, while it is in ``give_way``
+        self._is_hurried = False  # it runs in ``hurry``
+        self._is_ahead = False  # it has run in ``hurry``, so the request that its task performs is obsolete
+
+        self._start()
+        self.key: tuple[str, int] = kernel.preemptor.add(self)  # its host, and its number there
+        self._register(on_exit)
+
+    def _register(self, on_exit: Callable[[outcome.Outcome[Any]], object]) -> None:
+        """Add the new thread to the tables of the kernel and of its process, and start its Trio task."""
+        kernel = self.kernel
+        kernel.threads[id(self.thread)] = self
+        self.state.threads[self.thread] = None
+        # When a process ends, it calls ``die`` on each key of this dictionary.
+        self.process.waiting[self] = None
+        # The task inherits the context, and thus belongs to the process: a pause of the host stops it.
+        self._context.run(kernel.nursery.start_soon, self._drive, on_exit)
+        # A lone thread is never preempted. The creator is not alone anymore, so its code may need watching.
+        creator = kernel.thread
+        if creator is not None and creator.is_preemptible:
+            kernel.preemptor.watch_code(creator)
+
+    def _choose_name(self) -> str:
+        """Return a name such as "web" for a main thread, and "web/worker" or "web/worker#2" for others."""
+        if self.main is self.thread:
+            return self.process.name
+        self.state.thread_names[self.thread.name] += 1
+        number = self.state.thread_names[self.thread.name]
+        name = f"{self.process.name}/{self.thread.name}"
+        return name if number == 1 else f"{name}#{number}"
+
+    def _start(self) -> None:
+        """Start the real thread. It blocks in ``_main`` until its task gives it the first turn."""
+        thread: Any = self.thread
+        if thread.ident is not None:
+            raise RuntimeError("threads can only be started once")
+        # The stand-ins for ``Thread.join`` and others read this mark, to detect a use by another process.
+        thread._simulated_by = Owner(self.process)
+        # The real thread always starts as a daemon, so that Python can exit even if the thread is frozen.
+        is_daemon = thread.daemon
+        thread._daemonic = True
+        thread.run = partial(self._main, thread.run, current_run_loop())
+        with escape_guard.harness():  # outside this block, starting a real thread is forbidden
+            _start_real_thread(thread)
+        thread._daemonic = is_daemon  # the program still sees its own setting
+
+    # -- on Trio ----------------------------------------------------------------------------------
+
+    async def _drive(self, on_exit: Callable[[outcome.Outcome[Any]], object]) -> None:
+        """Run the thread to its end, and pass its outcome to ``on_exit``. This is the thread's Trio task."""
+        try:
+            # The death of the process ends this block, by an error or by a cancellation of the scope.
+            with suppress(ProcessDied), self._scope:
+                await self._serve_requests()
+        finally:
+            # If the block was cut short, the real thread is still waiting for its turn, and has to end too.
+            if not (self._returned or self._frozen):
+                self._unwind()
+            result = self._result
+            self._result = None
+            self._unregister()
+        self.exited.fire()
+        # The outcome of a killed thread is not the program's doing, so it is not reported.
+        was_killed = self._killed or self._frozen or not self.process.alive
+        if result is not None and not was_killed:
+            on_exit(result)
+
+    async def _serve_requests(self) -> None:
+        """Alternate between running the thread and waiting on its behalf, until it or its process ends."""
+        await self._wait_while_stalled()
+        while self.process.alive:
+            has_ended = self._run_until_next_request()
+            if has_ended:
+                return
+            # The thread is now blocked in ``call``, and has stored the async function that it waits for.
+            assert self._request is not None
+            try:
+                self._deliver(outcome.Value(await self._request()))
+            except BaseException as error:
+                # The thread raises the request's error at its next turn. But if this task itself is
+                # cancelled, the checkpoint raises ``Cancelled`` again and ends the loop.
+                self._deliver(outcome.Error(error))
+                await trio.lowlevel.checkpoint_if_cancelled()
+            if self.kernel.preemptor.stalled_until:  # this is empty in most runs, which saves the call
+                await self._wait_while_stalled()
+
+    def _unwind(self) -> None:
+        """Resume the waiting thread with ``ProcessDied``, and let it run its ``finally`` blocks."""
+        self._killed = True
+        with warnings.catch_warnings():  # about the sockets and coroutines that it leaves open
+            warnings.simplefilter("ignore")
+            self._lend_turn()
+
+    def _unregister(self) -> None:
+        """Remove the thread, which has ended, from the tables of the kernel and of its process."""
+        del self.kernel.threads[id(self.thread)]
+        del self.state.threads[self.thread]
+        del self.process.waiting[self]
+        self.kernel.preemptor.remove(self)
+        if not self.process.alive:
+            self.kernel.on_thread_killed()
+
+    async def _wait_while_stalled(self) -> None:
+        """If another thread's preemption has stalled the whole process, wait until that stall ends."""
+        engine = self.kernel.sim.engine
+        stalled_until = self.kernel.preemptor.stalled_until
+        while (remaining_ns := stalled_until.get(self.process, 0) - engine.now) > 0:
+            await engine.sleep(remaining_ns / 1e9)
+
+    def _deliver(self, result: outcome.Outcome[Any]) -> None:
+        """Store the result of a request for the thread, unless ``hurry`` has already ended that wait."""
+        if not self._is_ahead:
+            self._result = result
+
+    def _run_until_next_request(self) -> bool:
+        """Let the thread run until it has stored its next request. Return True if it has ended instead."""
+        if self._is_ahead:  # ``hurry`` has already run it that far
+            self._is_ahead = False
+            return self._returned or self._frozen
+        return self._lend_turn()
+
+    def can_be_hurried(self) -> bool:
+        """Return whether ``hurry`` may be called, which is so while the thread waits in ``give_way``."""
+        return self._giving_way is not None and not self._frozen
+
+    def hurry(self) -> None:
+        """End this thread's preemption now, and run the thread from the calling task until it waits again.
+
+        A Trio task calls this if it needs a lock that the thread holds, because a task cannot block. The
+        thread must be waiting in ``give_way``.
+        """
+        assert self._giving_way is not None
+        # End the wait that the thread's own task performs. That task runs only later, so store the wait's
+        # result here. ``_is_ahead`` tells the task that the thread has gone on without it.
+        self._giving_way.cancel()
+        self._result = outcome.Value(None)
+        self._is_ahead = True
+
+        self._is_hurried = True  # prevents another preemption during this turn
+        # The thread may belong to another process than the caller, and a process can have its own modules.
+        self.kernel.switch_to(self.process)
+        self._lend_turn()
+        self.kernel.switch_to(CURRENT_PROCESS.get(None))
+        self._is_hurried = False
+
+    def abandon(self) -> None:
+        """Make the thread unwind at its next turn, because the run has failed. Any thread may call this."""
+        self._killed = True
+
+    def _lend_turn(self) -> bool:
+        """Let the real thread run, and block Trio's thread until it waits again or ends.
+
+        Returns:
+            Whether the thread will never run again, because it has returned or is frozen.
+        """
+        kernel = self.kernel
+        # From here on, system calls are made for this thread, and the guard against real ones applies to it.
+        kernel.thread = self
+        kernel.turns += 1
+        escape_guard.hand_over(self.thread.ident or 0)
+        try:
+            self._resumed.release()  # wakes the thread
+            self._yielded.acquire()  # blocks until it gives the turn back
+            if self._returned and not self._frozen:
+                # Python still has to free its thread-local values, whose finalizers can make system calls.
+                _join_real_thread(self.thread)
+        except BaseException as error:  # an asynchronous exception, such as the watchdog's
+            # The thread still runs. It must stop before Trio continues, or two threads would have the turn.
+            self.freeze()
+            kernel.sim.engine.fail(error)
+        finally:
+            escape_guard.hand_over(get_ident())
+            kernel.thread = None
+        return self._returned or self._frozen
+
+    def die(self) -> None:
+        """End the thread's wait, because its process has died."""
+        self._scope.cancel()
+
+    def freeze(self) -> None:
+        """Block the real thread forever, and give the turn back to Trio. Any thread may call this.
+
+        This is the last resort for a thread that does not end, because Python cannot kill a thread.
+        """
+        self._frozen = True
+        is_calling_thread = self.thread.ident == get_ident()
+        if not is_calling_thread:
+            freeze_thread(self.thread.ident or 0)
+        # Wake Trio's thread. The error means that the frozen thread has just done so itself.
+        with suppress(RuntimeError):
+            self._yielded.release()
+        # A thread that freezes itself can do so only now, or it could not have woken Trio's thread.
+        if is_calling_thread:
+            _Gate().acquire()  # nothing releases this new lock
+
+    # -- in the thread ----------------------------------------------------------------------------
+
+    def _main(self, run: Callable[[], object], run_loop: object) -> None:
+        """Be the body of the real thread: wait for the first turn, call ``run``, and store its outcome.
+
+        Args:
+            run: The thread's original ``run`` method, which is the program's code.
+            run_loop: Trio's run loop, which the thread joins so that it can wake tasks.
+        """
+        self._resumed.acquire()
+        del vars(self.thread)["run"]  # undoes the override by which ``_start`` has led the thread here
+        join_run_loop(run_loop)
+        # Keep the context variables that the thread has inherited (possible from Python 3.14), and add those
+        # that identify its simulated process.
+        context = copy_context()
+        for variable, value in self._context.items():
+            context.run(variable.set, value)
+
+        result = None
+        with self.kernel.inherit():  # provides the thread-local state of Hypothesis
+            if self.is_preemptible:
+                self.kernel.preemptor.watch_code(self)  # allows preemptions inside the program's code
+            # A thread that was killed before its first turn never runs the program's code.
+            if not self._killed:
+                result = outcome.capture(context.run, run)
+            # The program's code has ended, and the remaining cleanup must not be preempted.
+            self.is_preemptible = False
+            self.kernel.preemptor.stop_watching()
+        context.run(self._close_tasks)
+
+        # Leave the outcome for the thread's task, and give the turn back for the last time.
+        self._result = result if self.process.alive else None
+        self._request = None
+        self._returned = True
+        del run, result, context  # their finalizers must run while this thread has the turn
+        self._yielded.release()
+
+    def _close_tasks(self) -> None:
+        """If the process is dead, close the coroutines of the thread's asyncio tasks.
+
+        Otherwise the garbage collector would run their ``finally`` blocks after the simulation has ended.
+        """
+        if self.process.alive:
+            return
+        for task in list(self.tasks.values()):
+            # Keep asyncio from logging that the task is unfinished, or that it has failed.
+            task._log_destroy_pending = False
+            task._log_traceback = False
+            self._close_coroutine(task.get_coro())
+
+    def _close_coroutine(self, coroutine: Any) -> None:
+        """Close a coroutine of a dead process, and ignore its errors, which only result from that death.
+
+        ``close`` fails if a ``finally`` block awaits something, so this tries several times.
+        """
+        for _ in range(_CLOSE_ATTEMPTS):
+            # The ``finally`` blocks may get ``ProcessDied``. A thread that gets too many of those is frozen,
+            # so do not add up the errors of all attempts and tasks.
+            self._catches = 0
+            with suppress(BaseException):
+                coroutine.close()
+                return
+
+    def call(self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
+        """Block this thread while its Trio task awaits ``function(*args)``, and return or raise the result.
+
+        Raises:
+            ProcessDied: The thread has been killed, before or during the wait.
+        """
+        self._raise_if_dead()
+        self._request = partial(function, *args)
+        # Give the turn to the task, and block until it has stored the result.
+        self._yielded.release()
+        self._resumed.acquire()
+        result = self._result
+        self._result = None
+        self._raise_if_dead()  # the process may have been killed during the wait
+        # A lone thread is never preempted, but another one may have started during the wait. ``watch_code``
+        # enables preemptions inside the program's code, unless they are already enabled.
+        if self.is_preemptible:
+            self.kernel.preemptor.watch_code(self)
+        assert result is not None
+        value: T = result.unwrap()
+        return value
+
+    def give_way(self, function: Callable[..., Awaitable[object]], *args: Any) -> None:
+        """Block this thread while its Trio task awaits ``function(*args)``. ``hurry`` may end that early.
+
+        Unlike ``call``, this is for a wait that may end early without harm: a preemption, a sleep that
+        ``charge`` imposes, or a wait whose condition the caller checks again.
+        """
+        scope = trio.CancelScope()
+        self._giving_way = scope
+        try:
+            self.call(_within, scope, function, args)
+        finally:
+            self._giving_way = None
+
+    def can_be_preempted(self) -> bool:
+        """Return whether the thread runs its program normally: it is neither dying nor inside ``hurry``."""
+        # If the thread were preempted and killed while it injects a fault, that fault would never end.
+        if self.kernel.is_injecting_fault:
+            return False
+        return self.process.alive and not (self._killed or self._returned or self._is_hurried)
+
+    def charge(self, free_calls: int = _FREE_CALLS) -> None:
+        """Count a non-blocking call, and make the thread sleep after many of them at one virtual time.
+
+        Computing takes no virtual time, so a loop that polls would otherwise stop the clock forever. The
+        sleep grows with the time for which the thread has been busy. A burst of work thus costs little, and a
+        loop that watches the clock reaches any deadline soon, at most 2% late.
+
+        Args:
+            free_calls: The thread sleeps after this many calls. System calls and lock calls pass different
+                limits, and each limit has its own counter.
+        """
+        self._raise_if_dead()
+        engine = self.kernel.sim.engine
+        # If virtual time has advanced, the thread has blocked since its last call, so it is not polling.
+        if engine.now != self._counted_at:
+            self._counted_at = engine.now
+            self._busy_since = engine.now
+            self._calls.clear()
+        calls = self._calls.get(free_calls, 0) + 1
+        self._calls[free_calls] = calls
+        # Only the first run in a real process performs an import, so a sleep there would make runs differ.
+        if calls >= free_calls and not escape_guard.is_importing():
+            self._sleep_for_calls()
+
+    def _sleep_for_calls(self) -> None:
+        """Let virtual time pass for a thread that has made many calls without blocking; see ``charge``."""
+        engine = self.kernel.sim.engine
+        self._calls.clear()
+        seconds = polling_charge(busy_ns=engine.now - self._busy_since)
+        self.give_way(partial(until, NEVER_READY, seconds, queues=()))
+        # The thread still counts as busy. Without this, ``charge`` would see that time has advanced, and
+        # conclude that the thread has blocked.
+        self._counted_at = engine.now
+        self.raise_pending_error()  # another thread may have set one during the sleep
+
+    def raise_pending_error(self) -> None:
+        """Raise the exception that another thread has set for this one, unless C code has made the call."""
+        if self.pending_error is not None and not self.state.defers_handlers:
+            error = self.pending_error
+            self.pending_error = None
+            raise error
+
+    def _raise_if_dead(self) -> None:
+        """Raise ``ProcessDied`` if the thread must not make system calls any more."""
+        if self._killed or not self.process.alive or self._returned:
+            self._raise_died()
+
+    def _raise_died(self) -> NoReturn:
+        """Raise ``ProcessDied``, with more force if the program keeps catching it.
+
+        A loop around a bare ``except`` would never end. So after a few errors, a trace function raises the
+        error inside the program's handlers too. If that does not end the thread either, it is frozen.
+        """
+        self._catches += 1
+        if self._catches > _CATCHES_MAX:
+            self.freeze()  # does not return
+        if self._catches > _CATCHES_BEFORE_TRACE:
+            _interrupt_handlers_of_program(sys._getframe(1))
+        raise ProcessDied(self.process.host.name)
+
+
+def freeze_thread(ident: int) -> None:
+    """Block the thread with the Python thread ID ``ident`` forever, when it executes its next bytecode."""
+    # The other thread has to construct this exception before it can raise it, and the constructor blocks.
+    raise_in_thread(ident, _Freeze)
+    # Python 3.11 has one flag that says that some thread has a pending exception, and a traced thread loops
+    # while it is set. Receiving an exception clears the flag, so send this thread one and discard it.
+    with suppress(ProcessDied):
+        raise_in_thread(get_ident(), ProcessDied)
+        while True:  # until the exception arrives
+            pass
+
+
+def polling_charge(busy_ns: int) -> float:
+    """Return the seconds to charge a thread or task that has been polling for ``busy_ns``."""
+    return _POLLING_CHARGE_MIN_SECONDS + busy_ns / _BUSY_NS_PER_CHARGED_SECOND
+
+
+async def _within(scope: trio.CancelScope, function: Callable[..., Awaitable[object]], args: Any) -> None:
+    """Await ``function(*args)`` inside ``scope``, so that cancelling the scope ends the wait."""
+    with scope:
+        await function(*args)
+
+
+def _interrupt_handlers_of_program(innermost: FrameType) -> None:
+    """Make each of the program's frames in this thread raise ``ProcessDied`` at the next line that it runs.
+
+    Args:
+        innermost: The frame from which the stack is searched outward.
+    """
+    for frame, _ in walk_stack(innermost):
+        if frame.f_code is HostThread._main.__code__:  # the remaining frames have only started the thread
+            break
+        # The simulator's own frames must be able to finish their cleanup.
+        module = frame.f_globals.get("__name__", "")
+        if not module.startswith(("tercet.", "outcome.")):
+            frame.f_trace = _interrupt_handler
+    sys.settrace(lambda *_: None)  # Python calls ``f_trace`` only if the thread has a trace function
+
+
+def _interrupt_handler(frame: FrameType, event: str, _: object) -> Any:
+    """Raise ``ProcessDied`` at the next line that a frame executes. This is a trace function.
+
+    The frame is about to catch ``ProcessDied``, so that line is in its ``except`` block, where the same
+    ``try`` statement cannot catch the error again.
+    """
+    if event == "line":
+        raise ProcessDied
+    return _interrupt_handler
+
+
+class _Freeze(BaseException):
+    """Blocks forever in its constructor. ``freeze_thread`` raises the class in another thread.
+
+    Python creates the instance in the thread that is to raise the exception, so that thread never continues.
+    """
+
+    def __init__(self) -> None:
+        _Gate().acquire()
+
+
+class _Gate:
+    """A real lock that starts locked, so ``acquire`` blocks until another thread calls ``release``.
+
+    It binds the real methods, because ``thread_locks`` replaces those of the lock type during a run.
+    """
+
+    __slots__ = ("acquire", "release")
+
+    def __init__(self) -> None:
+        lock = allocate_lock()
+        self.acquire = partial(_real_acquire, lock)
+        self.release = partial(_real_release, lock)
+        self.acquire()

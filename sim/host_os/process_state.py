@@ -1,0 +1,76 @@
+"""What the operating system records about each process: its relatives, threads, signals and exit handlers.
+
+A *program* is a function or a *command* (a command line, which gets its own copy of the modules) that a host
+runs. It consists of a first process and that process's descendants.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections import Counter
+from collections.abc import Callable
+
+from ..world.host import Process
+from .nodes import Directory
+from .waiting import WaitQueue
+
+__tracebackhide__ = True  # hide these frames in pytest tracebacks
+
+__all__ = ["ProcessState"]
+
+
+class ProcessState:
+    """The state of a process in the operating system, apart from its descriptors."""
+
+    def __init__(self, process: Process) -> None:
+        self.program = process  # the first process of its program, which the service manager has started
+        self.parent: Process | None = None  # None for that process, and for an orphan
+        self.children: list[Process] = []  # those for which it has not waited yet, alive or not
+        self.child_names: Counter[str] = Counter()  # how many children it has started under each name
+        self.child_ended = WaitQueue()  # fires when one of ``children`` ends
+        self.group = process.pid  # the ID of its process group
+        self.session = process.pid  # the ID of its session
+        self.exit_code = 0  # from 0 to 255, once a child has exited
+        self.exit_now: Callable[[int], object] | None = None  # performs ``os._exit`` for a command
+        self.arguments: tuple[str, ...] = ()  # the program and the arguments of a command
+        self.standard_streams: tuple[int, ...] = ()  # a command's descriptors in place of 0, 1 and 2
+        self.thread_exit_handlers: list[Callable[[], object]] = []  # called before its threads are joined
+        self.directory: Directory | None = None  # the working directory; None: the initial one
+        self.umask = 0o022  # the permission bits that new files do not get
+        self.threads: dict[threading.Thread, None] = {}  # its unfinished threads, oldest first
+        self.thread_names: Counter[str] = Counter()  # how many threads it has started under each name
+        self.main_has_ended = False  # the main function has ended, and its thread only shuts down
+        self.main_ended = WaitQueue()  # fires when ``main_has_ended`` is set
+        #: Each function that ``atexit.register`` was given, and the same function with its arguments bound.
+        self.exit_handlers: list[tuple[object, Callable[[], object]]] = []
+        self.signal_handlers: dict[int, object] = {}  # those that the program has set, by signal
+        self.blocked_signals: set[int] = set()  # the mask of ``pthread_sigmask``
+        self.pending_signals: set[int] = set()  # they arrived while they were blocked
+        self.caught_signals: dict[int, Callable[..., object]] = {}  # their handlers have yet to run
+        self.has_caught_signal = False  # ``caught_signals`` has had an entry at some time
+        self.defers_handlers = False  # the main thread is in C code, whose callbacks are not the program's
+        self.handled_signals = 0  # how many handlers have run
+        self.signalled = WaitQueue()  # fires when a signal is caught or becomes pending
+        self.wakeup_descriptor = -1  # from ``signal.set_wakeup_fd``; -1 for none
+        self.has_disk_error = False  # a fault has failed one of its file calls
+        self.runs_command = False  # it has its own modules
+        self.is_starting = False  # it prepares to run the main module of a command
+        self.is_logging = False  # one of its threads is in the handlers of a log record
+
+    def or_signal(self, ready: Callable[[], object]) -> Callable[[], object]:
+        """Return a wait condition that is true if ``ready()`` is, or if the process has caught a signal.
+
+        The caller must also wait on the queue ``signalled``.
+        """
+        return lambda: self.caught_signals or ready()
+
+    def run_signal_handlers(self) -> None:
+        """Call the handlers of the caught signals, lowest number first. Their exceptions propagate."""
+        while self.caught_signals and not self.defers_handlers:
+            number = min(self.caught_signals)
+            # ``signal.pause`` waits for this count to change.
+            self.handled_signals += 1
+            handler = self.caught_signals.pop(number)
+            # Python passes a handler the frame that the signal has interrupted.
+            handler(number, sys._getframe(1))
