@@ -12,6 +12,7 @@ from __future__ import annotations
 import errno
 import shutil
 import sqlite3
+from collections.abc import Iterator
 from typing import Final
 
 from ..faults.kind import IO_ERROR, NO_SPACE, SHORT_WRITE
@@ -52,27 +53,34 @@ def faults_of_write(size: int) -> tuple[str, ...]:
 
 
 def is_caused_by_disk_error(error: BaseException) -> bool:
-    """Return whether ``error`` is how a program would exit after a failed file call.
+    """Return whether a program could have ended with the unhandled ``error`` because a file call has failed.
 
-    That is the call's error, an exception that was raised from it or while handling it, or ``sys.exit`` with
-    a status other than 0. A failed assertion never is, and neither is an outcome of pytest. In an exception
-    group, each member must qualify.
+    It could with the call's own error, with an exception that was raised from that or while handling it, or
+    with ``sys.exit`` and a status other than 0. In an exception group, each member must qualify.
     """
     if isinstance(error, BaseExceptionGroup):
         return all(map(is_caused_by_disk_error, error.exceptions))
     if isinstance(error, SystemExit):
         return bool(error.code)
-    visited: set[int] = set()  # a program can make the chain of causes circular
-    cause: BaseException | None = error
-    # Follow the chain of causes. It ends at None or at a mere ``BaseException``, such as pytest's outcomes.
-    while isinstance(cause, Exception) and id(cause) not in visited:
-        if isinstance(cause, AssertionError):
+    for cause in _chain_of_causes(error):
+        if isinstance(cause, AssertionError):  # a disk error never excuses a failed assertion
             return False
         if _reports_disk_error(cause):
             return True
-        visited.add(id(cause))
-        cause = cause.__cause__ or cause.__context__
     return False
+
+
+def _chain_of_causes(error: BaseException) -> Iterator[Exception]:
+    """Yield ``error``, then the exception that has led to it, and so on.
+
+    The chain ends before anything that is not an ``Exception``, such as the error of ``pytest.fail``.
+    """
+    visited_ids: set[int] = set()  # a program can make the chain circular
+    cause: BaseException | None = error
+    while isinstance(cause, Exception) and id(cause) not in visited_ids:
+        yield cause
+        visited_ids.add(id(cause))
+        cause = cause.__cause__ or cause.__context__
 
 
 def _reports_disk_error(error: Exception) -> bool:

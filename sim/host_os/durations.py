@@ -39,9 +39,10 @@ class Durations:
             self.elapsed_ns += self._call_ns
 
     def add_start(self, machine: SimMachine) -> None:
-        """Let the time of a process start pass, if a process has ended since the previous start.
+        """Record that a process starts on ``machine``, and advance the programs' clocks by the time for that.
 
-        Otherwise the processes start concurrently, and share that time.
+        The clocks advance only if some process has ended since the previous start. Otherwise the two
+        processes count as starting concurrently, and share that time.
         """
         if self._has_process_ended:
             self._has_process_ended = False

@@ -76,13 +76,12 @@ class Node:
         return os.fsdecode(self.contents.read(0, self.contents.size))
 
     def fill(self, data: bytes) -> None:
-        """Give a new node durable contents."""
+        """Give a new node the contents ``data``, as if they had been on the disk before the run."""
         # The node of a real file already has a size, which need not be that of ``data``.
         self.contents.size = 0
         self.is_loaded = True
         self.contents.write(0, data)
-        # Make all writes so far durable.
-        self.contents.commit(self.contents.written)
+        self.contents.commit(self.contents.written)  # makes all writes so far survive a power cut
 
     def load(self) -> None:
         """Copy the contents of the real file, once. Raise ``OSError`` if it cannot be read."""
@@ -91,12 +90,12 @@ class Node:
                 self.fill(file.read())
 
     def durable_copy(self, copies: dict[Node, Node]) -> Node:
-        """Return a copy of this node and all below it, in which everything is durable.
+        """Return a copy of this node as programs see it now, of which a power cut could lose nothing.
 
         Args:
-            copies: Receives each node with its copy, so that hard links stay links.
+            copies: The copies made so far, by their original. This method adds the new one.
         """
-        # A file with several names is reached once through each of them.
+        # A file with several names (hard links) is reached through each of them, and must get one copy.
         if self in copies:
             return copies[self]
         copy = type(self)(self.number, self.device, self.attributes, self.changed)
@@ -105,8 +104,8 @@ class Node:
         copy.modified = self.modified
         copy.links = self.links
         copy.real = self.real
-        # The host has not changed this real file, so the copy can read it when a program opens it.
-        if self.real is not None and self.kind == stat.S_IFREG:
+        is_unchanged_real_file = self.real is not None and self.kind == stat.S_IFREG
+        if is_unchanged_real_file:  # the copy reads the bytes from the real disk when a program opens it
             copy.contents.size = self.contents.size
             copy.is_loaded = False
         else:
@@ -131,27 +130,35 @@ class Directory(Node):
         self._covered: set[str] = set()  # the real names that have been copied or hidden
 
     def get(self, name: str) -> Node | None:
-        """Return the node of an entry, or None. The first lookup of a real entry creates its node."""
+        """Return the node of the entry ``name``, or None if there is none.
+
+        If this directory shows a real one, the first lookup of a real entry creates a node for it.
+        """
         node = self.entries.get(name)
-        # If a real name was copied earlier and has no entry now, a program has removed or renamed it. It must
-        # not reappear.
-        if node is None and self.real is not None and name not in self._covered:
-            node = _real_node(posixpath.join(self.real, name))
-            if node is not None:
-                self.mount(name, node)
+        if node is not None or self.real is None:
+            return node
+        if name in self._covered:  # a program has removed or renamed the real entry, which must not reappear
+            return None
+        node = _real_node(posixpath.join(self.real, name))
+        if node is not None:
+            self.mount(name, node)
         return node
 
     def names(self) -> list[str]:
         """Return the names of all entries. Unless the directory is real, the oldest entry is the first."""
         if self.real is None:
             return list(self.entries)
-        with harness():
+        with harness():  # allows access to the real file system
+            # A real name that has been looked up is in ``entries``, unless a program has removed it since.
             real_names = set(os.listdir(self.real)) - self._covered
             # Sorting keeps the run independent of the order in which the real file system lists names.
             return sorted(real_names | set(self.entries))
 
     def mount(self, name: str, node: Node) -> None:
-        """Add an entry that existed before the run. It hides a real one with the same name."""
+        """Add an entry as if it had existed before the run, so that a power cut does not remove it.
+
+        It hides a real entry with the same name.
+        """
         self._covered.add(name)
         self.entries[name] = node
         self.durable[name] = node
@@ -172,7 +179,11 @@ class Directory(Node):
         return copy
 
     def walk(self) -> Iterator[tuple[str, Directory, str, Node]]:
-        """Yield the path, directory, name and node of each entry below this root. Parents come first."""
+        """Yield each entry below this directory, before any entries that it contains.
+
+        Each item has the entry's path from this directory, the directory that contains it, its name there,
+        and its node. Real entries that no program has looked up are omitted.
+        """
         stack = [("", self)]
         while stack:
             prefix, directory = stack.pop()
@@ -184,7 +195,7 @@ class Directory(Node):
 
 def _real_node(path: str) -> Node | None:
     """Return a new node with the metadata of a real file, or None if that cannot be read."""
-    with harness(), suppress(OSError):
+    with harness(), suppress(OSError):  # ``harness`` allows access to the real file system
         status = os.lstat(path)
         node_class = Directory if stat.S_ISDIR(status.st_mode) else Node
         attributes = Attributes(status.st_mode, status.st_uid, status.st_gid)

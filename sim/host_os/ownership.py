@@ -33,27 +33,32 @@ class Owner:
         self._where = describe_callers(sys._getframe(1))  # the program's line, as "module:line"
 
     def check(self, caller: Process, resource: str) -> None:
-        """Raise ``Escape`` if ``caller`` is alive and is not the owner.
+        """Raise ``Escape``, which fails the test, if ``caller`` uses a resource that another process created.
 
         Args:
-            resource: Its kind with an article, such as "a socket".
+            resource: The kind of resource for the error message, such as "a socket".
         """
-        process = self._process()
-        # A killed process still runs its ``finally`` blocks, which are no use by a live program.
-        if caller is process or not caller.alive or _is_shared_use():
+        if caller is self._process():
             return
-        # The call is refused in any case. The rest only chooses the words of the error message.
-        if self._engine() is not caller.host.engine:
-            owner = "an earlier run"
-        elif process is None or not process.alive:
-            owner = "a process that has ended"
-        else:
-            owner = "another process"
+        # A killed process still runs its ``finally`` blocks, which a real one would not.
+        if not caller.alive:
+            return
+        if _is_shared_use():  # by a log handler or a finalizer, which is not the program's fault
+            return
         refuse(
-            f"{resource} of {owner}, used on {caller.host.name},",
+            f"{resource} of {self._describe_creator(caller)}, used on {caller.host.name},",
             f"it was created on {self._host} at {self._where}. All functions and runs share module state, so"
             " let each program create its own, or run it as a command",
         )
+
+    def _describe_creator(self, caller: Process) -> str:
+        """Return the words for the creator of the resource in an error message about ``caller``."""
+        if self._engine() is not caller.host.engine:
+            return "an earlier run"
+        creator = self._process()
+        if creator is None or not creator.alive:
+            return "a process that has ended"
+        return "another process"
 
 
 def _is_shared_use() -> bool:

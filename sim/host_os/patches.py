@@ -81,7 +81,7 @@ _CAPABILITIES: Final = (
     "supports_effective_ids",
 )
 #: The keywords under which a call can pass its first argument.
-_SUBJECTS: Final = ("fd", "file", "path")
+_FIRST_ARGUMENT_NAMES: Final = ("fd", "file", "path")
 _C_INT_LIMIT: Final = 1 << 31  # a larger integer is no descriptor
 #: The first host's MAC address, which has the bit for locally administered addresses.
 _FIRST_MAC_ADDRESS: Final = 0x0200_0000_0000
@@ -150,15 +150,16 @@ def _is_called_by_a_program() -> bool:
 
     The result is False for the test runner and the import system, which need the real disk.
     """
-    # Walk outward. The standard library and this package only pass calls on, so the first other frame
-    # decides.
-    frame: Any = sys._getframe(3)  # above this function, the predicate that calls it, and ``replacement``
+    # Start at the caller of the replaced function. The three frames below it are this function, the predicate
+    # that calls it, and the wrapper that ``_replacement`` has created.
+    frame: Any = sys._getframe(3)
     while frame is not None:
         module = str(frame.f_globals.get("__name__"))
-        if module.startswith(_REAL_DISK_USERS):
+        if module.startswith(_REAL_DISK_USERS):  # such as pytest or coverage
             return False
         if module.startswith(_IMPORT_SYSTEM) and file_objects.is_importer(frame):
             return False
+        # The standard library and this package only pass calls on, so look further out for their caller.
         is_standard_library = module.partition(".")[0] in sys.stdlib_module_names
         if not is_standard_library and not module.startswith(__package__):
             return True
@@ -205,18 +206,17 @@ def _returns(value: object) -> Callable[..., object]:
 
 
 def _initialize_mime_types(files: Any = None) -> None:
-    """Stand in for ``mimetypes.init``: read the system's tables from the real disk, and ``files`` as usual.
+    """Stand in for ``mimetypes.init``, which loads the system's tables of types and the additional ``files``.
 
-    Only the first run in a process loads the system's tables. With simulated calls, it would therefore differ
-    from later runs.
+    The system's tables come from the real disk. Only the first run in a real process loads them, so simulated
+    calls would make that run differ from later ones. ``files`` are the program's, and on the simulated disk.
     """
     mimetypes = sys.modules["mimetypes"]
-    if files is None or not mimetypes.inited:
-        # Inside ``harness``, this call reaches the original function.
-        with harness():
+    needs_system_tables = files is None or not mimetypes.inited
+    if needs_system_tables:
+        with harness():  # in this block, each replaced function acts as the original, so this is no recursion
             mimetypes.init()
     if files is not None:
-        # Call the original outside ``harness``, so that it reads the program's files from the simulated disk.
         real_init = mimetypes.init.__wrapped__
         real_init(files)
 
@@ -240,49 +240,66 @@ def _process_times() -> os.times_result:
 
 
 def _log_unless_dead(logger: logging.Logger, record: logging.LogRecord) -> None:
-    """Stand in for ``Logger.callHandlers``. Drop the records of a killed process, and report all others."""
-    with ExitStack() as stack:
-        with suppress(ProcessDied):  # the caller belongs to no process, so only the handlers get the record
-            process = current_process()
-            if not process.alive:
-                return
-            current_kernel().on_log(process.host.name, record)
-            state = current_kernel().state()
-            # A handler may print the record. The flag keeps that output from entering the timeline a second
-            # time.
-            state.is_logging = True
-            stack.callback(setattr, state, "is_logging", False)
+    """Stand in for ``Logger.callHandlers``, and also add the record to the run's timeline.
+
+    A killed process still runs its ``finally`` blocks, which a real one would not, so drop its records.
+    """
+    state = None
+    with suppress(ProcessDied):  # raised if the caller belongs to no process
+        process = current_process()
+        if not process.alive:
+            return
+        current_kernel().on_log(process.host.name, record)
+        state = current_kernel().state()
+    if state is None:
         _real_call_handlers(logger, record)
+        return
+
+    # A handler may print the record. The flag keeps that output from entering the timeline a second time.
+    state.is_logging = True
+    try:
+        _real_call_handlers(logger, record)
+    finally:
+        state.is_logging = False
 
 
 def _load_module(spec: Any) -> object:
-    """Stand in for the function that executes an imported module, and install the module's stand-ins."""
-    # A command imports its own copy of the module, which needs no restoring afterwards.
+    """Stand in for the function with which ``import`` executes a module, and return the module.
+
+    A package that is first imported during a run was not there when the stand-ins were installed, so it gets
+    its stand-ins here.
+    """
     if current_commands().is_in_command:
+        # A command imports its own copy of the module, which ends with the run and needs no restoring.
         module = _real_load_module(spec)
-        if spec.name in _ADAPTERS:
-            _ADAPTERS[spec.name](module)
+        adapt = _ADAPTERS.get(spec.name)  # a few modules, such as those of gunicorn, need special changes
+        if adapt is not None:
+            adapt(module)
         else:
             _patch_private_copy(spec.name)
         return module
-    # All processes and later runs share this module, so its objects belong to no process, and its attributes
-    # are restored at the end of the run.
+
+    # All processes and later runs share this module. So its objects must belong to no process, and its
+    # stand-ins must be removed at the end of the run.
     module = finalizers.load_module(spec)
     _patches().add_package(spec.name)
     return module
 
 
 def _patch_private_copy(package: str) -> None:
-    """Install the stand-ins in a command's copy of a top-level package. The copy ends with the run."""
-    for name, stand_in in _stand_ins_by_package().get(package, ()):
-        path, _, attribute = name.rpartition(".")
-        with suppress(ImportError, AttributeError):  # this version of the package lacks it
-            owner = pkgutil.resolve_name(path)
-            if isinstance(stand_in, _Fresh):
-                # This entry is module state, for which each run gets a new value.
-                setattr(owner, attribute, stand_in.create())
+    """Install the stand-ins in a command's own copy of a top-level package, which it has just imported.
+
+    The originals are not saved, because the copy ends with the run.
+    """
+    for qualified_name, stand_in in _stand_ins_by_package().get(package, ()):
+        owner_name, _, attribute = qualified_name.rpartition(".")
+        with suppress(ImportError, AttributeError):  # this version of the package lacks the name
+            owner = pkgutil.resolve_name(owner_name)  # a module or a class
+            if isinstance(stand_in, _Fresh):  # a variable, for which each run gets a new value
+                value = stand_in.create()
             else:
-                setattr(owner, attribute, _replacement_of(getattr(owner, attribute), stand_in))
+                value = _replacement_of(getattr(owner, attribute), stand_in)
+            setattr(owner, attribute, value)
 
 
 @cache
@@ -588,44 +605,65 @@ def _replacement(original: Any, stand_in: Any, is_method: bool) -> Any:
     """Return a function that calls ``stand_in`` in the simulation, and ``original`` elsewhere.
 
     Args:
-        stand_in: A function, or a ``_When`` if only some calls in the simulation are simulated.
+        stand_in: The simulated version of ``original``. If it is wrapped in a ``_When``, it gets only the
+            calls that the predicate accepts, such as those on a simulated descriptor.
         is_method: The result must bind ``self`` when it is stored in a class, as ``original`` does.
     """
-    applies = None
     if isinstance(stand_in, _When):
-        applies = stand_in.applies
-        stand_in = stand_in.stand_in
+        replacement = _replacement_for_some_calls(original, stand_in.stand_in, stand_in.applies)
+    else:
+        replacement = _replacement_for_all_calls(original, stand_in)
+    update_wrapper(replacement, original, updated=())  # copies the name and docstring, but no ``__dict__``
+    return replacement if is_method else _Function(replacement)
+
+
+def _replacement_for_all_calls(
+    original: Callable[..., Any], stand_in: Callable[..., Any]
+) -> Callable[..., Any]:
+    """Return a function that passes each call in the simulation to ``stand_in``, others to ``original``."""
 
     def replacement(*args: Any, **options: Any) -> Any:
-        # The predicates find the caller by its depth, so ``applies`` must be called from this frame.
         if Kernel.current is None or not is_guarded_thread():
             return original(*args, **options)
-        # Outside the simulation, the original was called above. Without a predicate, all other calls are
-        # simulated.
-        if applies is None:
-            return stand_in(*args, **options)
+        return stand_in(*args, **options)
 
-        if args and type(args[0]) is int:  # a command has its own descriptors in place of 0, 1 and 2
+    return replacement
+
+
+def _replacement_for_some_calls(
+    original: Callable[..., Any], stand_in: Callable[..., Any], applies: Callable[[tuple[Any, ...]], bool]
+) -> Callable[..., Any]:
+    """Return a function that passes a call in the simulation to ``stand_in`` if ``applies(args)`` is true.
+
+    All other calls go to ``original``. This is for functions such as ``os.read`` and ``open``, which must
+    still work on real descriptors, and for the test runner.
+    """
+    # If a predicate of this group rejects a call, the caller is the test runner or the import system, or has
+    # a real descriptor. ``harness`` then suspends the guard that forbids access to real files.
+    real_call_context = harness if applies in _MAY_USE_REAL_FILES else nullcontext
+
+    def replacement(*args: Any, **options: Any) -> Any:
+        if Kernel.current is None or not is_guarded_thread():  # the caller is outside the simulation
+            return original(*args, **options)
+
+        if args and type(args[0]) is int:  # a command has simulated descriptors in place of 0, 1 and 2
             args = (descriptors.resolve_standard(args[0]), *args[1:])
-        subjects = args
+        inspected_args = args
         if not args:  # the path or descriptor may be a keyword argument
-            subjects = tuple(options[name] for name in _SUBJECTS if name in options)
-        if not applies(subjects):
-            # The call is real. If it comes from the test runner or the import system, the escape guard must
-            # let it reach the real disk. Other real calls stay guarded.
-            with harness() if applies in _MAY_USE_REAL_FILES else nullcontext():
+            inspected_args = tuple(options[name] for name in _FIRST_ARGUMENT_NAMES if name in options)
+        # The predicates find the caller by its depth in the stack, so they must be called from this frame.
+        if not applies(inspected_args):
+            with real_call_context():
                 return original(*args, **options)
 
-        # Only the run that a failure report shows has a call log. ``end_call`` lets a fault that this call
-        # has triggered kill the caller before it sees the result.
-        call_log = Kernel.current.call_log
+        call_log = Kernel.current.call_log  # None except in the run that a failure report shows
+        # If the call triggers a kill, ``end_call`` performs that before the caller sees the result.
         if call_log is None:
             return end_call(stand_in(*args, **options))
         perform = partial(stand_in, *args, **options)
         return end_call(call_log.file_call(original.__name__, args, perform))
 
-    update_wrapper(replacement, original, updated=())
-    return replacement if is_method else _Function(replacement)
+    return replacement
 
 
 def _replacement_of(original: Any, stand_in: Any) -> Any:
@@ -685,22 +723,26 @@ class _Patches:
         self._numbered = [kind for kind in classes if hashes.can_number(kind)]
 
     def resolve(self) -> None:
-        """Prepare for a run: find test doubles, newly imported packages, and references to the originals.
+        """Find out what the next run has to replace, given the modules and mocks that exist now.
 
-        No replacement may be installed at this time.
+        No run may be in progress, because its replacements would be taken for originals.
         """
-        # Each test has its own mocks, so look for them anew among the attributes that are already resolved.
-        self._doubles = []
-        for package, original in self._genuine:
-            current = _current_attribute(original.owner, original.name, original.value)
-            if current.value is not original.value and mocking.is_test_double(current.value, package):
-                self._doubles.append(current)
-        # Resolving a name imports its module. A third-party package is left until someone else imports it.
+        self._doubles = self._find_test_doubles()
+        # Resolving a name imports its module, so skip the third-party packages that are not imported yet.
         self._add_rows(lambda package: package in sys.stdlib_module_names or package in sys.modules)
         # Find copies of the originals, such as those of ``from time import sleep``, and the classes whose
         # instances need deterministic hashes.
         self._search_result = self._references.search()
         self.module_count = len(sys.modules)
+
+    def _find_test_doubles(self) -> list[_Attribute]:
+        """Return the mocks that the current test has put in place of functions that a run replaces."""
+        doubles = []
+        for package, original in self._genuine:
+            current = _current_attribute(original.owner, original.name, default=original.value)
+            if current.value is not original.value and mocking.is_test_double(current.value, package):
+                doubles.append(current)
+        return doubles
 
     def add_package(self, imported: str) -> None:
         """Install the stand-ins of a package that the run in progress has just imported."""
@@ -718,25 +760,30 @@ class _Patches:
                 self._add_row(package, qualified_name)
 
     def _add_row(self, package: str, qualified_name: str) -> None:
-        """Move one stand-in from ``_unresolved`` to ``rows``, or drop it if its target does not exist."""
-        path, _, name = qualified_name.rpartition(".")
+        """Look up the target of a name such as "os.stat", and add it to the attributes that runs replace.
+
+        Args:
+            package: The first component of ``qualified_name``.
+        """
+        owner_name, _, name = qualified_name.rpartition(".")
         stand_in = self._unresolved.pop(qualified_name)
         try:
-            owner = pkgutil.resolve_name(path)
+            owner = pkgutil.resolve_name(owner_name)  # a module or a class
             original = getattr(owner, name)
-        # This platform, or this version of the package, lacks the name.
-        except (ImportError, AttributeError):
+        except (ImportError, AttributeError):  # this platform, or this version of the package, lacks the name
             return
 
         if isinstance(stand_in, _Fresh):
-            # Module state has no fixed replacement. Each run creates its value from the ``_Fresh``.
+            # The target is a variable. It has no fixed replacement, because each run creates a new value.
             replacement = stand_in
         elif mocking.is_test_double(original, package):
-            self._doubles.append(_current_attribute(owner, name, original))
-            self._unresolved[qualified_name] = stand_in  # a later run will see the real function
+            # The test has mocked the target, so the real function is unknown. Try again before a later run.
+            self._doubles.append(_current_attribute(owner, name, default=original))
+            self._unresolved[qualified_name] = stand_in
             return
         else:
-            self._genuine.append((package, _current_attribute(owner, name, original)))
+            # Remember the real function, to recognize the mocks of later tests.
+            self._genuine.append((package, _current_attribute(owner, name, default=original)))
             replacement = self._shared_replacement(owner, original, stand_in)
 
         self.rows.append(_Attribute(owner, name, replacement))
@@ -745,13 +792,18 @@ class _Patches:
             self.rows.append(_Attribute(_SYSTEM_MODULE, name, replacement))
 
     def _shared_replacement(self, owner: Any, original: Any, stand_in: Any) -> Any:
-        """Return the replacement for ``original``. All modules that export one function get the same one."""
+        """Return the function to install in place of ``original``, which the module or class ``owner`` has.
+
+        A function with several names, such as ``io.open`` and ``builtins.open``, gets one replacement, so
+        that the names still refer to the same object.
+        """
         replacement = self._replacements.get(id(original))
         if replacement is not None:
             return replacement
         replacement = _replacement_of(original, stand_in)
-        if not isinstance(owner, type):  # a method is replaced only in its class
-            # These tables let ``_rebind`` swap copies of the function in other modules, in both directions.
+        # Other modules may have copied a module's function with ``from ... import``. These tables serve to
+        # find such copies, and to swap them in both directions. A method is replaced only in its class.
+        if not isinstance(owner, type):
             self._replacements[id(original)] = replacement
             self._originals[id(replacement)] = original
             self._patched_objects[id(original)] = original
@@ -768,11 +820,12 @@ class _Patches:
             installed_value = vars(original.owner).get(original.name)
             if id(installed_value) in replacement_ids:
                 setattr(original.owner, original.name, original.value)
+        # Do the same for the copies in other modules, such as those of ``from time import sleep``.
         _rebind(self._search_result.references, self._originals)
 
     @contextmanager
     def applied(self) -> Iterator[None]:
-        """Replace everything in the body. Afterwards, also restore the modules that the body has imported."""
+        """Install all replacements for the duration of the body, and then put the originals back."""
         changes = self._changes_for_run()
         saved = [(owner, name, vars(owner).get(name, _ABSENT)) for owner, name, _ in changes]
         self._saved = saved  # ``add_package`` appends to this list during the run
@@ -783,34 +836,52 @@ class _Patches:
         try:
             yield
         finally:
-            for owner, name, value in saved:
-                # The owner had only inherited the attribute.
-                if value is _ABSENT:
+            for owner, name, previous_value in saved:
+                if previous_value is _ABSENT:  # the owner had only inherited the attribute
                     delattr(owner, name)
                 else:
-                    setattr(owner, name, value)
+                    setattr(owner, name, previous_value)
             # Search again, because a module that the body has imported may have copied a replacement.
             _rebind(self._references.search().references, self._originals)
 
     def _changes_for_run(self) -> list[_Attribute]:
         """Return the attributes to set at the start of a run. A later entry overrides an earlier one."""
-        changes: list[_Attribute] = []
-        # These classes would hash by address. Hashing by order of creation makes their sets deterministic.
-        for kind in dict.fromkeys([*self._numbered, *self._search_result.classes]):
-            changes.append(_Attribute(kind, "__hash__", hashes.numbered_hash))
-            changes.append(_Attribute(kind, "__init__", hashes.numbering(vars(kind)["__init__"])))
+        return [
+            *self._hash_changes(),
+            *self._stand_in_changes(),
+            *self._doubles,  # the test's own mocks override the stand-ins
+            *self._capability_changes(),
+        ]
+
+    def _hash_changes(self) -> Iterator[_Attribute]:
+        """Yield the methods that make classes hash their instances by order of creation, and not by address.
+
+        Otherwise a set of such instances would have another order in each run.
+        """
+        distinct_classes = dict.fromkeys([*self._numbered, *self._search_result.classes])
+        for kind in distinct_classes:
+            yield _Attribute(kind, "__hash__", hashes.numbered_hash)
+            yield _Attribute(kind, "__init__", hashes.numbering(vars(kind)["__init__"]))
+
+    def _stand_in_changes(self) -> list[_Attribute]:
+        """Return ``rows``, with a new value for each variable that is created anew for every run."""
+        changes = []
         for row in self.rows:
             if isinstance(row.value, _Fresh):
                 changes.append(_Attribute(row.owner, row.name, row.value.create()))
             else:
                 changes.append(row)
-        # The test's own mocks come after the stand-ins, and thus override them.
-        changes += self._doubles
-        for name in _CAPABILITIES:  # so that ``os.stat in os.supports_fd`` stays true
+        return changes
+
+    def _capability_changes(self) -> Iterator[_Attribute]:
+        """Yield the sets such as ``os.supports_fd``, extended by the replacements of their functions.
+
+        Libraries test ``os.stat in os.supports_fd``, which has to stay true while ``os.stat`` is replaced.
+        """
+        for name in _CAPABILITIES:
             functions = getattr(os, name)
             replacements = {self._replacements.get(id(function), function) for function in functions}
-            changes.append(_Attribute(os, name, functions | replacements))
-        return changes
+            yield _Attribute(os, name, functions | replacements)
 
 
 #: Returns the only instance of ``_Patches``.
@@ -823,24 +894,25 @@ def _value(replacement: Any) -> Any:
 
 
 def _rebind(references: list[Reference], substitutes: Mapping[int, Any]) -> None:
-    """Redirect references to their substitutes, such as a module's ``sleep`` to the replacement for it.
+    """Swap the functions that other modules have copied, as with ``from time import sleep``.
 
     Args:
-        substitutes: The new objects, by the ``id`` of the objects that they replace.
+        references: The attributes that hold such copies, each as an object and the attribute's name.
+        substitutes: The new functions, by the ``id`` of the functions that they replace.
     """
     for owner, name in references:
         if isinstance(owner, type):
             value = vars(owner).get(name)  # ``getattr`` would unwrap a static method
         else:
             value = getattr(owner, name, None)
+
         if id(value) in substitutes:
             setattr(owner, name, substitutes[id(value)])
         elif type(value) is staticmethod and id(value.__func__) in substitutes:
             setattr(owner, name, staticmethod(substitutes[id(value.__func__)]))
-        # The owner is a function with a default argument such as ``sleep=time.sleep``.
-        elif name == "__defaults__" and value:
+        elif name == "__defaults__" and value:  # as in ``def retry(sleep=time.sleep)``
             owner.__defaults__ = tuple(substitutes.get(id(default), default) for default in value)
-        elif name == "__kwdefaults__" and value:
+        elif name == "__kwdefaults__" and value:  # as in ``def retry(*, sleep=time.sleep)``
             owner.__kwdefaults__ = {
                 keyword: substitutes.get(id(default), default) for keyword, default in value.items()
             }
@@ -875,18 +947,20 @@ def remove_leftovers() -> None:
 
 @contextmanager
 def installed(kernel: Kernel) -> Iterator[None]:
-    """Simulate the operating system for the run in the body, and watch it. Restore everything afterwards."""
-    # A child of the fork server inherits resolved patches. Searching again would copy many memory pages.
-    if not Kernel.is_disposable or _patches().module_count != len(sys.modules):
+    """Make the run in the body use the simulated operating system ``kernel``. Restore everything afterwards.
+
+    The stand-ins themselves are installed later, by ``_running``, when the run's Trio loop has started.
+    """
+    # A process that was forked for this one run has inherited the result of ``resolve``. Searching all
+    # modules again would copy many of its memory pages.
+    has_inherited_patches = Kernel.is_disposable and _patches().module_count == len(sys.modules)
+    if not has_inherited_patches:
         _patches().resolve()
-    # The run's Trio loop gets a thread of its own, because the barrier (a seccomp filter that keeps C code
-    # from the real system) can never be removed from a thread.
-    loop = LoopThread(kernel)
-    kernel.sim.engine.launch = loop.run
-    kernel.allow_real = loop.barrier.allow
-    # The simulation enters this context before its first program starts. It installs the stand-ins.
+    loop = _create_loop_thread(kernel)
+    # The simulation enters this context on Trio, before its first program starts.
     kernel.sim.operating_system = _running(kernel, loop.barrier)
-    gc.collect(1)  # so that the young generations hold only the objects of this run
+    gc.collect(generation=1)  # so that the two young generations hold only the objects of this run
+
     with ExitStack() as stack:
         stack.callback(_run_cleanups, kernel)
         stack.enter_context(environment.restored_settings())
@@ -900,6 +974,18 @@ def installed(kernel: Kernel) -> Iterator[None]:
         yield
 
 
+def _create_loop_thread(kernel: Kernel) -> LoopThread:
+    """Make the run's Trio loop use a thread of its own, and return the object that will start that thread.
+
+    The thread gets the barrier, a seccomp filter that keeps C code from the real system. A filter can never
+    be removed, so the test's own thread must not get it.
+    """
+    loop = LoopThread(kernel)
+    kernel.sim.engine.launch = loop.run
+    kernel.allow_real = loop.barrier.allow
+    return loop
+
+
 def _run_cleanups(kernel: Kernel) -> None:
     """Call the functions that the run has registered for its end, newest first."""
     for cleanup in reversed(kernel.cleanups):
@@ -909,47 +995,66 @@ def _run_cleanups(kernel: Kernel) -> None:
 @asynccontextmanager
 async def _running(kernel: Kernel, barrier: Barrier) -> AsyncIterator[None]:
     """Install the stand-ins for the body, which runs on Trio. All processes must be dead at its end."""
+    engine = kernel.sim.engine
     trio.socket.set_custom_hostname_resolver(trio_api.Resolver())
-    previous_hook = sys.unraisablehook
-    errors: list[BaseException] = []  # the body's exception, if any
-
-    def report_unless_dead(unraisable: Any) -> None:
-        """Pass on the error of a finalizer, unless it only results from the end of its process."""
-        if not finalizers.is_silenced(unraisable.exc_value):
-            previous_hook(unraisable)
-
     # The engine calls this periodically. Collecting only the youngest generation keeps the run's objects out
     # of the oldest one, so that the end of the run needs no full collection.
-    kernel.sim.engine.collect = partial(gc.collect, 0)
-    older_generation_stats = gc.get_stats()[1:]
-    # The engine knows its exit stacks, and can thus undo these changes even if this thread hangs forever.
-    with kernel.sim.engine.exit_stack() as stack:
-        # While the barrier is closed, C code cannot change real files or use real sockets.
-        stack.enter_context(barrier.closed())
-        stack.callback(setattr, Kernel, "current", None)
-        stack.callback(setattr, sys, "unraisablehook", previous_hook)
-        Kernel.current = kernel
-        sys.unraisablehook = report_unless_dead
-        stack.enter_context(_patches().applied())
-        stack.enter_context(thread_locks.simulated_locks(kernel))
-        stack.callback(current_commands().close)
-        # This inner stack ends before the collection below, while the stand-ins are still installed.
-        with kernel.sim.engine.exit_stack() as tracking:
-            tracking.enter_context(_without_uvloop())
-            tracking.enter_context(mocking.undone_afterwards())
-            tracking.enter_context(finalizers.current_owners().tracking())
+    engine.collect = partial(gc.collect, generation=0)
+    gc_stats_before = gc.get_stats()
+    errors: list[BaseException] = []  # the body's exception, if any
+
+    # These are ordinary exit stacks, except that another thread can unwind them if this one hangs forever.
+    with engine.exit_stack() as outer_stack:
+        _install_stand_ins(outer_stack, kernel, barrier)
+        with engine.exit_stack() as inner_stack:
+            inner_stack.enter_context(_without_uvloop())
+            inner_stack.enter_context(mocking.undone_afterwards())
+            inner_stack.enter_context(finalizers.current_owners().tracking())
             async with trio.open_nursery() as kernel.nursery:
                 try:
                     yield
                 except BaseException as error:  # raised again outside the nursery, which would wrap it
                     errors.append(error)
-
-        # Free the run's objects now, while their finalizers still reach the stand-ins.
-        kernel.descriptors.clear()
-        kernel.holders.clear()
-        if not Kernel.is_disposable:
-            # A program that calls ``gc.collect`` moves its objects to the oldest generation.
-            has_program_collected = gc.get_stats()[1:] != older_generation_stats
-            gc.collect(2 if has_program_collected else 1)
+        # This must happen while the finalizers of these objects still reach the stand-ins.
+        _free_objects_of_run(kernel, gc_stats_before)
     if errors:
         raise errors.pop()
+
+
+def _install_stand_ins(stack: ExitStack, kernel: Kernel, barrier: Barrier) -> None:
+    """Cut off the real operating system, and put ``kernel`` in its place. Closing ``stack`` undoes that."""
+    # While the barrier is closed, C code cannot change real files or use real sockets.
+    stack.enter_context(barrier.closed())
+
+    Kernel.current = kernel
+    stack.callback(setattr, Kernel, "current", None)
+
+    previous_hook = sys.unraisablehook
+    sys.unraisablehook = partial(_report_unless_dead, previous_hook)
+    stack.callback(setattr, sys, "unraisablehook", previous_hook)
+
+    stack.enter_context(_patches().applied())
+    stack.enter_context(thread_locks.simulated_locks(kernel))
+    stack.callback(current_commands().close)
+
+
+def _report_unless_dead(report: Callable[[Any], object], unraisable: Any) -> None:
+    """Pass the error of a finalizer to ``report``, unless it only results from the end of its process."""
+    if not finalizers.is_silenced(unraisable.exc_value):
+        report(unraisable)
+
+
+def _free_objects_of_run(kernel: Kernel, gc_stats_before: list[dict[str, Any]]) -> None:
+    """Drop the run's descriptors, and collect its garbage with the cheapest collection that finds it all.
+
+    Args:
+        gc_stats_before: The result of ``gc.get_stats`` at the start of the run, with an item per generation.
+    """
+    kernel.descriptors.clear()
+    kernel.holders.clear()
+    if Kernel.is_disposable:  # the real process is about to exit
+        return
+    # The simulator collects only generation 0 during a run. If an older one has been collected, a program has
+    # called ``gc.collect``, and its objects have moved to the oldest generation.
+    has_program_collected = gc.get_stats()[1:] != gc_stats_before[1:]
+    gc.collect(generation=2 if has_program_collected else 1)

@@ -33,7 +33,7 @@ from hashlib import blake2b
 from os.path import basename
 from traceback import walk_stack
 from types import CodeType, FrameType
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 import trio
 
@@ -194,6 +194,14 @@ class _Site:
         self.visits_by_thread: dict[tuple[str, int], int] = {}  # by the thread's host and number
 
 
+class _Length(NamedTuple):
+    """The kind of a preemption, and how long it lasts."""
+
+    kind: str = "preempt"  # or ``STALL_THREAD`` or ``STALL_PROCESS``
+    microseconds: int = 0  # of virtual time
+    rounds: int = 0  # how many more times all other threads run before the preempted one
+
+
 class Preemptor:
     """Decides which thread is preempted where, in one run."""
 
@@ -235,25 +243,31 @@ class Preemptor:
             scheduled: Preemptions that happen in any case, such as those of a failed run that is replayed.
         """
         self._mode = mode
-        self._scheduled = {
-            (fault.targets[0], fault.thread, fault.site, fault.count): fault for fault in scheduled
-        }
-        # The seed picks one rate for the whole run, so some runs have many preemptions and others few.
-        self._rate = _RATES[int(self._uniform("rate") * len(_RATES))]
-        if Preempt.STALLS in mode:  # only a part of the preemptions become stalls
-            self._rate = max(_RATES)
+        self._scheduled = {}
+        for fault in scheduled:
+            host = fault.targets[0]
+            self._scheduled[host, fault.thread, fault.site, fault.count] = fault
+        if Preempt.STALLS in mode:
+            self._rate = max(_RATES)  # only a part of the preemptions become stalls, so make many
+        else:
+            # The seed picks one rate for the whole run, so some runs have many preemptions and others few.
+            self._rate = _RATES[int(self._uniform("rate") * len(_RATES))]
+        self._plan_watching()
 
-        # Sites inside Python code are found with a profile function, which is slow. So the seed gets a
-        # limited number of its events. A scheduled preemption has to be reached, however many events precede
-        # it.
+    def _plan_watching(self) -> None:
+        """Decide how closely the run watches Python code, to preempt it between system calls.
+
+        That takes a profile function, and for loops also a trace function. Both are slow.
+        """
+        # The name of a site ends with its action, as in "jobs.py:31:enter-work".
         scheduled_actions = [fault.site.rpartition(":")[2] for fault in self._scheduled.values()]
         if any(action.startswith(_IN_CODE) for action in scheduled_actions):
-            self._events_left = float("inf")
-        elif Preempt.CODE in mode:
+            self._events_left = float("inf")  # the run must reach that site, however many events precede it
+        elif Preempt.CODE in self._mode:
             self._events_left = _EVENTS_MAX
-        # Watching loops displaces the trace function of a debugger, so a replay does it only if it has to.
+        # The trace function displaces that of a debugger, so a replay installs it only if it has to.
         has_scheduled_loop = any(action.endswith(_ITERATION) for action in scheduled_actions)
-        self._watches_loops = Preempt.CODE in mode or has_scheduled_loop
+        self._watches_loops = Preempt.CODE in self._mode or has_scheduled_loop
 
     def end_stalls(self) -> int:
         """Start no more stalls. Return when the last one ends in virtual ns, or -1 if there was none."""
@@ -261,20 +275,27 @@ class Preemptor:
         return self._stalls_end
 
     def add(self, thread: Preemptible) -> tuple[str, int]:
-        """Register a new thread, and return its host and number. A lone thread is never preempted."""
+        """Register a new thread, and make it preemptible if it can race with other code of its host.
+
+        Returns:
+            The name of its host, and its number among the threads that the host has started, from 1.
+        """
         host = thread.process.host.name
-        running = self._running.setdefault(host, {})
+        running = self._running.setdefault(host, {})  # an ordered set
         running[thread] = None
-        # A thread can race with another thread of its host. A lone thread that is not a main thread works for
-        # a Trio task, and can race with the tasks.
-        if len(running) > 1 or thread.main is not thread.thread:
+        has_other_threads = len(running) > 1
+        # If a host's only thread is not a main thread, it works for a Trio task, and races with the tasks.
+        is_worker = thread.main is not thread.thread
+        if has_other_threads or is_worker:
             self.has_threads = True
-            has_preemptions = bool(self._mode or self._scheduled)
-            thread.is_preemptible = has_preemptions
-            oldest = next(iter(running))  # the only one that can have been alone until now
-            oldest.is_preemptible = has_preemptions
-        self._started[host] = self._started.get(host, 0) + 1
-        return host, self._started[host]
+            run_has_preemptions = bool(self._mode or self._scheduled)
+            thread.is_preemptible = run_has_preemptions
+            # The oldest thread may have been alone until now. All others are preemptible already.
+            oldest = next(iter(running))
+            oldest.is_preemptible = run_has_preemptions
+        number = self._started.get(host, 0) + 1
+        self._started[host] = number
+        return host, number
 
     def remove(self, thread: Preemptible) -> None:
         """Forget a thread that has ended."""
@@ -283,12 +304,13 @@ class Preemptor:
     def at_call(self, thread: Preemptible, frame: FrameType, call: str, *, by_own_line: bool = False) -> None:
         """Possibly preempt the calling thread at a call of a lock, queue, file or socket.
 
-        The call counts as a visit of the innermost line of the code under test that has led to it.
+        Preemptions are chosen per site, which is a line of the code under test and the name of the call that
+        it makes. This method finds that line on the stack, and ``_visit`` decides.
 
         Args:
             thread: The calling thread, which must be preemptible.
             frame: The frame that makes the call.
-            call: The name of the call, such as "acquire".
+            call: The name of the call, such as "acquire", for the case that ``frame`` is code under test.
             by_own_line: Each line of the user's own code that leads to the call has a site of its own. All
                 statements of an application pass through one line of its ORM, which would soon be a hot site.
         """
@@ -297,43 +319,59 @@ class Preemptor:
             return
 
         # From the inside outward, the stack has the simulator, perhaps a library, and the code under test.
-        simulator_frame = frame  # the outermost one below the library
-        library_frame: FrameType | None = None  # the innermost one
-        caller: FrameType | None = frame  # ends at the code under test, or at None if the stack has none
+        # Walk to the code under test, and note the two frames at the border of the simulator.
+        outermost_simulator_frame = frame
+        innermost_library_frame: FrameType | None = None
+        caller: FrameType | None = frame
         while caller is not None:
             origin = ORIGINS[caller.f_globals.get("__name__")]
             if origin == TESTED:
                 break
-            # The test runner or the import system makes this call, which must not affect the run.
-            if origin == HARNESS:
+            if origin == HARNESS:  # a call of the test runner or the import system must not affect the run
                 return
-            if library_frame is None:
+            if innermost_library_frame is None:
                 if origin == LIBRARY:
-                    library_frame = caller
+                    innermost_library_frame = caller
                 else:
-                    simulator_frame = caller
+                    outermost_simulator_frame = caller
             caller = caller.f_back
 
-        # One line can reach several calls through a library, and some of them only while a cache is cold.
-        # So the site is named after the function that makes the call.
-        if library_frame is not None:
-            self._visit(thread, caller or library_frame, library_frame.f_code.co_name, by_own_line)
+        # ``caller`` is now the code under test, or None if the stack has none. One line can reach several
+        # calls through a library, some only while a cache is cold, so the site includes a function's name.
+        if innermost_library_frame is not None:
+            site_frame = caller or innermost_library_frame
+            action = innermost_library_frame.f_code.co_name
         else:
-            self._visit(thread, caller or frame, simulator_frame.f_code.co_name, by_own_line)
+            site_frame = caller or frame
+            action = outermost_simulator_frame.f_code.co_name
+        self._visit(thread, site_frame, action, by_own_line)
 
     def watch_code(self, thread: Preemptible) -> None:
-        """Install a profile function in the calling thread, which can preempt it inside the code under test.
+        """Allow preemptions of the calling thread inside the code under test, and not only at its calls.
 
-        Do nothing if the run has no such preemptions, or if the thread already has a profile function.
+        This installs a profile function. It does nothing if the thread already has one, if the run has no
+        such preemptions or has used up its budget of profile events, or inside ``ignoring_code``.
         """
         if self._events_left <= 0 or sys.getprofile() is not None or thread in self._ignored:
             return
+        if self._watches_loops:
+            # The profile function sees only the functions that start later, so trace the running ones here.
+            for frame, _ in walk_stack(sys._getframe()):
+                if ORIGINS[frame.f_globals.get("__name__")] == TESTED:
+                    self._watch_loops(thread, frame)
+            sys.settrace(_enable_frame_tracing)
+        sys.setprofile(self._profile_function(thread))
+
+    def _profile_function(self, thread: Preemptible) -> Callable[[FrameType, str, Any], None]:
+        """Return a function for ``sys.setprofile`` that can preempt ``thread`` in the code under test.
+
+        It offers a preemption (``_visit``) where CPython could switch threads: at the start of a function,
+        and after a built-in function has returned. ``ORIGINS`` tells by a module's name whose code it is.
+        """
 
         def on_event(frame: FrameType, event: str, argument: Any) -> None:
-            """Visit the site of a profile event, if it has one; see ``sys.setprofile``."""
-            # Profiling is slow, so it ends when the run's budget of events is used up.
             self._events_left -= 1
-            if self._events_left < 0:
+            if self._events_left < 0:  # profiling is slow, so each run has a budget of events
                 self.stop_watching()
             elif event == "c_return":  # the built-in function ``argument`` returns to ``frame``
                 if ORIGINS[frame.f_globals.get("__name__")] == TESTED:
@@ -345,20 +383,15 @@ class Preemptor:
                     self._watch_loops(thread, frame)
                     self._visit(thread, frame, "enter-" + frame.f_code.co_name)
                 elif origin == LIBRARY and caller and ORIGINS[caller.f_globals.get("__name__")] == TESTED:
-                    # Library code has no sites, so the site is the line that calls the library.
+                    # Only lines of the code under test are sites, so use the line that calls the library.
                     self._visit(thread, caller, "enter-" + frame.f_code.co_name)
             elif event == "return" and ORIGINS[frame.f_globals.get("__name__")] == SIMULATOR:
-                # The replacement of a built-in function such as ``time.time`` returns.
+                # Outside a simulation, this would be the return of a built-in function such as ``time.time``.
                 caller = frame.f_back
                 if caller is not None and ORIGINS[caller.f_globals.get("__name__")] == TESTED:
                     self._visit(thread, caller, "after-call")
 
-        if self._watches_loops:
-            for frame, _ in walk_stack(sys._getframe()):  # the running functions get no "call" event
-                if ORIGINS[frame.f_globals.get("__name__")] == TESTED:
-                    self._watch_loops(thread, frame)
-            sys.settrace(_enable_frame_tracing)
-        sys.setprofile(on_event)
+        return on_event
 
     @contextmanager
     def ignoring_code(self, thread: Preemptible | None) -> Iterator[None]:
@@ -392,7 +425,7 @@ class Preemptor:
         """
         if not self._watches_loops:
             return
-        previous_offset = frame.f_lasti
+        previous_offset = frame.f_lasti  # of the bytecode instruction at the frame's previous line event
 
         def on_line(frame: FrameType, event: str, _: object) -> None:
             """Visit a site if the frame has jumped back to the start of a loop; see ``sys.settrace``."""
@@ -402,7 +435,7 @@ class Preemptor:
             has_jumped_back = frame.f_lasti <= previous_offset
             previous_offset = frame.f_lasti
             self._events_left -= 1
-            if self._events_left < 0:
+            if self._events_left < 0:  # tracing is slow, so each run has a budget of events
                 self.stop_watching()
             elif has_jumped_back and frame.f_lasti in _loop_starts(frame.f_code):
                 self._visit(thread, frame, _ITERATION)
@@ -410,12 +443,12 @@ class Preemptor:
         frame.f_trace = on_line
 
     def _visit(self, thread: Preemptible, frame: FrameType, action: str, by_own_line: bool = False) -> None:
-        """Count that ``thread`` has reached a site, and preempt it if the schedule or the seed requires.
+        """Count that ``thread`` has reached a possible preemption point (a site), and perhaps preempt it.
 
         Args:
             frame: Its current line is the line of the site.
             action: What happens on that line, such as "acquire" or "enter-work".
-            by_own_line: See ``at_call``.
+            by_own_line: If ``frame`` is in a third-party package, use the user's line that has called it.
         """
         if _imports_in_progress and is_importing():  # only the first run in a process would see this visit
             return
@@ -423,91 +456,98 @@ class Preemptor:
         # Reading ``f_code`` for the file name would be slow, because it raises an audit event.
         file = frame.f_globals.get("__file__") or "script"
         key = (file, frame.f_lineno, action)
-        # The user's own code excludes third-party packages. If ``frame`` is in such a package, the site is
-        # the user's line, and the package's line becomes a part of the action.
         if by_own_line:
-            own_frame = self.own_frame(frame)
-            if own_frame is not None and own_frame is not frame:
-                own_file = own_frame.f_globals.get("__file__") or "script"
-                key = (own_file, own_frame.f_lineno, f"{basename(file)}:{frame.f_lineno}:{action}")
+            key = self._key_at_own_line(frame, key)
         site = self._sites.get(key)
         if site is None:
             site = self._add_site(key)
 
-        # The seed counts the visits of all threads together, and has chosen the next one to preempt
-        # (``due``). A schedule identifies a visit by the thread and that thread's own count.
         site.visits += 1
-        thread_visits = site.visits_by_thread.get(thread.key, 0) + 1
-        site.visits_by_thread[thread.key] = thread_visits
-        is_due = site.visits == site.due
-        if not is_due and not self._scheduled:
-            return
+        site.visits_by_thread[thread.key] = site.visits_by_thread.get(thread.key, 0) + 1
+        # The seed has chosen in advance which visit it preempts next. A replay prescribes visits instead.
+        if site.visits == site.due or self._scheduled:
+            fault = self._preemption_at(thread, site, action)
+            # If a switch is not safe here, the preemption is dropped, not postponed.
+            if fault is not None and thread.can_be_preempted() and _may_switch(frame, action):
+                self._preempt(thread, frame, fault)
 
+    def _key_at_own_line(self, frame: FrameType, key: _SiteKey) -> _SiteKey:
+        """Move the site ``key`` from a third-party package to the line of the user's code that has called it.
+
+        The package's line, which ``frame`` is executing, becomes a part of the action. The key stays as it is
+        if ``frame`` is the user's own code, or if the stack has no such code.
+        """
+        own_frame = self.own_frame(frame)
+        if own_frame is None or own_frame is frame:
+            return key
+        package_file, package_line, action = key
+        own_file = own_frame.f_globals.get("__file__") or "script"
+        return own_file, own_frame.f_lineno, f"{basename(package_file)}:{package_line}:{action}"
+
+    def _preemption_at(self, thread: Preemptible, site: _Site, action: str) -> Preemption | None:
+        """Return the preemption that the schedule or the seed has for this visit of ``site``, or None."""
+        # A schedule identifies a visit by the thread and that thread's own count.
+        thread_visits = site.visits_by_thread[thread.key]
         fault = self._scheduled.get((*thread.key, site.name, thread_visits))
-        if is_due:
+        # The seed counts the visits of all threads together. A scheduled preemption takes precedence.
+        if site.visits == site.due:
             site.due = self._next_due(site)
-            # A scheduled preemption takes precedence over the seed's.
             if fault is None and len(self.fired) < _PREEMPTIONS_MAX:
                 fault = self._choose(thread, site, thread_visits, action)
-        if fault is None:
-            return
-        if fault.is_stall and not self._can_stall(thread):
-            return
-        # If a switch is not safe here, the preemption is dropped, not postponed.
-        if thread.can_be_preempted() and _may_switch(frame, action):
-            self._preempt(thread, frame, fault)
+        if fault is not None and fault.is_stall and not self._can_stall(thread):
+            return None
+        return fault
 
     def _can_stall(self, thread: Preemptible) -> bool:
         """Return whether a stall is allowed: not once the test waits for healing, nor on its own host."""
         return self._may_stall and thread.process.host.service_manager is not None
 
     def _choose(self, thread: Preemptible, site: _Site, thread_visits: int, action: str) -> Preemption:
-        """Let the seed choose the kind and the length of the preemption at the current visit of ``site``.
-
-        The result is one of four: a long stall, a short delay, the latency of a disk, or a preemption that
-        takes no time and only lets the other threads go first.
+        """Let the seed choose a preemption for the current visit of ``site``, in a form that can be replayed.
 
         Args:
             thread_visits: How often this thread has reached the site. A replay finds the visit by this.
             action: What happens at the site: a call such as "acquire", or an event such as "enter-work".
         """
         host, thread_number = thread.key
-        # ``_uniform`` hashes its argument with the seed. Each label below thus gives an independent random
-        # number between 0 and 1 for this visit.
-        visit = f"{site.name}/{site.visits}"
-        fraction = self._uniform(f"length/{visit}")  # the position within the range of lengths
-        kind = "preempt"
-        rounds = 0
-        microseconds = 0
         is_call = not action.startswith(_IN_CODE)
-        if is_call and self._can_stall(thread) and self._chooses_stall(visit):
-            # A stall, which holds back this thread or its whole process with equal probability.
-            self._stalls_left -= 1
-            kind = STALL_THREAD if self._uniform(f"whole/{visit}") < 0.5 else STALL_PROCESS
-            shortest_ms, longest_ms = _STALL_MS
-            milliseconds = int(shortest_ms * (longest_ms / shortest_ms) ** fraction)  # log-uniform
-            microseconds = 1000 * milliseconds
-        elif Preempt.DELAYS in self._mode:
-            # A delay between 5 µs and 5 ms, as if the operating system had run something else.
-            microseconds = int(_DELAY_MICROSECONDS * _DELAY_RANGE**-fraction)  # log-uniform
-        elif is_call and self._uniform(f"disk/{visit}") < 0.5 and _is_in_file_call():
-            # Even a healthy disk takes time. Threads that poll for a lock, as SQLite does, wake up meanwhile.
-            microseconds = int(_DELAY_MICROSECONDS * fraction)
-        else:
-            # No time passes. The others run first, and then for up to two more rounds.
-            rounds = int(fraction * _ROUNDS)
-        # The fields are those of all faults. A preemption is triggered by a visit and not at a time, so
-        # ``at`` is unused, ``duration`` holds the extra rounds, and ``amount`` holds the time.
+        length = self._choose_length(thread, f"{site.name}/{site.visits}", is_call=is_call)
+        # ``Preemption`` reuses the fields that all faults have, and gives some of them its own meaning.
         return Preemption(
-            at=0,
-            kind=kind,
-            duration=rounds,
+            at=0,  # unused, because a visit triggers it, and not a time
+            kind=length.kind,
+            duration=length.rounds,
             targets=(host,),
-            amount=microseconds,
+            amount=length.microseconds,
             count=thread_visits,
             thread=thread_number,
             site=site.name,
         )
+
+    def _choose_length(self, thread: Preemptible, visit: str, *, is_call: bool) -> _Length:
+        """Let the seed choose between a long stall, a short delay, and a preemption that takes no time.
+
+        Args:
+            visit: A unique name for this visit of a site. ``_uniform`` hashes each label that contains it
+                into an independent random number between 0 and 1.
+            is_call: The site is a call of a lock, queue, file or socket, and not a point in Python code.
+        """
+        fraction = self._uniform(f"length/{visit}")  # the position within the range of lengths
+        if is_call and self._can_stall(thread) and self._chooses_stall(visit):
+            # A stall holds back this thread or its whole process, with equal probability.
+            self._stalls_left -= 1
+            kind = STALL_THREAD if self._uniform(f"whole/{visit}") < 0.5 else STALL_PROCESS
+            shortest_ms, longest_ms = _STALL_MS
+            milliseconds = int(shortest_ms * (longest_ms / shortest_ms) ** fraction)  # log-uniform
+            return _Length(kind, microseconds=1000 * milliseconds)
+        if Preempt.DELAYS in self._mode:
+            # A log-uniform delay between 5 µs and 5 ms, as if the operating system had run something else.
+            return _Length(microseconds=int(_DELAY_MICROSECONDS * _DELAY_RANGE**-fraction))
+        if is_call and self._uniform(f"disk/{visit}") < 0.5 and _is_in_file_call():
+            # Even a healthy disk takes time. Threads that poll for a lock, as SQLite does, wake up meanwhile.
+            return _Length(microseconds=int(_DELAY_MICROSECONDS * fraction))
+        # No time passes. The other threads run first, and then up to two more times.
+        return _Length(rounds=int(fraction * _ROUNDS))
 
     def _chooses_stall(self, visit: str) -> bool:
         """Return whether the seed turns the preemption at this visit into a stall."""
@@ -518,24 +558,28 @@ class Preemptor:
         return self._uniform(f"stall/{visit}") < share
 
     def _add_site(self, key: _SiteKey) -> _Site:
-        """Register a site at its first visit, and choose the first visit at which the seed preempts there."""
+        """Register a site that a thread has reached for the first time, and return its counters."""
         file, line, action = key
         # The name identifies the site in a schedule, so it has neither a directory nor special characters.
-        # Several keys can therefore have one name, and then share a site.
         name = re.sub(r"[^\w.:-]", "", f"{basename(file)}:{line}:{action}")
+        # Files in different directories can thus produce the same name, and then share the counters.
         site = self._sites_by_name.get(name)
         if site is None:
             site = _Site(name)
             self._sites_by_name[name] = site
-            if action.startswith(_IN_CODE):
-                is_enabled = Preempt.CODE in self._mode
-            else:
-                is_enabled = bool(self._mode)
-            # A site at which the seed may not preempt still counts its visits, for the scheduled preemptions.
-            if is_enabled and name not in self.unsafe_sites:
+            # Otherwise the site only counts its visits, for the preemptions that a schedule prescribes.
+            if self._seed_may_preempt(site, action):
                 site.due = self._next_due(site)
         self._sites[key] = site
         return site
+
+    def _seed_may_preempt(self, site: _Site, action: str) -> bool:
+        """Return whether the run's mode lets the seed choose preemptions at a site with this action."""
+        if site.name in self.unsafe_sites:
+            return False
+        if action.startswith(_IN_CODE):
+            return Preempt.CODE in self._mode
+        return bool(self._mode)  # every mode but ``NEVER`` includes calls
 
     def _uniform(self, purpose: str) -> float:
         """Return a number between 0 and 1, exclusive, that depends only on the seed and ``purpose``."""
@@ -550,8 +594,8 @@ class Preemptor:
         the next preempted visit (inverse transform sampling), so the visits in between need none.
         """
         probability = max(self._uniform(f"{site.name}/{site.visits}"), 1e-6)  # the bound keeps m finite
-        start = site.visits or 0.5  # from 0, the result would always be the first visit
-        last_undisturbed = int(start * probability ** (-1 / self._rate))
+        start = site.visits or 0.5  # v in the formula; with 0, the result would always be the first visit
+        last_undisturbed = int(start * probability ** (-1 / self._rate))  # m in the formula
         return max(site.visits, last_undisturbed) + 1
 
     def _preempt(self, thread: Preemptible, frame: FrameType, fault: Preemption) -> None:
@@ -566,9 +610,9 @@ class Preemptor:
             if fault.kind == STALL_PROCESS:
                 # The process's other threads check this before each of their turns.
                 self.stalled_until[thread.process] = end
-        thread.preempted_at = fault.site
-        # ``duration`` is the number of extra rounds, and not a time.
-        thread.give_way(self._wait, delay_ns, fault.duration)
+        extra_rounds = fault.duration  # for a preemption, this field is a count and not a time
+        thread.preempted_at = fault.site  # the watchdog reads this if the run hangs meanwhile
+        thread.give_way(self._wait, delay_ns, extra_rounds)
         thread.preempted_at = None
 
     async def _wait(self, nanoseconds: int, rounds: int) -> None:
@@ -605,24 +649,30 @@ def _is_in_file_call() -> bool:
 
 
 def _may_switch(frame: FrameType, action: str) -> bool:
-    """Return whether the calling thread can safely be preempted at ``action`` in ``frame``.
-
-    It cannot in a finalizer. Nor can it inside code that the simulator has called back in the middle of a
-    system call, such as a ``__hash__`` method, because the simulator's state may be inconsistent there.
-    """
-    if not is_guarded_thread():
+    """Return whether the calling thread can safely be preempted at the site ``action`` in ``frame``."""
+    if not is_guarded_thread():  # the simulator is using the real system
         return False
-    if any(caller.f_code.co_name == "__del__" for caller, _ in walk_stack(sys._getframe())):
+    is_in_finalizer = any(caller.f_code.co_name == "__del__" for caller, _ in walk_stack(sys._getframe()))
+    if is_in_finalizer:
         return False
-    # A site at a call lies at the start or the end of that call, where the simulator expects a switch.
+    # The site of a call such as "acquire" lies at its start or its end, where the simulator expects a switch.
     if not action.startswith(_IN_CODE):
         return True
-    # Inside Python code, a frame of the simulator or the test runner further out means a callback, unless
-    # that frame only starts the program or wraps a constructor.
+    return not _is_in_callback(frame)
+
+
+def _is_in_callback(frame: FrameType) -> bool:
+    """Return whether the simulator or the test runner has called the code in ``frame`` during its own work.
+
+    An example is a program's ``__hash__`` method that runs in the middle of a system call. The simulator's
+    state may be inconsistent there.
+    """
     for caller, _ in walk_stack(frame):
-        if caller.f_code.co_name == "_main":  # ``HostThread._main`` is at the bottom of every thread's stack
-            continue
         module = caller.f_globals.get("__name__")
-        if ORIGINS[module] not in (TESTED, LIBRARY) and module not in _WRAPPERS:
-            return False
-    return True
+        if ORIGINS[module] in (TESTED, LIBRARY):
+            continue
+        # ``HostThread._main`` only starts the thread, and ``_WRAPPERS`` only start programs or constructors.
+        is_entry_point = caller.f_code.co_name == "_main" or module in _WRAPPERS
+        if not is_entry_point:
+            return True
+    return False

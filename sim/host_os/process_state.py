@@ -10,6 +10,7 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import Callable
+from typing import NamedTuple
 
 from ..world.host import Process
 from .nodes import Directory
@@ -17,7 +18,14 @@ from .waiting import WaitQueue
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["ProcessState"]
+__all__ = ["ExitHandler", "ProcessState"]
+
+
+class ExitHandler(NamedTuple):
+    """A function that a program has passed to ``atexit.register``."""
+
+    function: object  # ``atexit.unregister`` looks for this
+    call: Callable[[], object]  # the function with its arguments bound
 
 
 class ProcessState:
@@ -42,8 +50,7 @@ class ProcessState:
         self.thread_names: Counter[str] = Counter()  # how many threads it has started under each name
         self.main_has_ended = False  # the main function has ended, and its thread only shuts down
         self.main_ended = WaitQueue()  # fires when ``main_has_ended`` is set
-        #: Each function that ``atexit.register`` was given, and the same function with its arguments bound.
-        self.exit_handlers: list[tuple[object, Callable[[], object]]] = []
+        self.exit_handlers: list[ExitHandler] = []  # oldest first
         self.signal_handlers: dict[int, object] = {}  # those that the program has set, by signal
         self.blocked_signals: set[int] = set()  # the mask of ``pthread_sigmask``
         self.pending_signals: set[int] = set()  # they arrived while they were blocked
@@ -66,11 +73,13 @@ class ProcessState:
         return lambda: self.caught_signals or ready()
 
     def run_signal_handlers(self) -> None:
-        """Call the handlers of the caught signals, lowest number first. Their exceptions propagate."""
+        """Call the handlers of the signals that have arrived, lowest number first. Exceptions propagate.
+
+        The handlers stay queued while the main thread is inside C code such as SQLite (``defers_handlers``).
+        """
         while self.caught_signals and not self.defers_handlers:
             number = min(self.caught_signals)
-            # ``signal.pause`` waits for this count to change.
-            self.handled_signals += 1
+            self.handled_signals += 1  # ``signal.pause`` waits for this count to change
             handler = self.caught_signals.pop(number)
-            # Python passes a handler the frame that the signal has interrupted.
-            handler(number, sys._getframe(1))
+            interrupted_frame = sys._getframe(1)
+            handler(number, interrupted_frame)

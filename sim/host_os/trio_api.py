@@ -14,7 +14,7 @@ import threading
 from collections.abc import Awaitable, Callable
 from contextvars import copy_context
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 import trio
 
@@ -41,25 +41,35 @@ T = TypeVar("T")
 _WAITING: trio.lowlevel.RunVar[set[tuple[int, str]]] = trio.lowlevel.RunVar("awaited descriptors")
 
 
-async def _wait(file: Any, condition: str) -> None:
-    """Wait until a descriptor is "readable" or "writable", and raise the errors that Trio would."""
+async def _wait(file: Any, condition: Literal["readable", "writable"]) -> None:
+    """Wait until a descriptor, or an object that has one, is readable or writable.
+
+    Raises:
+        trio.BusyResourceError: Another task already waits for the same condition of this descriptor.
+        trio.ClosedResourceError: The descriptor was closed during the wait.
+    """
     number = number_of(file)
-    description = find(file)
+    description = find(file)  # the socket or pipe to which the descriptor refers
+    is_ready = getattr(description, condition)
     open_descriptors = current_kernel().descriptors
-    # The first wait of a run creates the set.
-    waiting = _WAITING.get(set())
-    _WAITING.set(waiting)
-    if (number, condition) in waiting:
+
+    waits_in_progress = _WAITING.get(set())
+    _WAITING.set(waits_in_progress)  # this matters only for the first wait of a run, which creates the set
+    this_wait = (number, condition)
+    if this_wait in waits_in_progress:
         raise trio.BusyResourceError("another task is already reading / writing this fd")
-    ready = getattr(description, condition)
-    waiting.add((number, condition))
+
+    def is_closed_or_ready() -> object:
+        return number not in open_descriptors or is_ready()
+
+    waits_in_progress.add(this_wait)
     try:
         # ``until`` does not yield if its condition is already true, but Trio's waits are always checkpoints.
-        if ready():
+        if is_ready():
             await trio.lowlevel.checkpoint()
-        await until(lambda: number not in open_descriptors or ready(), None, [description.changed])
+        await until(is_closed_or_ready, seconds=None, queues=[description.changed])
     finally:
-        waiting.remove((number, condition))
+        waits_in_progress.remove(this_wait)
     if number not in open_descriptors:
         raise trio.ClosedResourceError("another task closed this fd")
 
@@ -175,21 +185,21 @@ class TrioSocket(trio.socket.SocketType):
         return TrioSocket(accepted), address
 
     async def connect(self, address: Any) -> None:
-        """Wait for the name lookup, then connect. A cancellation closes the socket."""
+        """Connect to ``address``, or raise ``OSError``. A cancellation closes the socket."""
         try:
+            # ``connect_ex`` looks up the host's name, but cannot block a task, so spend that time here.
             is_inet = isinstance(address, tuple)  # otherwise it is the path of a Unix socket
-            # The lookup inside ``connect_ex`` cannot block a task, so its time is spent here.
             await trio.sleep(lookup_seconds(address[0]) if is_inet else 0)
-            code = self._sock.connect_ex(address)
-            # The socket becomes writable when the attempt has ended, and then has its result.
-            if code == errno.EINPROGRESS:
+            error_code = self._sock.connect_ex(address)
+            if error_code == errno.EINPROGRESS:
+                # The socket becomes writable when the attempt has ended. Its result is then in SO_ERROR.
                 await self.wait_writable()
-                code = self._sock.transport().take_error()
+                error_code = self._sock.transport().take_error()
         except trio.Cancelled:
             self._sock.close()  # as Trio does, because a real connect cannot be cancelled
             raise
-        if code:
-            raise os_error(code)
+        if error_code:
+            raise os_error(error_code)
 
 
 class Resolver(trio.abc.HostnameResolver):
@@ -216,7 +226,7 @@ def run(function: Callable[..., Awaitable[T]], *args: Any, **_: object) -> T:
     The function runs in the simulation's own Trio loop, while the calling thread blocks.
     """
     thread = current_kernel().thread
-    if thread is None:
+    if thread is None:  # the caller is a Trio task
         raise RuntimeError("this is a blocking function; call it from a thread")
     # The main thread is about to block, so a task has to run its signal handlers meanwhile.
     if thread.thread is thread.main:
@@ -241,11 +251,12 @@ async def to_thread(
     limiter: trio.CapacityLimiter | None = None,
 ) -> T:
     """Stand in for ``trio.to_thread.run_sync``."""
-    # ``run_in_thread`` would make a thread that is not a daemon the main thread of a program.
+    # The worker must be a daemon, because ``run_in_thread`` makes any other the main thread of a program.
     worker = threading.Thread(name=thread_name, daemon=True)
     async with limiter or trio.to_thread.current_default_thread_limiter():
         # As in Trio, a cancellation waits for the function, unless the caller allows abandoning the thread.
         with trio.CancelScope(shield=not abandon_on_cancel):
-            return await run_in_thread(partial(copy_context().run, function, *args), worker)
+            call_in_context = partial(copy_context().run, function, *args)
+            return await run_in_thread(call_in_context, worker)
     # Nothing cancels the scope above, but the type checker assumes that it could swallow an exception.
     raise AssertionError("unreachable")

@@ -33,6 +33,7 @@ from ...world.host import Process, ProcessDied
 from ..host_thread import HostThread
 from ..kernel import Kernel, block, current_kernel, current_process, system_call
 from ..process.threads import sleep
+from ..process_state import ExitHandler
 from ..waiting import WaitQueue
 from . import sqlite_trusted, sqlite_vfs
 from .sqlite_vfs import pending
@@ -272,8 +273,7 @@ def _close_at_exit() -> None:
             session.call(session.close)
 
 
-#: An entry of ``exit_handlers``: the registered function, and the call to make.
-_EXIT_HANDLER: Final = (_close_at_exit, _close_at_exit)
+_EXIT_HANDLER: Final = ExitHandler(function=_close_at_exit, call=_close_at_exit)
 
 
 def _register_exit_handler() -> None:

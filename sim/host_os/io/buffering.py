@@ -54,38 +54,46 @@ def _lock_of(buffered: Any) -> Any:
     return lock
 
 
+def _holding_lock(real_method: Any) -> Any:
+    """Wrap a method of a buffered class of ``io``, so that it runs while holding the simulated lock."""
+
+    def method(self: Any, *args: Any) -> Any:
+        with _lock_of(self):
+            try:
+                return real_method(self, *args)
+            except BlockingIOError as error:
+                # The C code takes the number from the real ``errno``, which a simulated call does not set.
+                error.errno = errno.EAGAIN
+                error.args = (errno.EAGAIN, *error.args[1:])
+                raise
+
+    return method
+
+
 def _locked(base: type) -> type:
-    """Return a subclass of a buffered class of ``io`` whose methods hold the file's simulated lock."""
+    """Return a subclass of a buffered class of ``io`` whose methods hold the file's simulated lock.
 
-    def wrap(inherited: Any) -> Any:
-        def method(self: Any, *args: Any) -> Any:
-            with _lock_of(self):
-                try:
-                    return inherited(self, *args)
-                except BlockingIOError as error:
-                    # The C code takes the number from the real ``errno``, which a simulated call does not
-                    # set.
-                    error.errno = errno.EAGAIN
-                    error.args = (errno.EAGAIN, *error.args[1:])
-                    raise
-
-        return method
+    It imitates the real class in its name, its ``repr``, and the error for pickling.
+    """
 
     def describe(self: Any) -> str:
-        # The real method gives "<BufferedReader ...>" for the stand-in, but "<_io.BufferedReader ...>" for
-        # the real class. Add the module, except for a program's own subclass.
         text: str = base.__repr__(self)  # type: ignore[call-arg]
-        if type(self).__base__ is base:
-            return f"<_io.{text[1:]}"
-        return text
+        is_subclass_of_program = type(self).__base__ is not base
+        if is_subclass_of_program:
+            return text
+        # For a subclass, the text is "<BufferedReader ...>". The real class gives "<_io.BufferedReader ...>".
+        return f"<_io.{text[1:]}"
 
     def reduce(self: Any, protocol: int) -> NoReturn:
         raise TypeError(f"cannot pickle '_io.{base.__name__}' object")
 
-    methods = {name: wrap(getattr(base, name)) for name in _METHODS if name in vars(base)}
-    # Without slots, it has the layout of the base class, which ``adopt_subclasses`` needs.
-    others = {"__module__": "_io", "__slots__": (), "__repr__": describe, "__reduce_ex__": reduce}
-    return StandInType(base.__name__, (base,), methods | others)
+    namespace = {name: _holding_lock(getattr(base, name)) for name in _METHODS if name in vars(base)}
+    namespace["__module__"] = "_io"
+    # It must have the memory layout of ``base``, so that it can become the base of existing subclasses.
+    namespace["__slots__"] = ()
+    namespace["__repr__"] = describe
+    namespace["__reduce_ex__"] = reduce
+    return StandInType(base.__name__, (base,), namespace)
 
 
 _Reader = _locked(io.BufferedReader)
@@ -96,9 +104,11 @@ BUFFER_CLASSES: Final = {kind.__name__: kind for kind in (_Reader, _Writer, _Ran
 
 
 def add_layers(raw: Any, mode: str, size: int, *, is_duplex: bool = False, **text_options: Any) -> Any:
-    """Return ``raw`` under a buffer of ``size`` bytes and, unless ``mode`` has a "b", a text layer.
+    """Wrap the unbuffered file ``raw`` as ``open`` would: in a buffer and, for text, in a text layer.
 
     Args:
+        mode: As for ``open``. With a "b", there is no text layer.
+        size: Of the buffer, in bytes.
         is_duplex: Reads and writes are separate streams, as those of a socket are.
         text_options: For ``io.TextIOWrapper``. The default encoding is UTF-8.
     """

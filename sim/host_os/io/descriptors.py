@@ -158,7 +158,11 @@ def writable_view(buffer: Any) -> memoryview:
 
 
 def scatter(buffers: Sequence[Any], source: Callable[[int], bytes]) -> int:
-    """Fill ``buffers`` in order with the result of ``source(total size)``, and return its length."""
+    """Read once into several buffers, as ``readv`` does, and return the number of bytes.
+
+    Args:
+        source: Performs the read. It gets the buffers' total size, and returns at most that many bytes.
+    """
     with ExitStack() as stack:
         views = [stack.enter_context(writable_view(buffer)) for buffer in buffers]
         total_size = sum(map(len, views))
@@ -184,11 +188,11 @@ def read(descriptor: int, size: int) -> bytes:
     description = find(descriptor)
     if size < 0:
         raise os_error(errno.EINVAL)
-    if size:
-        _wait("os.read", description, description.readable)
-    # An empty read of a pipe or socket returns at once. That of a file still checks for errors below.
-    elif description.file_type:
+    is_pipe_or_socket = bool(description.file_type)
+    if size == 0 and is_pipe_or_socket:  # for a file, even an empty read goes on to check for errors
         return b""
+    if size > 0:
+        _wait("os.read", description, description.readable)
     return description.read(size)
 
 
@@ -200,27 +204,38 @@ def read_into(descriptor: int, buffers: Sequence[Any]) -> int:
 def write(descriptor: int, data: Any) -> int:
     """Stand in for ``os.write``."""
     descriptor = index(descriptor)
-    if descriptor < FIRST_DESCRIPTOR:
+    if descriptor < FIRST_DESCRIPTOR:  # it is real, which is allowed only for standard output and error
         require_standard_stream("os.write", descriptor)
-        with harness():
+        with harness():  # in this block, ``os.write`` is the real function
             return os.write(descriptor, data)
     payload = bytes(memoryview(data))
     return _write("os.write", find(descriptor), payload)
 
 
 def _write(call: str, description: Description, data: bytes) -> int:
-    """Write like the kernel: a blocking pipe or socket takes all data, but a file can take a part."""
+    """Write ``data`` as Linux would, and return the number of bytes that were written.
+
+    A blocking pipe or socket waits until it has taken all data. Anything else gets one attempt, in which it
+    may take only a part.
+
+    Args:
+        call: The name of the program's function, for an error message.
+    """
     written = 0
+
+    def accepts_rest() -> bool:
+        return description.accepts(len(data) - written)
+
     while True:
         try:
-            _wait(call, description, lambda: description.accepts(len(data) - written))  # noqa: B023
+            _wait(call, description, accepts_rest)
             written += description.write(data[written:])
         except OSError:
             if not written:
                 raise
             return written  # after some bytes, a write reports their number instead of the error
-        is_blocking_stream = description.blocking and description.file_type
-        if written == len(data) or not is_blocking_stream:
+        is_blocking_pipe_or_socket = description.blocking and description.file_type
+        if written == len(data) or not is_blocking_pipe_or_socket:
             return written
 
 
@@ -232,50 +247,73 @@ def write_parts(descriptor: int, buffers: Sequence[Any]) -> int:
 def _copy(
     call: str, source: int, target: int, count: int, source_offset: int | None, target_offset: int | None
 ) -> int:
-    """Copy at most ``count`` bytes between descriptors, and return the number. The source may be real.
+    """Copy at most ``count`` bytes from one descriptor to another, and return their number.
 
-    An offset of None means that the copy starts at the file's position, and advances it.
-
-    ``call`` is "os.sendfile" or "os.copy_file_range", whose errors differ.
+    Args:
+        call: "os.sendfile" or "os.copy_file_range", whose errors differ.
+        source: The descriptor of a file, which may be real.
+        source_offset: Where to read. None means at the file's position, which then advances.
+        target_offset: The same for writing.
     """
     if target < FIRST_DESCRIPTOR:
         refuse_real(call, target)
     destination: Any = find(target)
     is_source_real = source < FIRST_DESCRIPTOR
-    file: Any = None if is_source_real else current_kernel().find(source)
-    if index(count) < 0:
-        raise os_error(errno.EINVAL)
-    for offset in (source_offset, target_offset):
-        if offset is not None and index(offset) < 0:
-            raise os_error(errno.EINVAL)
-    is_range = call == "os.copy_file_range"
-    if destination.flags & os.O_APPEND:
-        raise os_error(errno.EBADF if is_range else errno.EINVAL)
-    if not is_source_real and not hasattr(file, "read_at"):  # the source must be a file
-        raise os_error(errno.EINVAL)
-    if is_range and destination.file_type:  # only ``sendfile`` writes to pipes and sockets
-        raise os_error(errno.EINVAL)
+    source_file: Any = _RealFile(source) if is_source_real else current_kernel().find(source)
+    _require_non_negative(count, source_offset, target_offset)
+    _check_copy(call, source_file, destination)
 
-    # Both calls may copy less than requested, so the limit is allowed, and bounds the memory used here.
-    count = min(count, _COPY_BYTES_MAX)
-    start = source_offset
-    if start is None:
-        start = os.lseek(source, 0, os.SEEK_CUR) if is_source_real else file.offset
-    data = os.pread(source, count, start) if is_source_real else file.read_at(count, start)
+    start = source_file.offset if source_offset is None else source_offset
+    # Both calls may copy less than requested, so this limit is allowed. It bounds the memory used here.
+    data = source_file.read_at(min(count, _COPY_BYTES_MAX), start)
     if not data:
         return 0
-
     if target_offset is None:
         copied = _write(call, destination, data)
     else:
         copied = destination.write_at(data, target_offset)
     # Advance the source only by what was written, which can be less than what was read.
     if source_offset is None:
-        if is_source_real:
-            os.lseek(source, start + copied, os.SEEK_SET)
-        else:
-            file.seek(start + copied)
+        source_file.seek(start + copied)
     return copied
+
+
+class _RealFile:
+    """A real descriptor, with those methods of a simulated file that ``_copy`` needs of its source."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+
+    @property
+    def offset(self) -> int:
+        return os.lseek(self._descriptor, 0, os.SEEK_CUR)
+
+    def read_at(self, size: int, offset: int) -> bytes:
+        return os.pread(self._descriptor, size, offset)
+
+    def seek(self, offset: int) -> None:
+        os.lseek(self._descriptor, offset, os.SEEK_SET)
+
+
+def _require_non_negative(count: int, *offsets: int | None) -> None:
+    """Raise EINVAL if the size or an offset of a copy is negative."""
+    if index(count) < 0:
+        raise os_error(errno.EINVAL)
+    for offset in offsets:
+        if offset is not None and index(offset) < 0:
+            raise os_error(errno.EINVAL)
+
+
+def _check_copy(call: str, source: object, destination: Description) -> None:
+    """Raise Linux's error if ``call``, "os.sendfile" or "os.copy_file_range", cannot copy between these."""
+    is_copy_file_range = call == "os.copy_file_range"
+    if destination.flags & os.O_APPEND:
+        raise os_error(errno.EBADF if is_copy_file_range else errno.EINVAL)
+    if not hasattr(source, "read_at"):  # the source must be a file
+        raise os_error(errno.EINVAL)
+    is_pipe_or_socket = bool(destination.file_type)
+    if is_copy_file_range and is_pipe_or_socket:
+        raise os_error(errno.EINVAL)
 
 
 def sendfile(out_fd: int, in_fd: int, offset: int | None, count: int) -> int:
@@ -295,28 +333,32 @@ def copy_file_range(
 
 def close(fd: int) -> None:
     """Stand in for ``os.close``."""
-    if index(fd) < FIRST_DESCRIPTOR:
+    is_real = index(fd) < FIRST_DESCRIPTOR
+    if is_real:
         # The only real descriptor that a program may close is a duplicate of standard output or error.
         require_standard_stream("os.close", fd)
         if fd <= _STDERR:
             refuse(f"os.close({fd})", "all hosts and the test share the standard streams")
-        with harness():
+        with harness():  # in this block, ``os.close`` is the real function
             os.close(fd)
         return
-    find(fd)  # begins the system call, and raises EBADF
+    find(fd)  # begins the system call, and raises EBADF if the descriptor is already closed
     current_kernel().close(fd)
 
 
 def release(kernel: Kernel, owner: Process, descriptor: int) -> None:
-    """Close the descriptor of a file or socket object.
+    """Close the descriptor of a file or socket object, whose ``close`` method or finalizer has been called.
 
-    That is a system call if the live owner makes it. Finalizers also close objects on behalf of no process,
-    and after the run.
+    This counts as a system call, at which a fault or a preemption can happen, only if the live owner is the
+    caller. A finalizer can also run in another process, in none, or after the run.
 
-    ``kernel`` and ``owner`` are those of the run and the process that opened the object.
+    Args:
+        kernel: That of the run in which the object was opened.
+        owner: The process that has opened it.
     """
     try:
-        if kernel is Kernel.current and is_guarded_thread() and owner.alive:
+        is_in_own_run = kernel is Kernel.current and is_guarded_thread()
+        if is_in_own_run and owner.alive:
             # The caller is a simulated thread if one is running, and otherwise a Trio task.
             caller = CURRENT_PROCESS.get(None) if kernel.thread is None else kernel.thread.process
             if caller is owner:
@@ -341,28 +383,30 @@ def dup(descriptor: int) -> int:
 
 
 def dup2(fd: int, fd2: int, inheritable: bool = True) -> int:
-    """Stand in for ``os.dup2``."""
+    """Stand in for ``os.dup2``: close ``fd2``, and make it refer to the same object as ``fd``."""
     kernel = current_kernel()
     # A process that runs a command line has simulated descriptors in place of 0, 1 and 2.
     fd2 = resolve_standard(fd2)
     if min(fd, fd2) < 0:
         raise os_error(errno.EBADF)
-    if fd < FIRST_DESCRIPTOR:
-        os.fstat(fd)  # raises EBADF if the real descriptor is closed
+    is_source_real = fd < FIRST_DESCRIPTOR
+    if is_source_real:
+        os.fstat(fd)  # if the descriptor is closed, raise EBADF, and do not fail the test below
         description = None
     else:
         description = find(fd)
     if description is None or not kernel.was_issued(fd2):
         refuse(f"os.dup2({fd}, {fd2})", "both numbers must be of descriptors that the simulation has opened")
     if fd == fd2:
-        # Python then calls dup3(2), which rejects equal descriptors.
-        if not inheritable:
+        if not inheritable:  # Python then calls dup3(2), which rejects equal descriptors
             raise os_error(errno.EINVAL)
         return fd2
+
     # All processes share one table of descriptors, in which a child has the same number as its parent.
     # Replacing the entry would thus redirect the other process too.
-    only_caller = [current_process()]
-    if kernel.holders.get(fd2, only_caller) != only_caller:
+    caller = current_process()
+    holders = kernel.holders.get(fd2)  # the processes in which it is open, or None if it is closed
+    if holders is not None and holders != [caller]:
         refuse(f"os.dup2({fd}, {fd2})", "another process has the second descriptor too")
     kernel.close(fd2)
     kernel.install(fd2, description)
@@ -371,18 +415,24 @@ def dup2(fd: int, fd2: int, inheritable: bool = True) -> int:
 
 
 def pipe(flags: int = _O_CLOEXEC) -> tuple[int, int]:
-    """Stand in for ``os.pipe`` and ``os.pipe2``."""
+    """Stand in for ``os.pipe`` and ``os.pipe2``. Return the descriptors for reading and for writing."""
     if index(flags) & _O_DIRECT:
         refuse("os.pipe2", "O_DIRECT is not simulated")
     system_call()
-    if flags & ~(_O_NONBLOCK | _O_CLOEXEC):
+    has_unknown_flags = flags & ~(_O_NONBLOCK | _O_CLOEXEC)
+    if has_unknown_flags:
         raise os_error(errno.EINVAL)
+
     new_pipe = Pipe()
-    new_pipe.reader.blocking = new_pipe.writer.blocking = not flags & _O_NONBLOCK
-    numbers = current_kernel().add(new_pipe.reader), current_kernel().add(new_pipe.writer)
-    for number in numbers:
-        _mark_inheritable(number, not flags & _O_CLOEXEC)
-    return numbers
+    is_blocking = not flags & _O_NONBLOCK
+    new_pipe.reader.blocking = is_blocking
+    new_pipe.writer.blocking = is_blocking
+    read_descriptor = current_kernel().add(new_pipe.reader)
+    write_descriptor = current_kernel().add(new_pipe.writer)
+    is_inheritable = not flags & _O_CLOEXEC
+    _mark_inheritable(read_descriptor, is_inheritable)
+    _mark_inheritable(write_descriptor, is_inheritable)
+    return read_descriptor, write_descriptor
 
 
 # -- flags ----------------------------------------------------------------------------------------
@@ -425,72 +475,89 @@ def no_terminal(descriptor: int, *_: object) -> None:
 
 
 def control(descriptor: Any, command: int, argument: Any = 0) -> Any:
-    """Stand in for ``fcntl.fcntl``.
+    """Stand in for ``fcntl.fcntl``, for the commands that duplicate a descriptor or handle its settings.
 
-    Each supported case returns. All others reach the refusal at the end.
+    Raises:
+        Escape: The command or its argument is not simulated.
     """
     number = number_of(descriptor)
     kernel = current_kernel()
     description = find(number)
     if command in (_F_DUPFD, _F_DUPFD_CLOEXEC):
         # The argument is the lowest acceptable number. A new descriptor is above all that were issued.
-        if argument <= FIRST_DESCRIPTOR or kernel.was_issued(argument):
-            duplicate = kernel.add(description)
-            _mark_inheritable(duplicate, command == _F_DUPFD)
-            return duplicate
-    elif command == _F_GETFD:
+        is_number_acceptable = argument <= FIRST_DESCRIPTOR or kernel.was_issued(argument)
+        if not is_number_acceptable:
+            _refuse_control(command, argument)
+        duplicate = kernel.add(description)
+        _mark_inheritable(duplicate, inheritable=command == _F_DUPFD)
+        return duplicate
+    if command == _F_GETFD:
         return 0 if number in kernel.inheritable else _FD_CLOEXEC
-    elif command == _F_SETFD:
-        _mark_inheritable(number, not argument & _FD_CLOEXEC)
+    if command == _F_SETFD:
+        _mark_inheritable(number, inheritable=not argument & _FD_CLOEXEC)
         return 0
-    elif command == _F_GETFL:
+    if command == _F_GETFL:
         flags = description.flags & ~_CREATION_FLAGS
         return flags if description.blocking else flags | _O_NONBLOCK
-    elif command == _F_SETFL:
-        added_flags = argument & ~description.flags
-        if not added_flags & (_O_ASYNC | _O_DIRECT):
-            description.blocking = not argument & _O_NONBLOCK
-            description.flags &= ~os.O_APPEND
-            description.flags |= argument & os.O_APPEND
-            return 0
-    elif command in (_F_GETPIPE_SZ, _F_SETPIPE_SZ):
+    if command == _F_SETFL:
+        _set_status_flags(description, argument)
+        return 0
+    if command in (_F_GETPIPE_SZ, _F_SETPIPE_SZ):
         if not isinstance(description, PipeEnd):
             raise os_error(errno.EBADF)
         if command == _F_GETPIPE_SZ:
             return description.pipe.capacity
         return description.pipe.resize(argument)
+    _refuse_control(command, argument)
+
+
+def _set_status_flags(description: Description, flags: int) -> None:
+    """Perform F_SETFL, which changes O_NONBLOCK and O_APPEND. Setting O_ASYNC or O_DIRECT is refused."""
+    added_flags = flags & ~description.flags
+    if added_flags & (_O_ASYNC | _O_DIRECT):
+        _refuse_control(_F_SETFL, flags)
+    description.blocking = not flags & _O_NONBLOCK
+    description.flags &= ~os.O_APPEND
+    description.flags |= flags & os.O_APPEND
+
+
+def _refuse_control(command: int, argument: object) -> NoReturn:
     refuse(f"fcntl.fcntl({command}, {argument!r})", "this command or flag is not simulated")
 
 
 def control_device(descriptor: Any, request: int, argument: Any = 0, mutate_flag: bool = True) -> Any:
-    """Stand in for ``fcntl.ioctl``.
+    """Stand in for ``fcntl.ioctl``, for the requests FIONBIO and FIONREAD on a pipe or socket.
 
-    FIONBIO sets or clears non-blocking mode, and FIONREAD returns the number of unread bytes.
+    Args:
+        argument: A buffer that starts with a C int, which the request reads or fills.
+        mutate_flag: If the buffer is writable, change it and return 0. Otherwise return its new contents.
     """
     description = find(number_of(descriptor))
     # These ask for the settings and size of a terminal, and no simulated descriptor is one.
     if request in (_TCGETS, _TIOCGWINSZ):
         raise os_error(errno.ENOTTY)
-    if request not in (_FIONBIO, _FIONREAD) or not hasattr(description, "available"):
+    is_pipe_or_socket = hasattr(description, "available")
+    if request not in (_FIONBIO, _FIONREAD) or not is_pipe_or_socket:
         refuse(f"fcntl.ioctl({request:#x})", "only FIONREAD and FIONBIO of pipes and sockets are simulated")
-    # Linux would take an integer as the address of the buffer.
-    if isinstance(argument, int):
+    if isinstance(argument, int):  # Linux would take it as the address of the buffer
         raise os_error(errno.EFAULT)
-    # Both requests take a buffer that starts with a C int. Any bytes after that int stay as they are.
-    buffer_before = argument.encode() if isinstance(argument, str) else bytes(argument)
-    int_bytes = buffer_before[: _C_INT.size]
-    trailing_bytes = buffer_before[_C_INT.size :]
+
+    contents = argument.encode() if isinstance(argument, str) else bytes(argument)
+    new_contents = _perform_device_request(description, request, contents)
+    if not mutate_flag or isinstance(argument, str) or memoryview(argument).readonly:
+        return new_contents
+    with writable_view(argument) as view:
+        view[:] = new_contents
+    return 0
+
+
+def _perform_device_request(description: Any, request: int, buffer: bytes) -> bytes:
+    """Perform FIONBIO or FIONREAD, and return the new contents of ``buffer``, which starts with a C int."""
+    int_bytes = buffer[: _C_INT.size]
     if request == _FIONBIO:
         # The int is an input. Any value other than 0 selects non-blocking mode.
         description.blocking = not any(int_bytes)
-        buffer_after = buffer_before
-    else:
-        # The int is an output. A buffer that is shorter than an int receives only the bytes that fit.
-        unread_count = _C_INT.pack(description.available())
-        buffer_after = unread_count[: len(int_bytes)] + trailing_bytes
-    # Like ``fcntl.ioctl``, return the new contents, unless the caller's buffer may be changed in place.
-    if not mutate_flag or isinstance(argument, str) or memoryview(argument).readonly:
-        return buffer_after
-    with writable_view(argument) as view:
-        view[:] = buffer_after
-    return 0
+        return buffer
+    # The int receives the number of unread bytes. A buffer that is too short gets only the bytes that fit.
+    unread_count = _C_INT.pack(description.available())
+    return unread_count[: len(int_bytes)] + buffer[_C_INT.size :]

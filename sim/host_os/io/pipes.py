@@ -93,7 +93,7 @@ class _Reader(PipeEnd):
         pipe = self.pipe
         data = bytearray()
         while pipe.pages and len(data) < size:
-            page = pipe.pages[0]
+            page = pipe.pages[0]  # its first ``pipe.consumed`` bytes have been read before
             missing = size - len(data)
             part = page[pipe.consumed : pipe.consumed + missing]
             data += part
@@ -137,12 +137,13 @@ class _Writer(PipeEnd):
         pipe = self.pipe
         if data and pipe.reader.is_closed:
             raise os_error(errno.EPIPE)
-        # As on Linux, the first bytes may be appended to the last page. The rest goes to new pages.
+        # The buffer is a queue of pages. As on Linux, the first bytes may be appended to the last page, and
+        # the rest goes to new pages.
         written = self._bytes_for_last_page(len(data))
         if written:
             pipe.pages[-1] += data[:written]
         while written < len(data) and not pipe.is_full():
             pipe.pages.append(bytearray(data[written : written + _PAGE]))
             written += len(pipe.pages[-1])
-        pipe.reader.changed.fire()
+        pipe.reader.changed.fire()  # wakes the threads that wait for data
         return written

@@ -15,6 +15,7 @@ import math
 import select as _select
 import selectors
 from collections.abc import Iterable
+from functools import partial
 from operator import index
 from typing import Any, Final, TypeAlias
 
@@ -48,8 +49,9 @@ _DEFAULT_EVENTS: Final = POLLIN | _POLLPRI | POLLOUT
 _EPOLLONESHOT = 1 << 30
 _EPOLLET = 1 << 31
 _EPOLL_CLOEXEC = 0o2000000
-#: The events that put a descriptor in each of the three results of ``select``.
-_SELECTED: Final = (POLLIN | POLLHUP | POLLERR, POLLOUT | POLLERR, _POLLPRI)
+# The events for which ``select`` reports a descriptor as readable and as writable
+_SELECT_READ_EVENTS: Final = POLLIN | POLLHUP | POLLERR
+_SELECT_WRITE_EVENTS: Final = POLLOUT | POLLERR
 _EVENTS_MAX: Final = 0xFFFF  # ``poll`` takes the events as an unsigned short
 _C_INT_LIMIT: Final = 1 << 31
 _RealSelector = selectors.DefaultSelector
@@ -97,11 +99,13 @@ def _lookup(call: str, number: int) -> Description | None:
 
 
 def _seconds(timeout: Any, per_second: int = 1) -> float | None:
-    """Convert the timeout of ``poll`` or ``epoll`` to seconds. None and negative values give None: no limit.
+    """Validate the timeout of ``poll`` or ``epoll`` as CPython does, and convert it to seconds.
 
-    ``per_second`` is the number of the timeout's units in a second.
+    Args:
+        timeout: None or a negative number means no limit, for which the result is None.
+        per_second: The number of the timeout's units in a second, such as 1000 for ms.
     """
-    if timeout is None or (type(timeout) is int and timeout == 0):  # the common cases
+    if timeout is None or (type(timeout) is int and timeout == 0):  # a fast path for the common cases
         return timeout
     if not isinstance(timeout, float) and not hasattr(timeout, "__index__"):
         raise TypeError("timeout must be an integer or None")
@@ -111,39 +115,45 @@ def _seconds(timeout: Any, per_second: int = 1) -> float | None:
     milliseconds = timeout * 1000 / per_second
     if not -_C_INT_LIMIT <= milliseconds < _C_INT_LIMIT:
         raise OverflowError("timeout is too large")
-    return None if timeout < 0 else float(timeout / per_second)
+    if timeout < 0:
+        return None
+    return float(timeout / per_second)
 
 
 def select(
     readers: Iterable[Any], writers: Iterable[Any], others: Iterable[Any], timeout: float | None = None, /
 ) -> tuple[list[Any], ...]:
-    """Stand in for ``select.select``."""
+    """Stand in for ``select.select``: wait until a file is ready, and return the ready ones of each list."""
     if timeout is not None and timeout < 0:
         raise ValueError("timeout must be non-negative")
-    groups = []  # for each of the three arguments, its files with their descriptors
-    for files in (readers, writers, others):
-        groups.append([(file, number_of(file)) for file in files])
+    read_files = _with_descriptors(readers)
+    write_files = _with_descriptors(writers)
+    other_files = _with_descriptors(others)
     system_call()
-    watched: dict[int, Description] = {}
-    for group in groups:
-        for _, number in group:
-            description = _lookup("select", number)
-            if description is None:
-                raise os_error(errno.EBADF)
-            watched[number] = description
+    watched: dict[int, Description] = {}  # what each descriptor refers to
+    for _, number in (*read_files, *write_files, *other_files):
+        description = _lookup("select", number)
+        if description is None:
+            raise os_error(errno.EBADF)
+        watched[number] = description
 
-    def selected() -> tuple[list[Any], ...]:
-        """Return the files of each group that are ready now."""
-        results = []
-        for group, events in zip(groups, _SELECTED, strict=True):
-            results.append([file for file, number in group if watched[number].events() & events])
-        return tuple(results)
+    def ready_files() -> tuple[list[Any], ...]:
+        return (
+            [file for file, number in read_files if watched[number].events() & _SELECT_READ_EVENTS],
+            [file for file, number in write_files if watched[number].events() & _SELECT_WRITE_EVENTS],
+            [file for file, number in other_files if watched[number].events() & _POLLPRI],
+        )
 
     queues = [description.changed for description in watched.values()]
-    block("select", lambda: any(selected()), timeout, *queues)
+    block("select", lambda: any(ready_files()), timeout, *queues)
     if any(_lookup("select", number) is None for number in watched):  # another thread has closed one
         raise os_error(errno.EBADF)
-    return selected()
+    return ready_files()
+
+
+def _with_descriptors(files: Iterable[Any]) -> list[tuple[Any, int]]:
+    """Pair each item of an argument of ``select``, a number or an object, with its descriptor."""
+    return [(file, number_of(file)) for file in files]
 
 
 def new_poll() -> _Poll:
@@ -184,30 +194,37 @@ class _Poll:
         system_call()
         if self._is_polling:
             raise RuntimeError("concurrent poll() invocation")
-        wanted = dict(self._wanted)  # another thread can register descriptors during the wait
-        queues = []
+        wanted = dict(self._wanted)  # a copy, because another thread can register descriptors during the wait
+        queues = []  # each fires when the state of one descriptor changes
         for number in wanted:
             description = _lookup("poll", number)
             if description is not None:
                 queues.append(description.changed)
+
+        # ``block`` calls ``collect_events`` after each such change, until that has found some.
         results: list[tuple[int, int]] = []
-
-        def collect_events() -> bool:
-            """Add the descriptors that have events to ``results``. Return whether the wait is over."""
-            for number, events in wanted.items():
-                description = _lookup("poll", number)
-                # ``poll`` reports a closed descriptor as an event, not as an error.
-                mask = POLLNVAL if description is None else _occurred(description, events)
-                if mask:
-                    results.append((number, mask))
-            return bool(results)
-
+        collect_events = partial(_collect_poll_events, wanted, results)
         self._is_polling = True
         try:
             block("select", collect_events, seconds, *queues)
         finally:
             self._is_polling = False
         return results
+
+
+def _collect_poll_events(wanted: dict[int, int], results: list[tuple[int, int]]) -> bool:
+    """Append each descriptor that has events to ``results``, with their mask. Return whether there is any.
+
+    Args:
+        wanted: The mask of the events to look for, by descriptor.
+    """
+    for number, wanted_events in wanted.items():
+        description = _lookup("poll", number)
+        # ``poll`` reports a closed descriptor as an event, not as an error.
+        mask = POLLNVAL if description is None else _occurred(description, wanted_events)
+        if mask:
+            results.append((number, mask))
+    return bool(results)
 
 
 class _Interests(Description):
@@ -233,43 +250,52 @@ class _Interests(Description):
         raise os_error(errno.EINVAL)
 
     def wait(self, seconds: float | None) -> list[tuple[_Entry, int]]:
-        """Wait at most ``seconds`` for events, and return each entry that has some, with their mask.
+        """Wait until a registered descriptor has events, as ``epoll_wait`` does.
 
-        An entry is a registered descriptor with its description. None means no time limit.
+        Args:
+            seconds: The timeout, or None for no limit.
+
+        Returns:
+            Each entry (a descriptor with its description) that has events, and their mask. The list is empty
+            after a timeout.
         """
-        results: list[tuple[_Entry, int]] = []
         clock = machine_of(self.process).clock
-
-        def collect_events() -> bool:
-            """Add the entries that have events to ``results``. Return whether the thread must wake up."""
-            for entry, events in self.wanted.items():
-                _, description = entry
-                if events is None:
-                    continue
-                if events == POLLIN and not description.readable():  # a fast path for the common case
-                    continue
-                if description.references:
-                    mask = _occurred(description, events)
-                    if mask:
-                        results.append((entry, mask))
-            return bool(results) or self.version != watched_version
-
+        results: list[tuple[_Entry, int]] = []
         while True:
-            watched_version = self.version
-            started_at = clock.monotonic_ns() if seconds else 0
+            started_at_ns = clock.monotonic_ns() if seconds else 0
+            # ``block`` calls ``collect_events`` whenever one of the queues fires, until it returns True.
+            collect_events = partial(self._collect_events, results, self.version)
             queues = [self.changed]
             for entry in list(self.wanted):
                 _, description = entry
                 if description.references:
                     queues.append(description.changed)
-                else:  # its last descriptor has been closed
+                else:  # its last descriptor has been closed, which removes the entry on Linux too
                     del self.wanted[entry]
             has_timed_out = not block("select", collect_events, seconds, *queues)
             if results or has_timed_out:
                 return results
-            # Another thread has changed the entries. Watch the new ones for the remaining time.
+            # Another thread has added or modified an entry. Watch the new entries for the remaining time.
             if seconds:
-                seconds -= (clock.monotonic_ns() - started_at) / 1e9
+                seconds -= (clock.monotonic_ns() - started_at_ns) / 1e9
+
+    def _collect_events(self, results: list[tuple[_Entry, int]], watched_version: int) -> bool:
+        """Append each entry that has events to ``results``, and return whether the waiting thread must wake.
+
+        It must also wake if an entry has been added or modified since it saw ``watched_version``.
+        """
+        for entry, wanted_events in self.wanted.items():
+            _, description = entry
+            if wanted_events is None:  # EPOLLONESHOT has disabled the entry
+                continue
+            if wanted_events == POLLIN and not description.readable():  # a fast path for the common case
+                continue
+            if not description.references:  # its last descriptor has been closed
+                continue
+            mask = _occurred(description, wanted_events)
+            if mask:
+                results.append((entry, mask))
+        return bool(results) or self.version != watched_version
 
 
 class Epoll:
@@ -343,16 +369,20 @@ class Epoll:
         return interests
 
     def _control(self, fd: Any, eventmask: int | None, *, must_exist: bool) -> None:
-        """Perform ``epoll_ctl``. A mask of None removes the entry.
+        """Add, modify or remove the entry for the descriptor ``fd``, as ``epoll_ctl`` does.
 
-        ``must_exist`` is true for modifying or removing an entry, and false for adding one.
+        Args:
+            eventmask: The events to watch for, or None to remove the entry.
+            must_exist: True to modify or remove an entry, and False to add one.
         """
         number = number_of(fd)
-        interests = self._interests()
-        if (description := _lookup("epoll", number)) is None:
+        interests = self._interests()  # the epoll instance, which has the registered entries
+        description = _lookup("epoll", number)  # the pipe or socket to which the descriptor refers
+        if description is None:
             raise os_error(errno.EBADF)
         # Only pipes, sockets and epoll instances can be watched. Linux rejects files, which are always ready.
-        if not (description.file_type or isinstance(description, _Interests)):
+        is_pipe_or_socket = bool(description.file_type)
+        if not is_pipe_or_socket and not isinstance(description, _Interests):
             raise os_error(errno.EPERM)
         entry = (number, description)
         exists = entry in interests.wanted
@@ -377,7 +407,7 @@ class Epoll:
         self._control(fd, index(eventmask), must_exist=True)
 
     def unregister(self, fd: Any) -> None:
-        self._control(fd, None, must_exist=True)
+        self._control(fd, eventmask=None, must_exist=True)
 
     def poll(self, timeout: float | None = None, maxevents: int = -1) -> list[tuple[int, int]]:
         """Wait at most ``timeout`` seconds, and return each descriptor that has events, with their mask."""
@@ -385,7 +415,7 @@ class Epoll:
             raise ValueError(f"maxevents must be greater than 0, got {maxevents}")
         seconds = _seconds(timeout)
         interests = self._interests()
-        results = interests.wait(seconds)
+        results = interests.wait(seconds)  # each is ((descriptor, description), mask)
         if len(results) > 1:
             # Linux promises no order, so the seed chooses one, and thereby which events ``maxevents`` omits.
             self._kernel.io_choices.shuffle(results)
@@ -418,6 +448,7 @@ class EpollSelector(selectors._PollLikeSelector):
         super().close()
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        """Wait at most ``timeout`` seconds, and return the key and the events of each ready file."""
         keys = self.get_map()
         if timeout is not None and timeout < 0:  # for ``epoll``, that would mean no limit
             timeout = 0
@@ -426,7 +457,8 @@ class EpollSelector(selectors._PollLikeSelector):
             key = keys.get(fd)
             if key is None:  # another thread has unregistered it
                 continue
-            # An error or hangup counts as both events.
+            # Any event except POLLOUT counts as readable, and any except POLLIN as writable. So an error or
+            # a hangup counts as both, as in the standard library.
             events = 0
             if mask & ~POLLOUT:
                 events |= selectors.EVENT_READ

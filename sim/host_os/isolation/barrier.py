@@ -26,11 +26,12 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
-from functools import cache
+from functools import cache, partial
 from os import fstat as _real_fstat
 from os import getpid as _real_getpid
 from subprocess import DEVNULL, Popen, TimeoutExpired
 from tempfile import TemporaryFile
+from types import FrameType
 from typing import Any, Final, NamedTuple
 
 from ...engine import escape_guard
@@ -56,6 +57,7 @@ _MACHINES: Final = {"x86_64": _Machine(0xC000003E, 317), "aarch64": _Machine(0xC
 #: From this version, a listener reports that the last thread with its filter has ended.
 _LINUX_MIN: Final = (5, 9)
 _START_SECONDS: Final = 30.0
+_GREETING_BYTES_MAX: Final = 16
 
 # Classic BPF, and the layout of ``struct seccomp_data``
 _LOAD: Final = 0x20
@@ -128,21 +130,20 @@ def _rule(call: Call, channel: int) -> list[_Instruction]:
     Args:
         channel: The descriptor of the socket that is connected to the supervisor.
     """
-    if call.name in ("open", "openat"):  # allow reading
-        flags_position = call.position + 1
-        return _test_argument(flags_position, _JUMP_IF_ANY_BIT, WRITE_FLAGS, if_true=_NOTIFY, if_false=_ALLOW)
+    notify_if = partial(_test_argument, if_true=_NOTIFY, if_false=_ALLOW)
+    allow_if = partial(_test_argument, if_true=_ALLOW, if_false=_NOTIFY)
+    if call.name in ("open", "openat"):  # allow reading; the flags follow the path
+        return notify_if(position=call.position + 1, comparison=_JUMP_IF_ANY_BIT, value=WRITE_FLAGS)
     if call.name in ("write", "writev"):  # allow the standard streams
-        return _test_argument(
-            0, _JUMP_IF_AT_LEAST, _FIRST_NONSTANDARD_DESCRIPTOR, if_true=_NOTIFY, if_false=_ALLOW
-        )
-    if call.name == "fcntl":  # allow real descriptors
-        return _test_argument(0, _JUMP_IF_AT_LEAST, FIRST_DESCRIPTOR, if_true=_NOTIFY, if_false=_ALLOW)
+        return notify_if(position=0, comparison=_JUMP_IF_AT_LEAST, value=_FIRST_NONSTANDARD_DESCRIPTOR)
+    if call.name == "fcntl":  # allow real descriptors, which are lower than the simulated ones
+        return notify_if(position=0, comparison=_JUMP_IF_AT_LEAST, value=FIRST_DESCRIPTOR)
     if call.name == "mmap":  # allow private mappings
-        return _test_argument(3, _JUMP_IF_ANY_BIT, _MAP_SHARED, if_true=_NOTIFY, if_false=_ALLOW)
+        return notify_if(position=3, comparison=_JUMP_IF_ANY_BIT, value=_MAP_SHARED)
     if call.name == "clone":  # allow new threads
-        return _test_argument(0, _JUMP_IF_ANY_BIT, _CLONE_THREAD, if_true=_ALLOW, if_false=_NOTIFY)
-    if call.name == "sendmsg":  # allow sending the listener, without which the supervisor cannot respond
-        return _test_argument(0, _JUMP_IF_EQUAL, channel, if_true=_ALLOW, if_false=_NOTIFY)
+        return allow_if(position=0, comparison=_JUMP_IF_ANY_BIT, value=_CLONE_THREAD)
+    if call.name == "sendmsg":  # allow messages to the supervisor, which cannot respond before the first one
+        return allow_if(position=0, comparison=_JUMP_IF_EQUAL, value=channel)
     return [_NOTIFY]
 
 
@@ -161,30 +162,41 @@ def _select_rule(ranges: list[_Range]) -> list[_Instruction]:
 
 
 def _compile_filter(machine: _Machine, channel: int) -> bytes:
-    """Return the seccomp filter as an array of ``struct sock_filter``. ``channel`` is as for ``_rule``."""
+    """Return the seccomp filter, as the array of ``struct sock_filter`` that Linux takes.
+
+    Args:
+        channel: The descriptor of the socket that is connected to the supervisor.
+    """
     rules = {number: _rule(call, channel) for number, call in call_numbers().items()}
     rules[_CLONE3] = [_FAIL_WITH_ENOSYS]  # a filter cannot read its flags; glibc then calls ``clone``
+    program = [
+        # Allow the calls of another architecture, whose numbers differ.
+        _Instruction(_LOAD, _ARCHITECTURE_OFFSET),
+        _Instruction(_JUMP_IF_EQUAL, machine.audit_architecture, skip_if_true=1),
+        _ALLOW,
+        # Load the number of the system call, and run the rule for it.
+        _Instruction(_LOAD, _NUMBER_OFFSET),
+        *_select_rule(_merge_into_ranges(rules)),
+    ]
+    return b"".join(
+        _INSTRUCTION_FORMAT.pack(step.code, step.skip_if_true, step.skip_if_false, step.value)
+        for step in program
+    )
 
-    # Merge consecutive numbers that have the same rule, so that the filter has fewer cases to search.
+
+def _merge_into_ranges(rules: dict[int, list[_Instruction]]) -> list[_Range]:
+    """Divide all system call numbers into ranges with the same rule, so that the filter has fewer cases.
+
+    Args:
+        rules: The BPF code for each restricted call, by its number. All other calls are allowed.
+    """
     ranges: list[_Range] = []
     first_higher_number = max(rules) + 1  # starts the last range, which allows all higher numbers
     for number in range(first_higher_number + 1):
         rule = rules.get(number, [_ALLOW])
         if not ranges or ranges[-1].rule != rule:
             ranges.append(_Range(number, rule))
-
-    program = [
-        # Allow the calls of another architecture, whose numbers differ.
-        _Instruction(_LOAD, _ARCHITECTURE_OFFSET),
-        _Instruction(_JUMP_IF_EQUAL, machine.audit_architecture, skip_if_true=1),
-        _ALLOW,
-        _Instruction(_LOAD, _NUMBER_OFFSET),
-        *_select_rule(ranges),
-    ]
-    return b"".join(
-        _INSTRUCTION_FORMAT.pack(step.code, step.skip_if_true, step.skip_if_false, step.value)
-        for step in program
-    )
+    return ranges
 
 
 def _start_supervisor(channel: int, shared: int) -> None:
@@ -201,24 +213,30 @@ def _start_supervisor(channel: int, shared: int) -> None:
         memory = os.open("/proc/self/mem", os.O_RDONLY)
         stack.callback(os.close, memory)
         descriptors = (channel, process, memory, shared)
-        # The supervisor reads that variable to learn which thread is the simulator's, and so unrestricted.
-        arguments = [*descriptors, ctypes.addressof(escape_guard.exempt_thread)]
-        # A fork is faster than a new interpreter, but is safe only without other threads. "Disposable" means
-        # that Tercet has started this process for a single run.
+        # The supervisor reads this variable to learn which thread may use the real system at the moment.
+        exemption_address = ctypes.addressof(escape_guard.exempt_thread)
+        arguments = [*descriptors, exemption_address]
+
+        # A fork is faster than a new interpreter, but is safe only without other threads, and in a process
+        # that Tercet has started for a single run.
         if Kernel.is_disposable and threading.active_count() == 1:
             _fork_supervisor(descriptors, arguments)
-            return
-        # The script forks and its first process exits at once, so this does not wait for the supervisor to
-        # end.
-        Popen(
-            [sys.executable, "-I", "-S", supervisor.__file__, *map(str, arguments)],
-            stdin=DEVNULL,
-            stdout=DEVNULL,
-            stderr=DEVNULL,
-            cwd="/",
-            pass_fds=descriptors,
-            start_new_session=True,  # Ctrl-C must not end it before the run
-        ).wait(_START_SECONDS)
+        else:
+            _spawn_supervisor(descriptors, arguments)
+
+
+def _spawn_supervisor(descriptors: tuple[int, ...], arguments: list[int]) -> None:
+    """Start the supervisor in a new interpreter, which inherits ``descriptors`` and gets ``arguments``."""
+    launcher = Popen(
+        [sys.executable, "-I", "-S", supervisor.__file__, *map(str, arguments)],
+        stdin=DEVNULL,
+        stdout=DEVNULL,
+        stderr=DEVNULL,
+        cwd="/",
+        pass_fds=descriptors,
+        start_new_session=True,  # Ctrl-C must not end it before the run
+    )
+    launcher.wait(_START_SECONDS)  # it forks the supervisor, and exits at once
 
 
 def _fork_supervisor(descriptors: tuple[int, ...], arguments: list[int]) -> None:
@@ -228,7 +246,8 @@ def _fork_supervisor(descriptors: tuple[int, ...], arguments: list[int]) -> None
         descriptors: Those that the supervisor needs.
         arguments: For ``_Supervisor``.
     """
-    if os.fork() != 0:
+    is_parent = os.fork() != 0
+    if is_parent:
         return
     try:
         # In the child, close everything except the standard streams and ``descriptors``.
@@ -240,6 +259,28 @@ def _fork_supervisor(descriptors: tuple[int, ...], arguments: list[int]) -> None
         supervisor._Supervisor(*arguments).serve()
     finally:
         os._exit(0)  # the child must never return into the parent's code, or run its exit handlers
+
+
+def _start_and_connect() -> tuple[int, Shared]:
+    """Start the supervisor, and wait until it is ready. Raise ``OSError`` if it fails to start.
+
+    Returns:
+        The descriptor of a socket that is connected to it, and the memory that is shared with it.
+    """
+    channel, other_end = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
+    with closing(channel):
+        with closing(other_end), TemporaryFile() as file:
+            file.truncate(ctypes.sizeof(Shared))
+            shared = Shared.from_buffer(mmap.mmap(file.fileno(), ctypes.sizeof(Shared)))
+            _start_supervisor(other_end.fileno(), file.fileno())
+        # The supervisor sends a greeting once it is ready. If it fails first, we read the end of the stream,
+        # because our copy of its end is closed.
+        channel.settimeout(_START_SECONDS)
+        greeting = channel.recv(_GREETING_BYTES_MAX)
+        if not greeting:
+            raise ConnectionError("the supervisor has exited")
+        channel.settimeout(None)
+        return channel.detach(), shared  # once it is detached, ``closing`` leaves the descriptor open
 
 
 class _Connection:
@@ -255,28 +296,18 @@ class _Connection:
         self._libc = ctypes.CDLL(None)
         #: How many runs have installed a filter.
         self.runs = 0
-        channel, other_end = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
-        with closing(channel):
-            with closing(other_end), TemporaryFile() as file:
-                file.truncate(ctypes.sizeof(Shared))
-                #: The memory that both processes read and write.
-                self.shared = Shared.from_buffer(mmap.mmap(file.fileno(), ctypes.sizeof(Shared)))
-                _start_supervisor(other_end.fileno(), file.fileno())
-            channel.settimeout(_START_SECONDS)
-            # The supervisor sends a greeting once it is ready. If it fails first, we read the end of the
-            # stream, because our copy of its end is closed.
-            greeting = channel.recv(16)
-            if not greeting:
-                raise ConnectionError("the supervisor has exited")
-            channel.settimeout(None)
-            #: This end of the channel. A socket object would warn at exit that it is still open.
-            self._descriptor = channel.detach()
-        #: Distinguishes the channel from a file that gets its number after a test has closed it.
-        self._identity = os.fstat(self._descriptor)
+        descriptor, shared = _start_and_connect()
+        #: The memory that both processes read and write.
+        self.shared = shared
+        #: This end of the socket to the supervisor. A socket object would warn at exit that it is still open.
+        self._descriptor = descriptor
+        #: Distinguishes that socket from a file that gets its number after a test has closed it.
+        self._identity = os.fstat(descriptor)
         #: Reports an event once the supervisor has exited, because it sends nothing after its greeting.
         self._hangup = select.poll()
-        self._hangup.register(self._descriptor, select.POLLIN)
-        code = _compile_filter(machine, self._descriptor)
+        self._hangup.register(descriptor, select.POLLIN)
+
+        code = _compile_filter(machine, descriptor)
         #: The filter's instructions, to which ``_program`` points.
         self._code = ctypes.create_string_buffer(code)
         instruction_count = len(code) // _INSTRUCTION_FORMAT.size
@@ -294,29 +325,34 @@ class _Connection:
         return is_open and not self._hangup.poll(0)
 
     def confine_this_thread(self) -> bool:
-        """Install the filter in the calling thread, and send its listener to the supervisor.
+        """Install the seccomp filter in the calling thread, and let the supervisor decide about its calls.
 
         Returns:
             False if the kernel rejects the filter, as it does in some containers.
         """
-        # Without this setting, only a privileged process may install a filter.
-        self._libc.prctl(*map(ctypes.c_long, (_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)))
-        # glibc has no wrapper for seccomp(2). With these flags, the call returns the listener.
-        arguments = map(ctypes.c_long, (self._machine.seccomp, _SET_MODE_FILTER, _FILTER_FLAGS))
-        listener = self._libc.syscall(*arguments, self._program)
+        # Without no_new_privs, only a privileged process may install a filter. The zeros are unused.
+        prctl_arguments = (_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
+        self._libc.prctl(*map(ctypes.c_long, prctl_arguments))
+        # glibc has no wrapper for seccomp(2). With these flags, the call returns the listener: a descriptor
+        # on which Linux delivers the calls that the filter does not allow by itself.
+        syscall_arguments = (self._machine.seccomp, _SET_MODE_FILTER, _FILTER_FLAGS)
+        listener = self._libc.syscall(*map(ctypes.c_long, syscall_arguments), self._program)
         if listener < 0:
             return False
         self.runs += 1
-        # Send the number of the run, and attach the listener with SCM_RIGHTS, which gives the supervisor its
-        # own copy. The socket object only borrows our descriptor.
-        channel = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET, 0, self._descriptor)
+        self._hand_over(listener)
+        return True
+
+    def _hand_over(self, listener: int) -> None:
+        """Send the number of the new run and the descriptor ``listener`` to the supervisor, and close it."""
+        channel = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET, proto=0, fileno=self._descriptor)
         try:
+            # SCM_RIGHTS gives the supervisor its own copy of the descriptor.
             rights = (_socket.SOL_SOCKET, _socket.SCM_RIGHTS, struct.pack("i", listener))
             channel.sendmsg([str(self.runs).encode()], [rights])
         finally:
-            channel.detach()  # the descriptor stays open for later runs
+            channel.detach()  # the socket object has only borrowed our descriptor, which later runs need
             os.close(listener)
-        return True
 
 
 @cache
@@ -374,18 +410,29 @@ class Barrier:
 
     @contextmanager
     def closed(self) -> Iterator[None]:
-        """Block the calls of confined threads in the body, which runs on Trio.
+        """Make the supervisor block the system calls that change the real system, in the body.
 
-        Outside the body, the barrier is open: the supervisor lets their calls proceed.
+        This affects the threads that have the filter. Outside the body, the supervisor lets all their calls
+        proceed. The caller must be on Trio.
         """
-        if self._connection is None:
+        if self._connection is None:  # this system has no barrier
             yield
             return
-        shared = self._connection.shared
         # One supervisor serves all runs, so clear what the previous one has left in the shared memory.
+        shared = self._connection.shared
         shared.allowed = b""
         shared.reported = 0
         shared.seen = 0
+        self._allow_test_runner()
+        shared.run = self._connection.runs  # the supervisor blocks calls while this is not 0
+        self._has_started = True
+        try:
+            yield
+        finally:
+            shared.run = 0
+
+    def _allow_test_runner(self) -> None:
+        """Allow the real socket and files that Trio and pytest need during a run."""
         # Other threads wake Trio's loop through a real socket. It is allowed by the name that /proc gives it.
         loop: Any = current_run_loop()
         wakeup_descriptor = loop.entry_queue.wakeup.write_sock.fileno()
@@ -394,12 +441,6 @@ class Barrier:
         for handler in logging.root.handlers:
             if isinstance(handler, logging.FileHandler) and type(handler).__module__.startswith("_pytest."):
                 self.allow(os.path.realpath(handler.baseFilename))
-        shared.run = self._connection.runs  # the supervisor blocks calls while this is not 0
-        self._has_started = True
-        try:
-            yield
-        finally:
-            shared.run = 0
 
     def allow(self, prefix: str) -> None:
         """Let all code use the real paths or addresses that begin with ``prefix``, until the run ends.
@@ -411,9 +452,10 @@ class Barrier:
             self._connection.shared.allowed += os.fsencode(prefix) + b"\n"
 
     def record_escapes(self) -> None:
-        """Add the newly blocked calls to the run's escapes. Call this often, from outside the run.
+        """Add a message for each newly blocked system call to ``engine.escapes``, which fails the run.
 
-        The supervisor delays a blocked call until then, so that its thread's stack shows the caller.
+        Call this often, from a thread outside the run. The supervisor delays a blocked call until then, so
+        that the stack of the calling thread still shows where the call comes from.
         """
         if self._connection is None or not self._has_started:
             return
@@ -447,17 +489,25 @@ def _caller(native_id: int, is_waiting: bool) -> str:
         is_waiting: The thread is still in the call. If its C code held the GIL, it has continued by now,
             and its current line is only near the call.
     """
+    frame = _current_frame_of(native_id)
+    if frame is None:
+        return "C code"
+    location = escape_guard.describe_callers(frame)  # "module:line", or "?" if it is unknown
+    if is_waiting:
+        return location
+    # The thread has moved on. Its location helps only if it is known, and is still in the program.
+    if location.startswith(("?", "tercet.", "trio.")):
+        return "C code"
+    return f"C code near {location}"
+
+
+def _current_frame_of(native_id: int) -> FrameType | None:
+    """Return the innermost frame of the thread with this ID in Linux, or None if Python does not know it."""
     for ident, frame in sys._current_frames().items():
         thread = threading._active.get(ident)  # type: ignore[attr-defined]
         if thread is not None and thread.native_id == native_id:
-            lines = escape_guard.describe_callers(frame)
-            if is_waiting:
-                return lines
-            # The thread has moved on. Its place helps only if it is known ("?" is not), and is still in the
-            # program and not in the simulator.
-            if not lines.startswith(("?", "tercet.", "trio.")):
-                return f"C code near {lines}"
-    return "C code"
+            return frame
+    return None
 
 
 def _reason(call: str, subject: str) -> str:

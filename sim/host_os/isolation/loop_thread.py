@@ -96,38 +96,44 @@ class LoopThread:
         self._is_abandoned = False
 
     def run(self, function: Callable[[], T]) -> T:
-        """Return ``function()``, called in the new thread.
+        """Call ``function`` in a new thread, wait for it, and return its result or raise its error.
 
         If a signal handler raises meanwhile, as that of a test's timeout does, end the run and raise that.
         """
         # Every thread of the run enters this context, to get the caller's thread-local state of Hypothesis.
         self._kernel.inherit = context_for_thread()
         caller = threading.current_thread()
-        target = partial(copy_context().run, self._main, function, caller.daemon)
+        target = partial(copy_context().run, self._main, function, is_daemon=caller.daemon)
         # It starts as a daemon, so that Python can exit even if it is abandoned.
         thread = threading.Thread(target=target, name=caller.name, daemon=True)
         self._finished.acquire()  # the new thread releases it, which wakes ``_wait``
         try:
             thread.start()
-            self._wait(inf)
+            self._wait(seconds=inf)
         except BaseException as error:
             self._end_run(thread, error)
             raise
         finally:
-            if self._result is not None:
-                thread.join()
-            elif thread.ident is not None:  # it has started, and is stuck
-                # Python cannot kill a thread. Stop it forever in case it wakes up, and undo the run's
-                # replacements from here, because it will never do so itself.
-                freeze_thread(thread.ident)
-                self._kernel.sim.engine.clean_up_for_stuck_loop()
-            self.barrier.finish()
+            self._dispose_of(thread)
+            self.barrier.finish()  # reports the last system calls that it has blocked
+
         result = self._result
         self._result = None
-        if result is None:  # the watchdog has called ``abandon``
+        if result is None:  # the thread hangs, and the watchdog has called ``abandon``
             raise _Interrupted
         value: T = result.unwrap()
         return value
+
+    def _dispose_of(self, thread: threading.Thread) -> None:
+        """Join the run's thread if it has finished. If it is stuck, clean up in its place."""
+        has_finished = self._result is not None
+        if has_finished:
+            thread.join()
+        elif thread.ident is not None:  # it has started
+            # Python cannot kill a thread. Stop it forever in case it wakes up, and undo the run's
+            # replacements from here, because it will never do so itself.
+            freeze_thread(thread.ident)
+            self._kernel.sim.engine.clean_up_for_stuck_loop()
 
     def abandon(self) -> None:
         """Make ``run`` raise without waiting for the thread."""
@@ -159,32 +165,32 @@ class LoopThread:
         Meanwhile, run the watchdog's checks, and record the calls that the barrier blocks.
         """
         deadline = monotonic() + seconds
-        next_check = 0.0
+        next_check_at = 0.0
         while self._result is None and not self._is_abandoned and monotonic() < deadline:
-            if monotonic() >= next_check:
-                next_check = monotonic() + next(self.checks, inf)  # advancing the iterator performs a check
+            if monotonic() >= next_check_at:
+                # Advancing this iterator performs a check. Without a watchdog, it is empty.
+                next_check_at = monotonic() + next(self.checks, inf)
             # This is a short sleep, which ends early when the thread finishes.
             self._finished.acquire(timeout=_POLL_SECONDS)
             self.barrier.record_escapes()
         return self._result is not None
 
     def _end_run(self, thread: threading.Thread, error: BaseException) -> None:
-        """End the run at its next event, or else interrupt the code that has the turn.
+        """Make the run fail with ``error``, by force if it does not end by itself within a second.
 
         Args:
             thread: The thread of Trio's loop.
-            error: The exception that the waiting thread has received, with which the run fails.
+            error: The exception that the waiting thread has received, such as ``KeyboardInterrupt``.
         """
         engine = self._kernel.sim.engine
-        engine.at(0, engine.fail, error)
-        if self._wait(_GRACE_SECONDS):
+        engine.at(0, engine.fail, error)  # virtual time 0 is in the past, so this is the next event
+        has_finished = self._wait(_GRACE_SECONDS)
+        if has_finished:
             return
-        # The engine has not reached that event, so some code does not give up the turn. If that is a Trio
-        # task, raise an exception in it. If it is a simulated thread, stop it forever, which returns the turn
-        # to Trio.
-        running = self._kernel.thread
-        if running is None:
+        # The engine has not reached that event, so some code is running without ever yielding to it.
+        simulated_thread = self._kernel.thread
+        if simulated_thread is None:  # that code is a Trio task
             raise_in_thread(thread.ident or 0, _Interrupted)
         else:
-            running.freeze()
+            simulated_thread.freeze()  # blocks it forever, and lets Trio's loop continue
         self._wait(_UNWIND_SECONDS)

@@ -46,9 +46,12 @@ def _changes() -> _Changes:
 
 
 def is_test_double(value: object, owner: str) -> bool:
-    """Return whether a test has put ``value`` in place of a function of the top-level package ``owner``.
+    """Return whether ``value`` looks like something that a test has put in place of a library's function.
 
     That is assumed for a mock, a ``partial``, and a function that is defined in the user's own code.
+
+    Args:
+        owner: The top-level package to which the library's function belongs, such as "os".
     """
     if isinstance(value, partial):
         return True
@@ -66,13 +69,14 @@ def is_test_double(value: object, owner: str) -> bool:
 
 
 def recorded(method: str) -> Callable[..., None]:
-    """Return the stand-in for a method of ``MonkeyPatch``, which records the change for the end of the run.
+    """Return the stand-in for a method of pytest's ``MonkeyPatch``, whose change the end of the run undoes.
 
-    A new ``MonkeyPatch`` makes each change. So the test's own one never holds a stand-in as an old value,
-    and the run can undo its changes without those from before the run.
+    The stand-in makes the change through a new ``MonkeyPatch``. If the test's own one made it, that could
+    save a simulated function as the old value, and would put it back after the run.
     """
 
     def stand_in(monkeypatch: Any, /, *args: Any, **options: Any) -> None:
+        # The class's methods are replaced during the run. ``__wrapped__`` gives the real ones.
         monkeypatch_class = sys.modules["_pytest.monkeypatch"].MonkeyPatch
         real_method = getattr(monkeypatch_class, method).__wrapped__
         real_undo = monkeypatch_class.undo.__wrapped__

@@ -55,13 +55,23 @@ class _Findings(NamedTuple):
     classes: list[type]
 
 
-def _is_protocol(kind: type, package: str) -> bool:
-    """Return whether a library's class is an asyncio protocol, other than those of asyncio itself.
+def _needs_stable_hash(kind: type, module: str, file: str) -> bool:
+    """Return whether the instances of a class should get hashes that do not depend on their addresses.
 
-    Servers keep their protocols in sets, so these need deterministic hashes. Giving such hashes to all
-    classes of all libraries would slow down every run.
+    That costs time in every run. So it is done only for the user's own classes, and for the asyncio protocols
+    of libraries, which servers keep in sets.
+
+    Args:
+        module: The name of the module that defines the class.
+        file: The path of that module.
     """
-    return package != "asyncio" and issubclass(kind, asyncio.BaseProtocol)
+    package = module.partition(".")[0]
+    is_library = package in sys.stdlib_module_names or package == "tercet" or "site-packages" in file
+    if is_library:
+        is_protocol = package != "asyncio" and issubclass(kind, asyncio.BaseProtocol)
+        if not is_protocol:
+            return False
+    return can_number(kind)  # whether its ``__hash__`` can be replaced
 
 
 def _is_mutable_class(value: Any) -> bool:
@@ -123,32 +133,31 @@ class References:
         return result
 
     def _search_module(self, name: str, module: ModuleType) -> _Findings:
-        """Search the globals of a module that is written in Python, and the classes that it defines."""
+        """Find the references to the wanted objects in one module, and its classes that need stable hashes.
+
+        The result is empty for a module that is not written in Python, or that must keep the real functions.
+        """
         namespace = dict(vars(module))
-        findings = _Findings(module, len(namespace), references=[], classes=[])
+        findings = _Findings(module, size=len(namespace), references=[], classes=[])
         file = namespace.get("__file__") or ""
         is_python = file.endswith(".py") or name == "__main__"
-        # The skipped modules run the simulation or the test, and so must keep the real functions.
-        if name.startswith(_SKIPPED) or not is_python:
+        if name.startswith(_SKIPPED) or not is_python:  # the skipped ones run the simulation or the test
             return findings
 
-        package = name.partition(".")[0]
-        is_library = package in sys.stdlib_module_names or package == "tercet" or "site-packages" in file
         findings.references.extend(self._search_namespace(module, name))
         for value in namespace.values():
             # An imported class is searched with the module that defines it.
             if not _is_mutable_class(value) or vars(value).get("__module__") != name:
                 continue
             findings.references.extend(self._search_namespace(value, name))
-            # Deterministic hashes cost time. So they are given only to the user's classes, and to asyncio
-            # protocols, which servers keep in sets. ``can_number`` checks that the hash can be replaced.
-            needs_stable_hash = not is_library or _is_protocol(value, package)
-            if needs_stable_hash and can_number(value):
+            if _needs_stable_hash(value, name, file):
                 findings.classes.append(value)
         return findings
 
     def _search_namespace(self, owner: Any, module: str) -> Iterator[Reference]:
-        """Yield the references in a module or class, and in the functions and nested classes that it defines.
+        """Yield the places in a module or class that refer to a wanted object, such as ``time.sleep``.
+
+        This includes the functions and the nested classes that it defines.
 
         Args:
             module: The name of the module that is or defines ``owner``.
@@ -161,12 +170,11 @@ class References:
             if id(value) in wanted:
                 yield Reference(owner, name)
             elif isinstance(owner, type) and type(value) is type:
-                # An attribute can also refer to a class from elsewhere. Following that could lead in a
-                # circle.
+                # A class attribute can also refer to a class from elsewhere, and thus lead in a circle.
                 is_nested_class = value.__qualname__ == f"{owner.__qualname__}.{name}"
                 if is_nested_class:
                     yield from self._search_namespace(value, module)
-            elif type(value) is FunctionType and value.__module__ == module:
+            elif type(value) is FunctionType and value.__module__ == module:  # it is not imported
                 yield from self._search_function(value)
 
     def _search_function(self, function: FunctionType) -> Iterator[Reference]:

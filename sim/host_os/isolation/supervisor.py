@@ -43,44 +43,44 @@ class Call(NamedTuple):
 CALLS: Final = (
     Call("open", 2, None, "path"),
     Call("creat", 85, None, "path"),
-    Call("openat", 257, 56, "path", 1, 0),
-    Call("openat2", 437, 437, "path", 1, 0),
+    Call("openat", 257, 56, "path", position=1, directory=0),
+    Call("openat2", 437, 437, "path", position=1, directory=0),
     Call("mkdir", 83, None, "path"),
-    Call("mkdirat", 258, 34, "path", 1, 0),
+    Call("mkdirat", 258, 34, "path", position=1, directory=0),
     Call("mknod", 133, None, "path"),
-    Call("mknodat", 259, 33, "path", 1, 0),
+    Call("mknodat", 259, 33, "path", position=1, directory=0),
     Call("rmdir", 84, None, "path"),
     Call("unlink", 87, None, "path"),
-    Call("unlinkat", 263, 35, "path", 1, 0),
+    Call("unlinkat", 263, 35, "path", position=1, directory=0),
     Call("rename", 82, None, "path"),
-    Call("renameat", 264, 38, "path", 1, 0),
-    Call("renameat2", 316, 276, "path", 1, 0),
-    Call("link", 86, None, "path", 1),
-    Call("linkat", 265, 37, "path", 3, 2),
-    Call("symlink", 88, None, "path", 1),
-    Call("symlinkat", 266, 36, "path", 2, 1),
+    Call("renameat", 264, 38, "path", position=1, directory=0),
+    Call("renameat2", 316, 276, "path", position=1, directory=0),
+    Call("link", 86, None, "path", position=1),
+    Call("linkat", 265, 37, "path", position=3, directory=2),
+    Call("symlink", 88, None, "path", position=1),
+    Call("symlinkat", 266, 36, "path", position=2, directory=1),
     Call("truncate", 76, 45, "path"),
     Call("chmod", 90, None, "path"),
-    Call("fchmodat", 268, 53, "path", 1, 0),
-    Call("fchmodat2", 452, 452, "path", 1, 0),
+    Call("fchmodat", 268, 53, "path", position=1, directory=0),
+    Call("fchmodat2", 452, 452, "path", position=1, directory=0),
     Call("chown", 92, None, "path"),
     Call("lchown", 94, None, "path"),
-    Call("fchownat", 260, 54, "path", 1, 0),
+    Call("fchownat", 260, 54, "path", position=1, directory=0),
     Call("utime", 132, None, "path"),
     Call("utimes", 235, None, "path"),
-    Call("futimesat", 261, None, "path", 1, 0),
-    Call("utimensat", 280, 88, "path", 1, 0),
+    Call("futimesat", 261, None, "path", position=1, directory=0),
+    Call("utimensat", 280, 88, "path", position=1, directory=0),
     Call("setxattr", 188, 5, "path"),
     Call("lsetxattr", 189, 6, "path"),
-    Call("setxattrat", 463, 463, "path", 1, 0),
+    Call("setxattrat", 463, 463, "path", position=1, directory=0),
     Call("removexattr", 197, 14, "path"),
     Call("lremovexattr", 198, 15, "path"),
-    Call("removexattrat", 466, 466, "path", 1, 0),
+    Call("removexattrat", 466, 466, "path", position=1, directory=0),
     Call("execve", 59, 221, "path"),
-    Call("execveat", 322, 281, "path", 1, 0),
+    Call("execveat", 322, 281, "path", position=1, directory=0),
     Call("chdir", 80, 49, "path"),
     Call("chroot", 161, 51, "path"),
-    Call("mount", 165, 40, "path", 1),
+    Call("mount", 165, 40, "path", position=1),
     Call("umount2", 166, 39, "path"),
     Call("write", 1, 64, "descriptor"),
     Call("writev", 20, 66, "descriptor"),
@@ -88,9 +88,9 @@ CALLS: Final = (
     Call("pwritev", 296, 70, "descriptor"),
     Call("pwritev2", 328, 287, "descriptor"),
     Call("sendfile", 40, 71, "descriptor"),
-    Call("splice", 275, 76, "descriptor", 2),
-    Call("copy_file_range", 326, 285, "descriptor", 2),
-    Call("mmap", 9, 222, "descriptor", 4),
+    Call("splice", 275, 76, "descriptor", position=2),
+    Call("copy_file_range", 326, 285, "descriptor", position=2),
+    Call("mmap", 9, 222, "descriptor", position=4),
     Call("ftruncate", 77, 46, "descriptor"),
     Call("fallocate", 285, 47, "descriptor"),
     Call("fchmod", 91, 52, "descriptor"),
@@ -105,9 +105,9 @@ CALLS: Final = (
     Call("shutdown", 48, 210, "descriptor"),
     Call("sendmsg", 46, 211, "descriptor"),
     Call("sendmmsg", 307, 269, "descriptor"),
-    Call("connect", 42, 203, "address", 1),
-    Call("bind", 49, 200, "address", 1),
-    Call("sendto", 44, 206, "address", 4),
+    Call("connect", 42, 203, "address", position=1),
+    Call("bind", 49, 200, "address", position=1),
+    Call("sendto", 44, 206, "address", position=4),
     Call("kill", 62, 129, "process"),
     Call("fork", 57, None, ""),
     Call("vfork", 58, None, ""),
@@ -133,6 +133,7 @@ _CONTINUE: Final = 1
 _NOTIFICATION: Final = struct.Struct("QIIiIQ6Q")
 _RESPONSE: Final = struct.Struct("QqiI")
 
+_PROCEED: Final = 0  # in place of an errno
 _AT_FDCWD: Final = -100
 _AF_UNIX: Final = 1
 _AF_NETLINK: Final = 16
@@ -218,13 +219,14 @@ class _Supervisor:
         self._own_files: set[str] = set()
 
     def serve(self) -> None:
-        """Respond to system calls until the process has ended, and no thread with a filter is left."""
-        self._exempt_thread()  # fails if this system does not let us read the memory
+        """Respond to system calls until the test's process has ended, and no thread with a filter is left."""
+        self._exempt_thread()  # a trial read of that process's memory, which raises if it is forbidden
         self._channel.send(b"ready")
         poller = select.poll()
         poller.register(self._channel, select.POLLIN)
-        # The channel is closed when the test's process ends. ``_blocked`` has a key for each open listener.
-        while self._channel.fileno() >= 0 or self._blocked:
+        # The channel is closed when the test's process ends. ``_runs`` has a key for each open listener,
+        # which is the descriptor that delivers the calls of one run's filter.
+        while self._channel.fileno() >= 0 or self._runs:
             for descriptor, events in poller.poll():
                 if descriptor == self._channel.fileno():
                     self._add_listener(poller)
@@ -233,11 +235,15 @@ class _Supervisor:
                     # withdraws the notification, and no response is needed.
                     with suppress(FileNotFoundError, InterruptedError):
                         self._respond(descriptor)
-                else:  # the last thread with this filter has ended
-                    poller.unregister(descriptor)
-                    os.close(descriptor)
-                    del self._blocked[descriptor]
-                    del self._runs[descriptor]
+                else:
+                    self._remove_listener(poller, descriptor)
+
+    def _remove_listener(self, poller: select.poll, listener: int) -> None:
+        """Close the listener of a filter whose last thread has ended."""
+        poller.unregister(listener)
+        os.close(listener)
+        del self._blocked[listener]
+        del self._runs[listener]
 
     def _add_listener(self, poller: select.poll) -> None:
         """Receive the number and the listener of a new run. Close the channel if the process has ended."""
@@ -253,63 +259,76 @@ class _Supervisor:
         self._own_files.clear()  # they were exempt only for the previous run
 
     def _respond(self, listener: int) -> None:
-        """Receive one system call from a listener, and make Linux perform it or fail it."""
+        """Receive one system call from a filter's descriptor, and make Linux perform it or fail it."""
         import fcntl  # not on Windows
 
         notification = bytearray(_NOTIFICATION.size)
         fcntl.ioctl(listener, _RECEIVE, notification)
-        # This is a ``struct seccomp_notif``. The cookie is the ID by which the response refers to the call.
-        cookie, thread, _, number, _, _, *args = _NOTIFICATION.unpack(notification)
+        # This is a ``struct seccomp_notif``. The response must repeat the call's ID.
+        call_id, thread, _flags, number, _architecture, _address, *args = _NOTIFICATION.unpack(notification)
         call = self._calls[number]
         try:
             error = self._decide(listener, thread, call, args)
         except (OSError, OverflowError, struct.error):  # an argument points to unmapped memory
             error = errno.EFAULT
-        # A response has the cookie, the call's result, its negated errno, and flags.
+
+        is_of_current_run = self._shared.run == self._runs[listener]
         if not error:
-            response = _RESPONSE.pack(cookie, 0, 0, _CONTINUE)  # Linux performs the call
-        elif error == errno.EPERM and call.name == "write" and self._shared.run == self._runs[listener]:
+            response = _response(call_id, flags=_CONTINUE)  # Linux performs the call
+        elif error == errno.EPERM and call.name == "write" and is_of_current_run:
             # After an error, a buffered file such as that of a log handler would keep the data, and write it
             # after the run. So the call appears to succeed. Its report still fails the test.
             size = args[2]
-            response = _RESPONSE.pack(cookie, size, 0, 0)
+            response = _response(call_id, result=size)
         else:
-            response = _RESPONSE.pack(cookie, 0, -error, 0)
+            response = _response(call_id, error=error)
         fcntl.ioctl(listener, _SEND, response)
 
     def _decide(self, listener: int, thread: int, call: Call, args: list[int]) -> int:
         """Return the errno with which a call fails, or 0 if it may proceed. Report a newly blocked call.
+
+        A thread keeps the filter of the run that has started it, so calls also arrive between runs, and from
+        the threads of earlier runs.
 
         Args:
             listener: Identifies the filter, and so the run that has started the thread.
             thread: The native ID of the calling thread.
             args: The call's six argument registers.
         """
-        run = self._shared.run  # 0 between runs
-        blocked = self._blocked[listener]
+        current_run = self._shared.run
+        is_between_runs = current_run == 0
+        blocked_before = self._blocked[listener]
         # Between runs, only the retry of a blocked call is denied, and this filter has blocked none.
-        if not run and not blocked:
-            return 0
-        if not os.access(f"task/{thread}", os.F_OK, dir_fd=self._process):
-            return 0  # a child process, which a thread has started after its run
-        subject = self._subject(call, args)
+        if is_between_runs and not blocked_before:
+            return _PROCEED
+        is_thread_of_test = os.access(f"task/{thread}", os.F_OK, dir_fd=self._process)
+        if not is_thread_of_test:  # it is in a child process, which a thread has started after its run
+            return _PROCEED
+
+        subject = self._subject(call, args)  # the path, address or PID that it acts on
         if thread == self._exempt_thread():  # the simulator itself makes the call
             if call.name in ("open", "openat"):
                 # The file may be written later, when the exemption has ended. Those writes are harmless too.
                 self._own_files.add(os.path.realpath(subject))
-            return 0
-        if run != self._runs[listener] and (call.name, subject) in blocked:
-            return errno.EPERM  # a background thread of an earlier run retries a call that was blocked then
-        if not run or self._is_harmless(call, args, subject):
-            return 0
+            return _PROCEED
+        has_own_run_ended = current_run != self._runs[listener]
+        if has_own_run_ended and (call.name, subject) in blocked_before:
+            return errno.EPERM  # a background thread retries a call that was blocked during its run
+        if is_between_runs or self._is_harmless(call, args, subject):
+            return _PROCEED
+        return self._block(listener, thread, call, subject)
+
+    def _block(self, listener: int, thread: int, call: Call, subject: str) -> int:
+        """Return the errno for a forbidden call on ``subject``, and report the call unless it is a repeat."""
         # These two fail without a report, because their callers have a harmless fallback. Without io_uring,
         # libraries use ordinary calls. Without a name service daemon, glibc reads the files in /etc.
         if call.name == "io_uring_setup":
             return errno.ENOSYS
         if call.name == "connect" and subject.startswith(_NAME_SERVICES):
             return errno.ENOENT
-        if (call.name, subject) not in blocked:
-            blocked.add((call.name, subject))
+        blocked_before = self._blocked[listener]
+        if (call.name, subject) not in blocked_before:
+            blocked_before.add((call.name, subject))
             self._report(thread, call, subject)
         return errno.EPERM
 
@@ -335,18 +354,19 @@ class _Supervisor:
     # -- which calls are harmless -----------------------------------------------------------------
 
     def _is_harmless(self, call: Call, args: list[int], subject: str) -> bool:
-        """Return whether a call changes nothing that outlasts the run, or the run has allowed its subject."""
-        allowed = os.fsdecode(self._shared.allowed).splitlines()
-        if subject.startswith((*_HARMLESS_PATHS, *allowed)):
+        """Return whether a call changes nothing that outlasts the run, or the run has allowed its subject.
+
+        Args:
+            args: The call's six argument registers.
+            subject: The path, address or PID that the call acts on.
+        """
+        allowed_prefixes = os.fsdecode(self._shared.allowed).splitlines()
+        if subject.startswith((*_HARMLESS_PATHS, *allowed_prefixes)):
             return True
         if subject == SIMULATED:  # C code has got a descriptor that Linux does not know
             return False
-        if call.name in ("open", "openat"):  # the filter passes these on only if they open for writing
-            flags = args[call.position + 1]
-            return bool(flags & _O_TMPFILE)  # such a file has no name, and disappears when it is closed
-        if call.name == "openat2":
-            (flags,) = struct.unpack("Q", self._read(args[2], 8))  # the first field of ``struct open_how``
-            return not flags & WRITE_FLAGS
+        if call.name in ("open", "openat", "openat2"):
+            return self._is_harmless_open(call, args)
         if call.name == "mmap":
             protection = args[2]
             if not protection & mmap.PROT_WRITE:
@@ -356,22 +376,40 @@ class _Supervisor:
             if signal_number == 0:  # it only checks that the target exists
                 return True
             return os.access(f"task/{subject}", os.F_OK, dir_fd=self._process)  # the process signals itself
-        # glibc lists the network interfaces through a netlink socket. Other requests on such a socket could
-        # reconfigure the network.
-        if subject == "netlink" and call.name == "sendto":
-            (request,) = struct.unpack("4xH", self._read(args[1], 6))  # the type in ``struct nlmsghdr``
-            return request in _NETLINK_QUERIES
         if subject == "netlink":
-            return True
+            return call.name != "sendto" or self._is_netlink_query(message_address=args[1])
         if call.subject == "descriptor":
-            # ``_own_files`` are those that the simulator has opened, such as bytecode caches.
-            return subject in self._own_files or self._holds_no_data(_as_int(args[call.position]))
+            if subject in self._own_files:  # the simulator has opened it, as it does a bytecode cache
+                return True
+            return self._holds_no_data(descriptor=_as_int(args[call.position]))
         return False
 
+    def _is_harmless_open(self, call: Call, args: list[int]) -> bool:
+        """Return whether a call of ``open``, ``openat`` or ``openat2`` cannot change any lasting file."""
+        if call.name == "openat2":
+            open_how_address = args[2]
+            (flags,) = struct.unpack("Q", self._read(open_how_address, size=8))  # the first field
+            return not flags & WRITE_FLAGS
+        # The filter passes the other two on only if they open for writing. Their flags follow the path.
+        flags = args[call.position + 1]
+        return bool(flags & _O_TMPFILE)  # such a file has no name, and disappears when it is closed
+
+    def _is_netlink_query(self, message_address: int) -> bool:
+        """Return whether a netlink message only lists the network interfaces, as those of glibc do.
+
+        Other messages could reconfigure the network.
+        """
+        # A ``struct nlmsghdr`` starts with four bytes for the length, and two for the type.
+        (message_type,) = struct.unpack("4xH", self._read(message_address, size=6))
+        return message_type in _NETLINK_QUERIES
+
     def _holds_no_data(self, descriptor: int) -> bool:
-        """Return whether a descriptor is closed, or is a standard stream, a pipe or a file without a name."""
+        """Return whether a write to this descriptor of the test's process would change no lasting data.
+
+        That is so if it is closed, or is a standard stream, a pipe, a kernel object or a file without a name.
+        """
         try:
-            status = os.stat(f"fd/{descriptor}", dir_fd=self._process)
+            status = os.stat(f"fd/{descriptor}", dir_fd=self._process)  # relative to /proc/PID
         except FileNotFoundError:
             return True
         # The descriptor may be a duplicate of standard output or error, and either of those may be closed.
@@ -401,26 +439,36 @@ class _Supervisor:
             args: The call's six argument registers. A pointer among them refers to the memory of the test's
                 process.
         """
-        argument = args[call.position]
         if call.subject == "path":
-            # A relative path starts at a descriptor in calls such as ``openat``, and otherwise at the working
-            # directory, for which ``_AT_FDCWD`` stands.
-            directory = _AT_FDCWD if call.directory is None else _as_int(args[call.directory])
-            path = b""
-            if argument:  # a null pointer means the directory's descriptor itself
-                path = _c_string(self._read(argument, _PATH_BYTES_MAX))
-            return os.path.normpath(os.path.join(self._name_of(directory), os.fsdecode(path)))
+            return self._path_of(call, args)
         if call.subject == "descriptor":
-            return self._name_of(_as_int(argument))
-        if call.subject == "address" and argument:
-            # The next argument is the length of the address. The caller may have passed any number.
-            size = min(_as_int(args[call.position + 1]), _PATH_BYTES_MAX)
-            return _format_address(self._read(argument, max(size, 0)))
-        if call.subject == "address":  # a null address, so name the connected socket instead
-            return self._name_of(_as_int(args[0]))
+            return self._name_of(_as_int(args[call.position]))
+        if call.subject == "address":
+            return self._address_of(call, args)
         if call.subject == "process":
-            return str(_as_int(argument))
+            return str(_as_int(args[call.position]))
         return ""
+
+    def _path_of(self, call: Call, args: list[int]) -> str:
+        """Return the absolute form of the path among a call's argument registers ``args``."""
+        # A relative path starts at a descriptor in calls such as ``openat``, and otherwise at the working
+        # directory, for which ``_AT_FDCWD`` stands.
+        directory = _AT_FDCWD if call.directory is None else _as_int(args[call.directory])
+        pointer = args[call.position]
+        path = b""  # a null pointer means the directory's descriptor itself
+        if pointer:
+            path = _c_string(self._read(pointer, _PATH_BYTES_MAX))
+        return os.path.normpath(os.path.join(self._name_of(directory), os.fsdecode(path)))
+
+    def _address_of(self, call: Call, args: list[int]) -> str:
+        """Return the network address among a call's argument registers ``args``, as text."""
+        pointer = args[call.position]
+        if not pointer:  # as in ``sendto`` on a connected socket, so name that socket instead
+            socket_descriptor = _as_int(args[0])
+            return self._name_of(socket_descriptor)
+        # The next argument is the length of the address. The caller may have passed any number.
+        size = min(_as_int(args[call.position + 1]), _PATH_BYTES_MAX)
+        return _format_address(self._read(pointer, max(size, 0)))
 
     def _name_of(self, descriptor: int) -> str:
         """Return a descriptor's path, or a name such as "socket:[1234]"."""
@@ -431,6 +479,11 @@ class _Supervisor:
             return os.readlink(link, dir_fd=self._process)
         except FileNotFoundError:
             return f"descriptor {descriptor}"
+
+
+def _response(call_id: int, *, result: int = 0, error: int = 0, flags: int = 0) -> bytes:
+    """Return a ``struct seccomp_notif_resp``, which ends a call with ``result`` or the errno ``error``."""
+    return _RESPONSE.pack(call_id, result, -error, flags)
 
 
 def _as_int(register: int) -> int:

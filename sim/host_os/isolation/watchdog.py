@@ -91,6 +91,41 @@ def _raise_hung(*_: object) -> None:
     raise ProgramHung
 
 
+class _Standstill:
+    """A period in which a run has made no progress, and what the watchdog has observed during it."""
+
+    def __init__(self, progress: object, cpu: float) -> None:
+        self.progress = progress  # a value that changes when the run advances
+        self._cpu_at_start = cpu  # the CPU seconds that the run had used before this period
+        self._idle_checks = 0  # consecutive checks between which the run has used almost no CPU time
+        self._reading_checks = 0  # consecutive checks that have found a thread in a loop that only reads
+
+    def count_check(self, *, is_idle: bool, thread: HostThread | None) -> None:
+        """Record one more check without progress.
+
+        Args:
+            is_idle: The run has used almost no CPU time since the previous check.
+            thread: The simulated thread that is running, or None for a Trio task.
+        """
+        self._idle_checks = self._idle_checks + 1 if is_idle else 0
+        is_reading = not is_idle and _only_reads(thread)
+        self._reading_checks = self._reading_checks + 1 if is_reading else 0
+
+    def diagnose(self, cpu: float, *, cpu_seconds_max: float) -> str | None:
+        """Return the part of an error message that says how the run hangs, or None if it may yet continue.
+
+        Args:
+            cpu: The CPU seconds that the run has used so far.
+        """
+        if self._reading_checks >= _READING_CHECKS:  # a loop such as ``while not flag: pass``
+            return _ONLY_READING
+        if self._idle_checks >= _CHECKS:  # a real blocking call
+            return _BLOCKED.format(BLOCKED_SECONDS)
+        if cpu - self._cpu_at_start >= cpu_seconds_max:  # any other endless computation
+            return _SPINNING.format(CPU_SECONDS)
+        return None
+
+
 class _Watchdog:
     """Detects that a run hangs, and interrupts it. Its methods run in the thread that waits for the run."""
 
@@ -111,19 +146,12 @@ class _Watchdog:
         return self._kernel.sim.engine.progress, self._kernel.turns
 
     def check_periodically(self) -> Iterator[float]:
-        """Yield the real seconds to wait, then check for a hang, and repeat that forever.
-
-        A run hangs if it makes no progress, and meanwhile loops without changing anything, uses no CPU time
-        (so it is blocked in a real call), or uses too much of it.
-        """
+        """Yield the real seconds to wait, then check for a hang, and repeat that forever."""
         own_cpu_at_start = thread_time()
-        last_progress: object = None
-        cpu_at_last_progress = 0.0
         cpu_at_last_check = 0.0
-        idle_checks = 0  # consecutive checks between which the run has used almost no CPU time
-        reading_checks = 0  # consecutive checks that have found a thread in a loop that only reads
+        standstill: _Standstill | None = None
         while True:
-            # After a report, only ``finally`` blocks run, and the time limits are divided by this.
+            # After a hang was reported, only ``finally`` blocks run, so the time limits are divided by this.
             speedup = _CHECKS if self.reports else 1
             yield self._interval / speedup
 
@@ -131,27 +159,17 @@ class _Watchdog:
             progress = self._progress()
             is_idle = cpu - cpu_at_last_check < _IDLE_SECONDS
             cpu_at_last_check = cpu
-            # Start counting again after progress. The same applies while the guard is inactive, because the
-            # simulator is then doing real work of its own, which may take long.
-            if progress != last_progress or not escape_guard.is_active():
-                last_progress = progress
-                cpu_at_last_progress = cpu
-                idle_checks = 0
-                reading_checks = 0
+            # Start counting again after progress. The same applies while the guard against real system calls
+            # is inactive, because the simulator is then doing real work of its own, which may take long.
+            if standstill is None or progress != standstill.progress or not escape_guard.is_active():
+                standstill = _Standstill(progress, cpu)
                 continue
 
-            idle_checks = idle_checks + 1 if is_idle else 0
-            is_reading = not is_idle and _only_reads(self._kernel.thread)
-            reading_checks = reading_checks + 1 if is_reading else 0
-            if reading_checks >= _READING_CHECKS:
-                self._interrupt(_ONLY_READING)
-            elif idle_checks >= _CHECKS:
-                self._interrupt(_BLOCKED.format(BLOCKED_SECONDS))
-            elif cpu - cpu_at_last_progress >= CPU_SECONDS / speedup:
-                self._interrupt(_SPINNING.format(CPU_SECONDS))
-            else:
-                continue
-            last_progress = None  # so that the next check starts counting again
+            standstill.count_check(is_idle=is_idle, thread=self._kernel.thread)
+            problem = standstill.diagnose(cpu, cpu_seconds_max=CPU_SECONDS / speedup)
+            if problem is not None:
+                self._interrupt(problem)
+                standstill = None
 
     def _interrupt(self, problem: str) -> None:
         """Report the thread or Trio task that hangs, stop it, and make the run fail.
@@ -160,35 +178,42 @@ class _Watchdog:
             problem: The rest of a sentence that begins with the thread or task.
         """
         engine = self._kernel.sim.engine
-        thread = self._kernel.thread
+        thread = self._kernel.thread  # None if a Trio task hangs
         ident = engine.loop_thread if thread is None else thread.thread.ident
         innermost = sys._current_frames().get(ident or 0)
         frames = list(traceback.walk_stack(innermost)) if innermost else []
-        if any(_module(frame) == "bdb" for frame, _ in frames):  # it is stopped in a debugger
+        is_in_debugger = any(_module(frame) == "bdb" for frame, _ in frames)
+        if is_in_debugger:
             return
 
         culprit = "a Trio task" if thread is None else f"a thread on {thread.process.host.name}"
         self.reports.append(f"{culprit} {problem}:\n{_format_stack(frames)}")
-        is_first_report = len(self.reports) == 1
-        # Every other thread could hang in the same way, so make each unwind at its next turn. A preempted
-        # thread may hold the lock in C code that has caused the hang, so note where it stopped.
-        for other in list(self._kernel.threads.values()):
-            if is_first_report and other.preempted_at is not None:
-                self.preempted_at.add(other.preempted_at)
-            other.abandon()
-        # A time in the past means now, so the run fails as soon as the engine gets control again.
+        self._abandon_threads()
+        # Virtual time 0 is in the past, so the run fails as soon as the engine gets control again.
         engine.at(0, _raise_hung)
+        if thread is None:
+            self._interrupt_trio_task()
+        else:
+            thread.freeze()  # Python cannot kill a thread, so block it forever, and let the engine continue
 
-        # Get the turn back to the engine. Python cannot kill a thread, so a simulated one is stopped forever.
-        if thread is not None:
-            thread.freeze()
-        elif self._interrupted_at == self._progress():
-            # We have already raised an exception in this task, without effect. It is in a real wait, where it
-            # cannot receive one, so give up Trio's thread.
+    def _abandon_threads(self) -> None:
+        """Make each simulated thread unwind at its next turn, because it could hang in the same way."""
+        is_first_hang = len(self.reports) == 1
+        for thread in list(self._kernel.threads.values()):
+            # A preempted thread may hold a lock in C code and so have caused the hang. Note where it stopped.
+            if is_first_hang and thread.preempted_at is not None:
+                self.preempted_at.add(thread.preempted_at)
+            thread.abandon()
+
+    def _interrupt_trio_task(self) -> None:
+        """Raise ``ProgramHung`` in the task that hangs. If that has failed before, give up Trio's thread."""
+        if self._interrupted_at == self._progress():
+            # Nothing has happened since the last attempt. The task is in a real wait, where it cannot receive
+            # an exception.
             self._loop.abandon()
         else:
             self._interrupted_at = self._progress()
-            raise_in_thread(engine.loop_thread, ProgramHung)
+            raise_in_thread(self._kernel.sim.engine.loop_thread, ProgramHung)
 
 
 def _only_reads(thread: HostThread | None) -> bool:
@@ -230,7 +255,8 @@ def _format_stack(frames: list[tuple[FrameType, Any]]) -> str:
         # This function has started the task or thread, so the remaining frames are not the program's.
         if frame.f_code.co_name in _STACK_BOTTOMS:
             break
-        entries.append((frame, line or frame.f_code.co_firstlineno))
+        entries.append((frame, line or frame.f_code.co_firstlineno))  # some instructions have no line
+    # Hide the frames of the simulator and of Trio.
     shown = [(frame, line) for frame, line in entries if not _module(frame).startswith(_SIMULATOR)]
     if not shown:  # the simulator itself hangs
         shown = entries

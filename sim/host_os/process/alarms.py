@@ -26,6 +26,7 @@ __all__ = ["alarm", "get_timer", "set_timer"]
 _ITIMER_REAL: Final = 0
 _CPU_TIMERS: Final = (1, 2)  # ITIMER_VIRTUAL and ITIMER_PROF
 _SECONDS_MAX: Final = (1 << 63) / 1e9
+_C_INT_LIMIT: Final = 1 << 31
 _MICROSECOND: Final = 1000  # in ns; the resolution of these calls
 _PERIOD_MIN: Final = 50_000  # in ns; Linux merges the signals that a process cannot handle in time
 
@@ -33,11 +34,12 @@ _PERIOD_MIN: Final = 50_000  # in ns; Linux merges the signals that a process ca
 class _Alarm:
     """The timer of one process, from when it is set until it is stopped or has fired for the last time."""
 
-    def __init__(self, process: Process, delay: int, interval: int) -> None:
-        self.interval = interval  # in ns; 0: it fires once
+    def __init__(self, process: Process, delay_ns: int, interval_ns: int) -> None:
+        """Start the timer, which first fires after ``delay_ns``, and register it as that of ``process``."""
+        self.interval_ns = interval_ns  # between later signals; 0: it fires once
         self._process = process  # receives SIGALRM
         self._clock = machine_of(process).clock  # of its host
-        self._timer = self._clock.start_timer(delay, self)  # for the next signal
+        self._timer = self._clock.start_timer(delay_ns, self)  # calls ``fire`` for the next signal
         # The timer stops when its process ends. The class only serves as a unique key.
         process.on_end[_Alarm] = self.stop
         self._table = _alarms()  # has this object while it runs
@@ -59,18 +61,21 @@ class _Alarm:
         # The timer may have been stopped or replaced while a pause had deferred this call.
         if not process.alive or self._table.get(process) is not self:
             return False
-        if process.host.blocked:  # the host fires it again when it can run
+        if process.host.blocked:  # the host is paused, and calls this method again when it continues
             process.host.defer(self)
             return False
-        if self.interval:
-            period = max(self.interval, _PERIOD_MIN)
-            # After a pause, skip the missed signals, and keep the later ones on their original schedule.
-            lateness = self._clock.monotonic_ns() - self._timer.deadline
-            self._timer = self._clock.start_timer(period - lateness % period, self)
+        if self.interval_ns:
+            self._restart()
         else:
             self.stop()
         send(process, getattr(signal, "SIGALRM"))  # noqa: B009 - not on Windows
         return True
+
+    def _restart(self) -> None:
+        """Start the timer for the next signal on the original schedule. Those missed in a pause are lost."""
+        period_ns = max(self.interval_ns, _PERIOD_MIN)
+        lateness_ns = self._clock.monotonic_ns() - self._timer.deadline
+        self._timer = self._clock.start_timer(period_ns - lateness_ns % period_ns, self)
 
 
 class _Alarms(dict[Process, _Alarm]):
@@ -86,7 +91,7 @@ def _setting(running: _Alarm | None) -> tuple[float, float]:
     if running is None:
         return 0.0, 0.0
     remaining_microseconds = running.remaining() // _MICROSECOND
-    return remaining_microseconds / 1e6, running.interval / 1e9
+    return remaining_microseconds / 1e6, running.interval_ns / 1e9
 
 
 def _nanoseconds(seconds: float) -> int:
@@ -119,41 +124,46 @@ def get_timer(which: int, /) -> tuple[float, float]:
 
 
 def set_timer(which: int, seconds: float, interval: float = 0.0, /) -> tuple[float, float]:
-    """Stand in for ``signal.setitimer``.
+    """Stand in for ``signal.setitimer``: send SIGALRM after ``seconds``, and then after each ``interval``.
+
+    A process has one timer, which this replaces. ``seconds=0`` only stops it.
+
+    Returns:
+        The remaining seconds and the interval of the previous timer.
 
     Raises:
         Escape: The timer would count CPU time, or the caller is the test function.
     """
-    delay = _nanoseconds(seconds)
-    period = _nanoseconds(interval)
+    delay_ns = _nanoseconds(seconds)
+    interval_ns = _nanoseconds(interval)
+    starts_timer = delay_ns > 0
     process = system_call()
-    # A delay of 0 only stops a timer, which is harmless even for those that are not simulated.
     if index(which) in _CPU_TIMERS:
-        if delay:
+        if starts_timer:
             refuse("signal.setitimer", "CPU time is not simulated; use ITIMER_REAL")
         return 0.0, 0.0
     if which != _ITIMER_REAL:
         raise _invalid_argument()
-    # The test function runs in its host's main process, whereas programs run in child processes.
-    if delay and process is process.host.process:
+    is_test_function = process is process.host.process  # programs run in children of that process
+    if starts_timer and is_test_function:
         refuse("signal.setitimer", "the test function handles no signals; run this code on a host")
-    # A process has one timer, so the new setting replaces it. The call returns the old setting.
-    running = _alarms().get(process)
-    previous = _setting(running)
-    if running is not None:
-        running.stop()
-    if delay:
-        _Alarm(process, delay, period)  # it starts and registers itself
-    return previous
+
+    previous_alarm = _alarms().get(process)
+    previous_setting = _setting(previous_alarm)
+    if previous_alarm is not None:
+        previous_alarm.stop()
+    if starts_timer:
+        _Alarm(process, delay_ns, interval_ns)  # it starts and registers itself
+    return previous_setting
 
 
 def alarm(seconds: int, /) -> int:
-    """Stand in for ``signal.alarm``. The remaining seconds are rounded, but never to 0."""
-    if not -(1 << 31) <= index(seconds) < 1 << 31:
+    """Stand in for ``signal.alarm``. Return the seconds that the previous alarm had left, or 0 if none."""
+    if not -_C_INT_LIMIT <= index(seconds) < _C_INT_LIMIT:
         raise OverflowError("Python int too large to convert to C int")
-    unsigned_seconds = index(seconds) % (1 << 32)  # C converts a negative int in this way
-    remaining, _ = set_timer(_ITIMER_REAL, unsigned_seconds)
-    if not remaining:
+    unsigned_seconds = index(seconds) % (1 << 32)  # C converts a negative int to unsigned in this way
+    remaining_seconds, _ = set_timer(_ITIMER_REAL, unsigned_seconds)
+    if not remaining_seconds:
         return 0
-    # A result of 0 would mean that no alarm was set.
-    return max(int(remaining + 0.5), 1)
+    # Round to the nearest second, but not to 0, which would mean that no alarm was set.
+    return max(int(remaining_seconds + 0.5), 1)

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from functools import partial
 from os import urandom as _real_urandom
 from time import monotonic_ns as _real_monotonic_ns
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import time_machine
 
@@ -42,16 +42,17 @@ _SEED_BYTES: Final = 32
 def _clock() -> HostClock | None:
     """Return the clock of the caller's host, or None if the caller belongs to no process.
 
-    A thread that keeps reading the clock is charged virtual time, so that a busy wait ends.
+    A loop that waits by reading the clock would never end, because computing takes no virtual time. So a
+    thread that calls this very often is made to sleep, and a main thread also runs its signal handlers here.
     """
     thread = None if Kernel.current is None else Kernel.current.thread
-    if thread is not None:
-        thread.charge()
-        # An alarm must be able to end a loop that only watches the clock.
-        if thread.state.caught_signals and thread.thread is thread.main:
-            thread.state.run_signal_handlers()
-    process = CURRENT_PROCESS.get(None) if thread is None else thread.process
-    return None if process is None else machine_of(process).clock
+    if thread is None:  # the caller is a Trio task, or is outside the simulation
+        process = CURRENT_PROCESS.get(None)
+        return None if process is None else machine_of(process).clock
+    thread.charge()  # sleeps after many calls at one virtual time
+    if thread.state.caught_signals and thread.thread is thread.main:
+        thread.state.run_signal_handlers()
+    return machine_of(thread.process).clock
 
 
 def _elapsed_ns() -> int:
@@ -78,19 +79,20 @@ def clock_ns(clock: int) -> int:
 
 @contextmanager
 def host_dates() -> Iterator[None]:
-    """Make ``datetime.now`` and all references to ``time.time`` read the clock of the caller's host."""
-    # Remember how the real wall clock relates to the real monotonic clock, which stays readable.
+    """Make ``datetime.now`` and ``time.time`` read the clock of the caller's simulated host, in the body.
+
+    They are written in C, so this uses the library ``time_machine``, which hooks them for all threads.
+    """
+    # The hooks hide the real wall clock, but not the real monotonic one, from which it can be computed.
     real_offset_ns = time.time_ns() - _real_monotonic_ns()
 
     def time_ns() -> int:
-        if is_guarded_thread():
+        if is_guarded_thread():  # the caller is in the simulation
             return wall_ns()
-        # Threads outside the simulation get the real time, which ``time.time_ns`` no longer returns.
         return real_offset_ns + _real_monotonic_ns()
 
-    # ``time_machine`` hooks the C functions behind ``datetime`` and ``time``, and they ask its ``time_ns``
-    # for the time. That method is replaced, so the destination 0 does not matter.
-    with time_machine.travel(0, tick=False) as traveller:
+    # The hooks ask the traveller's ``time_ns`` for the time. That is replaced, so the destination is unused.
+    with time_machine.travel(destination=0, tick=False) as traveller:
         traveller.time_ns = time_ns  # type: ignore[method-assign]
         yield
 
@@ -113,7 +115,7 @@ def seed_generator(generator: random.Random, a: Any = None, version: int = 2) ->
 
 def time_based_uuid(node: int | None = None, clock_seq: int | None = None) -> uuid.UUID:
     """Stand in for ``uuid.uuid1``: the host's time, with a random clock sequence and node by default."""
-    ticks = wall_ns() // 100 + _UUID_EPOCH
+    ticks = wall_ns() // 100 + _UUID_EPOCH  # a UUID counts units of 100 ns since 1582
     # The fields of RFC 9562, section 5.1. ``uuid.UUID`` adds the bits for the version and the variant.
     time_low = ticks & 0xFFFF_FFFF
     time_mid = (ticks >> 32) & 0xFFFF
@@ -138,14 +140,16 @@ def uname() -> os.uname_result:
 
 
 def add_log_handler(logger: logging.Logger, handler: logging.Handler) -> None:
-    """Stand in for ``Logger.addHandler``. The handler is removed when its process ends."""
-    is_shared = isinstance(logger, logging.Logger)  # a command has its own copy of ``logging``
-    # All functions share the loggers, so a handler would outlive its program. One that a module adds while it
-    # is imported has to stay, because the import is not repeated.
-    if is_shared and handler not in logger.handlers and not is_importing():
+    """Stand in for ``Logger.addHandler``, and arrange for the handler to be removed when its process ends.
+
+    Programs that run as functions share the test's loggers, so a handler would otherwise outlive its program.
+    """
+    # A program that runs as a command has its own copy of ``logging``, with another ``Logger`` class.
+    is_shared_logger = isinstance(logger, logging.Logger)
+    # A handler that a module adds while it is imported has to stay, because the import is not repeated.
+    if is_shared_logger and handler not in logger.handlers and not is_importing():
         process = current_process()
-        # A dead process has already run its ``on_end`` functions, and would never remove the handler.
-        process.check()
+        process.check()  # raises if the process is dead, because it would then never remove the handler
         process.on_end[logger, id(handler)] = partial(_remove_log_handler, logger, handler)
     _add_log_handler(logger, handler)
 
@@ -155,6 +159,26 @@ def _remove_log_handler(logger: logging.Logger, handler: logging.Handler) -> Non
     logger.handlers = [other for other in logger.handlers if other is not handler]
 
 
+class _LoggerSettings(NamedTuple):
+    """The attributes of a logger that a program can change, as they were before a run."""
+
+    logger: logging.Logger
+    level: int
+    is_disabled: bool
+    propagates: bool
+    handlers: list[logging.Handler]
+
+    def restore(self) -> None:
+        """Put the saved settings back. A handler that an import has added meanwhile stays."""
+        logger = self.logger
+        if logger.level != self.level:  # ``setLevel`` is slow, because it clears the caches of all loggers
+            logger.setLevel(self.level)
+        logger.disabled = self.is_disabled
+        logger.propagate = self.propagates
+        if logger.handlers != self.handlers:
+            logger.handlers += [handler for handler in self.handlers if handler not in logger.handlers]
+
+
 @contextmanager
 def _restored_loggers() -> Iterator[None]:
     """Restore the level, the handlers and the flags of every existing logger after the body.
@@ -162,27 +186,19 @@ def _restored_loggers() -> Iterator[None]:
     A program can change them all. ``logging.config.dictConfig`` even disables the loggers that it omits.
     """
     manager = logging.root.manager
-    # The level up to which ``logging.disable`` has turned off all loggers.
-    threshold = manager.disable
-    # ``loggerDict`` also has placeholders for the parents of loggers, which have no settings.
+    disabled_level = manager.disable  # the argument of the latest ``logging.disable``
     saved = [
-        (logger, logger.level, logger.disabled, logger.propagate, list(logger.handlers))
+        _LoggerSettings(logger, logger.level, logger.disabled, logger.propagate, list(logger.handlers))
         for logger in (logging.root, *manager.loggerDict.values())
-        if isinstance(logger, logging.Logger)
+        if isinstance(logger, logging.Logger)  # the others are placeholders for the parents of loggers
     ]
     try:
         yield
     finally:
-        # ``disable`` and ``setLevel`` clear the caches of all loggers, so call them only after a change.
-        if manager.disable != threshold:
-            logging.disable(threshold)
-        for logger, level, is_disabled, propagates, handlers in saved:
-            if logger.level != level:
-                logger.setLevel(level)
-            logger.disabled = is_disabled
-            logger.propagate = propagates
-            if logger.handlers != handlers:  # a handler that a late import has added stays
-                logger.handlers += [handler for handler in handlers if handler not in logger.handlers]
+        if manager.disable != disabled_level:  # the call is slow, because it clears the caches of all loggers
+            logging.disable(disabled_level)
+        for settings in saved:
+            settings.restore()
 
 
 @contextmanager

@@ -21,6 +21,7 @@ from typing import Any, Final
 
 from ...world.host import Process
 from ..kernel import block, current_kernel, current_process, os_error, system_call
+from ..process_state import ProcessState
 from . import signals
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -43,30 +44,39 @@ _EXIT_CODE_SHIFT: Final = 8  # in a wait status, whose low byte has the fatal si
 
 
 def adopt(child: Process, descriptors: Iterable[int]) -> None:
-    """Make a new process a child of the caller. It inherits these descriptors, which must be open."""
+    """Make a new process a child of the calling process, as ``fork`` and ``execve`` would.
+
+    Args:
+        descriptors: The caller's open descriptors that the child inherits.
+    """
     kernel = current_kernel()
     parent = current_process()
     parent_state = kernel.state(parent)
-    state = kernel.state(child)
-    state.program = parent_state.program
-    state.parent = parent
-    state.group = parent_state.group
-    state.session = parent_state.session
-    state.umask = parent_state.umask
-    state.blocked_signals = set(parent_state.blocked_signals)
-    # As across ``execve``, an ignored signal stays ignored, and all other handlers are reset.
-    for number, handler in parent_state.signal_handlers.items():
-        if handler is signal.SIG_IGN:
-            state.signal_handlers[number] = handler
-    # A number that is listed twice is inherited only once.
-    for descriptor in dict.fromkeys(descriptors):
+    child_state = kernel.state(child)
+    child_state.parent = parent
+    _inherit_settings(child_state, parent_state)
+    for descriptor in dict.fromkeys(descriptors):  # a number that is listed twice is inherited only once
         kernel.pass_on(descriptor, child)
     parent_state.children.append(child)
+
     # From now on, the end of either process affects the other. The parent may have these hooks already, from
-    # an earlier child.
+    # an earlier child, so the function serves as a key that keeps it from being registered twice.
     for process in (parent, child):
         process.before_end = partial(_close_shared_descriptors, process)
         process.on_end.setdefault(_notify_relatives, partial(_notify_relatives, process))
+
+
+def _inherit_settings(child: ProcessState, parent: ProcessState) -> None:
+    """Copy the settings that a new process gets from its parent."""
+    child.program = parent.program
+    child.group = parent.group
+    child.session = parent.session
+    child.umask = parent.umask
+    child.blocked_signals = set(parent.blocked_signals)
+    # As across ``execve``, an ignored signal stays ignored, and all other handlers are reset.
+    for number, handler in parent.signal_handlers.items():
+        if handler is signal.SIG_IGN:
+            child.signal_handlers[number] = handler
 
 
 def descendants_of(program: Process) -> list[Process]:
@@ -106,9 +116,10 @@ def _notify_relatives(process: Process) -> None:
         kernel.sim.end_process(descendant, "SIGKILL")
     if state.parent is not None and state.parent.alive:
         parent_state = kernel.state(state.parent)
-        if parent_state.signal_handlers.get(_SIGCHLD) is signal.SIG_IGN:  # it wants no zombies
+        # As on Linux, a parent that ignores SIGCHLD need not wait for its children, and cannot.
+        if parent_state.signal_handlers.get(_SIGCHLD) is signal.SIG_IGN:
             parent_state.children.remove(process)
-        parent_state.child_ended.fire()
+        parent_state.child_ended.fire()  # wakes a parent that is in ``waitpid``
         signals.send(state.parent, _SIGCHLD)
 
 
@@ -122,7 +133,9 @@ def parent_id() -> int:
 
 
 def _await_child(pid: int, options: int) -> Process | None:
-    """Wait until a selected child has ended, and return it. Reap it, unless ``options`` has WNOWAIT.
+    """Wait until a child of the caller has ended, and return it. This is the core of ``waitpid``.
+
+    The caller then forgets the child, so that no later wait returns it, unless ``options`` has WNOWAIT.
 
     Args:
         pid: Selects children as for ``waitpid``: a PID, -1 for all, 0 for the caller's process group, or the
@@ -134,31 +147,32 @@ def _await_child(pid: int, options: int) -> Process | None:
     Raises:
         ChildProcessError: No child is selected.
     """
-    kernel = current_kernel()
-    state = kernel.state(system_call())
+    state = current_kernel().state(system_call())
 
-    def selected() -> list[Process]:
-        if pid == _ANY_CHILD:
-            return list(state.children)
-        if pid > 0:
-            return [child for child in state.children if child.pid == pid]
-        group = state.group if pid == 0 else -pid
-        return [child for child in state.children if kernel.state(child).group == group]
-
-    def is_decided() -> bool:
-        children = selected()
-        return not children or not all(child.alive for child in children)
+    def can_stop_waiting() -> bool:
+        children = _select_children(state, pid)
+        return not children or any(not child.alive for child in children)
 
     timeout = 0 if options & _WNOHANG else None
-    if not block("os.waitpid", is_decided, timeout, state.child_ended):
+    if not block("os.waitpid", can_stop_waiting, timeout, state.child_ended):
         return None
-    for child in selected():
+    for child in _select_children(state, pid):
         if not child.alive:
-            # Reaping means that the parent forgets the child, so that no later wait returns it again.
             if not options & _WNOWAIT:
                 state.children.remove(child)
             return child
     raise os_error(errno.ECHILD)
+
+
+def _select_children(parent: ProcessState, pid: int) -> list[Process]:
+    """Return the children of a process that the argument ``pid`` of ``waitpid`` selects, alive or not."""
+    if pid == _ANY_CHILD:
+        return list(parent.children)
+    if pid > 0:
+        return [child for child in parent.children if child.pid == pid]
+    group = parent.group if pid == 0 else -pid
+    kernel = current_kernel()
+    return [child for child in parent.children if kernel.state(child).group == group]
 
 
 def _fatal_signal(child: Process) -> int:
@@ -184,20 +198,21 @@ def wait_for_pid(pid: int, options: int, /) -> tuple[int, int]:
 
 
 def wait_for_id(kind: int, number: int, options: int, /) -> Any:
-    """Stand in for ``os.waitid``."""
-    pids = {_P_ALL: _ANY_CHILD, _P_PID: number, _P_PGID: -number}  # the same selection for ``waitpid``
-    if kind not in pids:
+    """Stand in for ``os.waitid``. ``kind`` says whether ``number`` is a PID, a process group or unused."""
+    # ``waitpid`` expresses the same selections with one number.
+    pid_by_kind = {_P_ALL: _ANY_CHILD, _P_PID: number, _P_PGID: -number}
+    if kind not in pid_by_kind:
         raise os_error(errno.EINVAL)
-    child = _await_child(pids[kind], options)
-    if child is None:
+    child = _await_child(pid_by_kind[kind], options)
+    if child is None:  # ``options`` has WNOHANG, and no child has ended
         return None
     if child.fatal_signal:
-        code = _CLD_KILLED
-        status = _fatal_signal(child)
+        si_code = _CLD_KILLED
+        si_status = _fatal_signal(child)
     else:
-        code = _CLD_EXITED
-        status = current_kernel().state(child).exit_code
-    return os.waitid_result((child.pid, os.getuid(), _SIGCHLD, status, code))
+        si_code = _CLD_EXITED
+        si_status = current_kernel().state(child).exit_code
+    return os.waitid_result((child.pid, os.getuid(), _SIGCHLD, si_status, si_code))
 
 
 # -- groups ---------------------------------------------------------------------------------------

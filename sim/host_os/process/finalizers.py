@@ -112,23 +112,28 @@ def _class_attribute(kind: type, name: str) -> object:
 
 
 def _role_of(kind: type) -> _Role:
-    """Classify a class by the finalizer of its instances, as in the table at the top of this module."""
+    """Return which kind of cleanup the instances of a class need when their simulated process ends.
+
+    The result is "" if they need none. The table at the top of this module describes the other kinds.
+    """
     bases = kind.__mro__
-    # A marker has no finalizer. It gets a role so that the scan for objects with a role also finds it.
+    # A marker needs no cleanup. It gets a role so that the scan for objects with a role also finds it.
     if kind is _Marker:
         return "marker"
-    if kind in (GeneratorType, CoroutineType, AsyncGeneratorType):
+    if kind in (GeneratorType, CoroutineType, AsyncGeneratorType):  # closing one runs its ``finally`` blocks
         return "frame"
-    if weakref.ref in bases:
+    if weakref.ref in bases:  # it may have a callback
         return "reference"
     if logging.Handler in bases:
         return "log handler"
+
     destructor = _class_attribute(kind, "__del__")
     if destructor is None:
         return ""
     if _is_program_code(destructor):
         return "destructor"
-    is_file_class = io.IOBase.__base__ in bases  # its built-in destructor calls ``close``
+    # The built-in destructor of all file classes calls ``close``, which a program can override.
+    is_file_class = io.IOBase.__base__ in bases
     if is_file_class and _is_program_code(_class_attribute(kind, "close")):
         return "destructor"
     # A buffered file must be flushed when its process exits normally.
@@ -158,20 +163,21 @@ class _Callback:
         self._owner = None if owner is None else weakref.ref(owner)  # None: a module has registered it
 
     def __call__(self, /, *args: Any, **options: Any) -> Any:
-        """Call the function as its owner. If the owner or its run has ended, call it without any system."""
+        """Call the function so that its system calls count as those of the process that registered it.
+
+        If that process or its run has ended, all the function's system calls fail.
+        """
         call = partial(self.function, *args, **options)
         kernel = Kernel.current
         is_in_own_run = kernel is not None and kernel is self._kernel() and escape_guard.is_guarded_thread()
         if not is_in_own_run:
             return _call_after_death(call)
-        # A module has registered it. All processes share the module, so it runs as the current one.
-        if self._owner is None:
+        if self._owner is None:  # a module has registered it, and all processes share that module
             return call()
-        owner = self._owner()
-        caller = _caller()
+        owner = self._owner()  # follows the weak reference
         if owner is None or not owner.alive:
             return _call_after_death(call)
-        if owner is caller:
+        if owner is _caller():
             return call()
         return _call_as(owner, call)
 
@@ -184,61 +190,70 @@ def _caller() -> Process | None:
 
 
 def _call_as(process: Process | None, function: Callable[[], Any]) -> Any:
-    """Call ``function`` as a task of ``process`` would. With None, its system calls raise ``ProcessDied``."""
-    # System calls find their process in the context, and an empty context has none.
-    context = Context()
+    """Return ``function()``, whose system calls count as those of a Trio task of ``process``.
+
+    If ``process`` is None, they raise ``ProcessDied``, and the function's warnings are hidden.
+    """
     kernel = current_kernel()
+    # A system call belongs to the process of ``kernel.thread``, or, if that is None, to the process that the
+    # context names. So hide the running thread, and use a new context.
+    context = Context()
     if process is None:
-        # This tells ``is_silenced`` to hide the function's warnings and errors.
-        context.run(_AFTER_DEATH.set, True)
+        context.run(_AFTER_DEATH.set, True)  # ``is_silenced`` reads this
     else:
         context.run(CURRENT_PROCESS.set, process)
-    thread = kernel.thread
-    kernel.thread = None  # otherwise system calls would be made for this thread's process
+    running_thread = kernel.thread
+    kernel.thread = None
     try:
         return context.run(function)
     finally:
-        kernel.thread = thread
+        kernel.thread = running_thread
 
 
 def _call_after_death(function: Callable[[], Any]) -> None:
-    """Call ``function`` so that it can reach no system, real or simulated. Ignore its errors.
+    """Call a finalizer whose process has ended, so that it can reach no system, real or simulated.
 
-    The function is not called at all in a thread outside a run that is in progress, because nothing there
-    would keep it from the real system.
+    Its errors are ignored, because each of its system calls fails. It is not called at all if the caller is
+    outside a run that is in progress, because nothing would then keep it from the real system.
     """
+    is_in_run = Kernel.current is not None and escape_guard.is_guarded_thread()
+    is_between_runs = Kernel.current is None and not escape_guard.is_active()
     with suppress(Exception, ProcessDied):
-        if Kernel.current is not None and escape_guard.is_guarded_thread():
-            # In a run, the stand-ins reject the calls of code that has no process.
-            _call_as(None, function)
-        elif Kernel.current is None and not escape_guard.is_active():
-            # Between runs, the guard rejects real system calls. Its list of them is not needed.
-            with escape_guard.guard([]):
+        if is_in_run:
+            _call_as(process=None, function=function)  # the stand-ins reject code that has no process
+        elif is_between_runs:
+            with escape_guard.guard(escapes=[]):  # rejects real system calls; its record of them is unused
                 function()
 
 
 def _wrap_callback(reference: weakref.ref[Any], owner: Process | None) -> None:
-    """Make the callback of a weak reference run on behalf of ``owner``, if it is a program's own code."""
-    callback = vars(weakref.ref)["__callback__"].__get__(reference)  # a subclass may override the attribute
-    function = callback
-    # Unwrap the callback, to learn in which module its code is defined.
-    while type(function) in (partial, MethodType):
-        function = function.func if type(function) is partial else function.__func__
-    if function is None or type(function) in (_Callback, weakref.finalize):  # absent, or already wrapped
+    """Make the callback of a weak reference run on behalf of ``owner``, if it could use the system."""
+    # This reads ``reference.__callback__``, even if a subclass overrides that attribute.
+    callback = vars(weakref.ref)["__callback__"].__get__(reference)
+    if not _needs_wrapper(callback):
         return
-    if type(function) is FunctionType:
-        if not _is_program_code(function, _INFRASTRUCTURE + _BOOKKEEPERS):
-            return
-    elif inspect.isbuiltin(function):
-        return
-
     # The attribute is read-only, so write the pointer in the C structure, and adjust the reference counts.
     pointer = ctypes.c_void_p.from_address(id(reference) + _CALLBACK_OFFSET)
-    if pointer.value == id(callback):  # otherwise this version of Python has another layout
-        wrapper = _Callback(callback, owner)
-        _add_reference(wrapper)
-        pointer.value = id(wrapper)
-        _drop_reference(callback)
+    if pointer.value != id(callback):  # this version of Python has another layout
+        return
+    wrapper = _Callback(callback, owner)
+    _add_reference(wrapper)
+    pointer.value = id(wrapper)
+    _drop_reference(callback)
+
+
+def _needs_wrapper(callback: Any) -> bool:
+    """Return whether the callback of a weak reference may run a program's code, and is not wrapped yet."""
+    function = callback
+    while type(function) in (partial, MethodType):  # find the function inside
+        function = function.func if type(function) is partial else function.__func__
+    if function is None:  # the reference has no callback
+        return False
+    if type(function) in (_Callback, weakref.finalize):  # ``create_finalizer`` wraps the latter's function
+        return False
+    if type(function) is FunctionType:
+        return _is_program_code(function, excluded=_INFRASTRUCTURE + _BOOKKEEPERS)
+    return not inspect.isbuiltin(function)
 
 
 def _disable_destructors(objects: list[Any]) -> None:
@@ -249,9 +264,9 @@ def _disable_destructors(objects: list[Any]) -> None:
     own_destructors = {kind: vars(kind).get("__del__") for kind in map(type, objects)}
     try:
         for kind in own_destructors:
-            type.__setattr__(kind, "__del__", lambda _: None)
+            type.__setattr__(kind, "__del__", lambda _: None)  # unlike ``setattr``, this bypasses a metaclass
         for item in objects:
-            _call_finalizer(ctypes.py_object(item))
+            _call_finalizer(ctypes.py_object(item))  # Python's C API, which also marks it as finalized
     finally:
         # Other instances of these classes belong to live processes, and still need the real method.
         for kind, destructor in own_destructors.items():
@@ -273,10 +288,10 @@ def _is_unstarted_coroutine(item: Any) -> bool:
 def _has_cleanup(item: Any) -> bool:
     """Return whether closing a generator or coroutine could run a program's ``except`` or ``finally``."""
     frame = _frame_of(item)
-    if frame is None:
+    if frame is None:  # it has finished
         return False
     module = str(frame.f_globals.get("__name__"))
-    if module.startswith((*_INFRASTRUCTURE, "contextlib")):
+    if module.startswith((*_INFRASTRUCTURE, "contextlib")):  # the code is not the program's
         return False
     # This looks at the whole function, and not at where it is suspended, so it errs on the side of True.
     opcodes = frame.f_code.co_code[::2]  # each instruction has an opcode byte and an argument byte
@@ -284,15 +299,20 @@ def _has_cleanup(item: Any) -> bool:
 
 
 def _close(item: Any) -> None:
-    """Close a generator or coroutine, and ignore its errors. Try again if its ``finally`` block suspends."""
+    """Close a generator or coroutine of a dead process, and ignore its errors.
+
+    An attempt fails if a ``finally`` block yields or awaits, so this repeats until the item has finished.
+    """
     for _ in range(_CLOSE_ATTEMPTS):
-        if _frame_of(item) is not None:
-            with suppress(BaseException):
-                if type(item) is AsyncGeneratorType:
-                    # There is no event loop to await this, so run it by hand until it first suspends.
-                    item.aclose().send(None)
-                else:
-                    item.close()
+        has_finished = _frame_of(item) is None
+        if has_finished:
+            return
+        with suppress(BaseException):  # including ``ProcessDied``, which each of its system calls raises
+            if type(item) is AsyncGeneratorType:
+                # There is no event loop to await this, so run it by hand until it first suspends.
+                item.aclose().send(None)
+            else:
+                item.close()
 
 
 def _frames_of_tasks(task: trio.lowlevel.Task) -> Iterator[object]:
@@ -324,14 +344,15 @@ class _Owned:
         self.held = [reference() for reference in self.references]
 
     def hold_only_garbage(self) -> None:
-        """Keep holding only the objects to which nothing else refers.
+        """Remove from ``held`` the objects that are still in use, and keep those that only it refers to.
 
-        Dropping these would finalize them now, on behalf of the wrong process. The others must be dropped, so
-        that they are freed as soon as their program stops using them.
+        Dropping the latter would finalize them now, on behalf of the wrong process. The others must be
+        dropped, so that they are freed as soon as their program stops using them.
         """
-        # A new object shows which count the measurement itself causes. ``held`` adds one reference to that.
-        *counts, baseline = map(sys.getrefcount, [*self.held, object()])
-        self.held = [item for item, count in zip(self.held, counts, strict=True) if count == baseline + 1]
+        # The measurement itself adds references. A new object, which has no others, shows how many.
+        *counts, count_of_new_object = map(sys.getrefcount, [*self.held, object()])
+        count_of_garbage = count_of_new_object + 1  # the one reference from ``held``
+        self.held = [item for item, count in zip(self.held, counts, strict=True) if count == count_of_garbage]
 
     def find(self, role: _Role) -> list[Any]:
         """Return the live objects that have this kind of finalizer."""
@@ -351,10 +372,9 @@ class Owners(trio.abc.Instrument):
 
     @contextmanager
     def tracking(self) -> Iterator[None]:
-        """Track the objects that the body creates, and release them all at its end."""
-        # The instrument notices each switch to another process, and the callback each garbage collection.
-        self._switch_owner(None)
-        trio.lowlevel.add_instrument(self)
+        """Record which process creates each object in the body, and disable their finalizers at its end."""
+        self._switch_owner(None)  # no process is running yet
+        trio.lowlevel.add_instrument(self)  # Trio then calls ``before_task_step``
         gc.callbacks.append(self._on_collection)
         try:
             yield
@@ -388,12 +408,14 @@ class Owners(trio.abc.Instrument):
         return owned
 
     def _read_youngest_generation(self) -> None:
-        """Assign each new object that has a finalizer to the owner of the last marker before it.
+        """Find the new objects that have finalizers, and record which process has created each.
 
-        The garbage collector's youngest generation lists the objects in order of creation.
+        The garbage collector's youngest generation lists objects in order of creation, and a ``_Marker`` is
+        created at each switch to another process. So an object belongs to the last marker before it.
         """
-        objects = gc.get_objects(0)
-        # These iterators skip the many objects without a role, and run no Python code for them.
+        objects = gc.get_objects(generation=0)
+        # The role is the kind of finalizer, or "" for none. These iterators skip the many objects without
+        # one, and are fast because they run no Python code.
         roles = map(_roles.__getitem__, map(type, objects))
         objects_with_role = compress(objects, roles)
         marker = None
@@ -401,54 +423,76 @@ class Owners(trio.abc.Instrument):
             role = _roles[type(item)]
             if role == "marker":
                 marker = item
-            elif marker is None:  # it is older than the run
-                continue
-            # A weak reference needs no tracking, because its wrapped callback remembers the owner.
-            elif role == "reference":
-                _wrap_callback(item, marker.owner)
-            # A generator or coroutine matters only if closing it runs a program's code, or causes a warning.
-            elif role != "frame" or _has_cleanup(item) or _is_unstarted_coroutine(item):
-                self._objects_of(marker.owner).add(item)
+            elif marker is not None:  # an object before the first marker is older than the run
+                self._track(item, role, marker.owner)
         self._markers.clear()
+
+    def _track(self, item: Any, role: _Role, owner: Process | None) -> None:
+        """Record that ``owner`` has created ``item``, whose kind of finalizer is ``role``."""
+        if role == "reference":
+            # A weak reference needs no record, because the wrapper of its callback remembers the owner.
+            _wrap_callback(item, owner)
+        elif role == "frame":
+            # A generator or coroutine matters only if closing it runs a program's code, or causes a warning.
+            if _has_cleanup(item) or _is_unstarted_coroutine(item):
+                self._objects_of(owner).add(item)
+        else:
+            self._objects_of(owner).add(item)
 
     def _on_collection(self, phase: str, _: object) -> None:
         """Keep a garbage collection from running the finalizers of one process on behalf of another.
 
         Python calls this before and after each collection, with the phase "start" or "stop".
         """
-        # A collection may have been started by a program (``collecting_process``), by the engine, by this
-        # class, or by a thread outside the simulation.
-        is_simulated = escape_guard.is_guarded_thread() and not self._is_assigning
-        collecting_process = _caller() if is_simulated else None
+        # A collection is started by a program or by the engine, unless it comes from a thread outside the
+        # simulation or from this class.
+        is_by_program_or_engine = escape_guard.is_guarded_thread() and not self._is_assigning
+        collecting_process = _caller() if is_by_program_or_engine else None
         if phase == "start":
-            # The collection destroys the order of creation, so read it now. Then protect the objects from
-            # being collected, by holding references to them.
-            self._read_youngest_generation()
-            for owner, owned in list(self._owned.items()):
-                owned.hold_all()
-                if collecting_process is not None and owner is collecting_process:
-                    owned.held.clear()  # a process may finalize its own objects
-            return
+            self._before_collection(collecting_process)
+        else:
+            self._after_collection(is_by_engine=is_by_program_or_engine and collecting_process is None)
 
+    def _before_collection(self, collecting_process: Process | None) -> None:
+        """Take references to all tracked objects, so that the collection does not finalize them.
+
+        Args:
+            collecting_process: The process that has called ``gc.collect``, if any. Its own objects are left
+                to the collection.
+        """
+        self._read_youngest_generation()  # the collection will destroy the order of creation
+        for owner, owned in list(self._owned.items()):
+            owned.hold_all()
+            if collecting_process is not None and owner is collecting_process:
+                owned.held.clear()
+
+    def _after_collection(self, *, is_by_engine: bool) -> None:
+        """Drop the references that have protected the objects in use from the collection.
+
+        Args:
+            is_by_engine: The engine has collected, to bound the memory of a long run. So also free the
+                unused objects of each live process, on behalf of that process.
+        """
         self._switch_owner(self._owner)  # the youngest generation is empty now, and needs a first marker
-        is_by_engine = is_simulated and collecting_process is None
         for owner, owned in list(self._owned.items()):
             owned.hold_only_garbage()
-            # The engine collects to bound the memory of a long run. So free the garbage, as its owner.
             if is_by_engine and owner is not None and owner.alive:
-                _call_as(owner, owned.held.clear)
+                _call_as(owner, owned.held.clear)  # this runs their finalizers
 
     def _assign_new_objects(self) -> None:
-        """Find the owners of the newest objects, and move those objects out of the youngest generation."""
-        # The real process exits after this run, so it need not free any garbage.
-        if Kernel.is_disposable:
+        """Record which process has created each new object, so that ``_owned`` is up to date.
+
+        The objects then leave the collector's youngest generation, so that they are not read a second time.
+        """
+        if Kernel.is_disposable:  # the real process exits after this run, so it need not free any garbage
             self._read_youngest_generation()
             gc.freeze()  # empties that generation without visiting its objects
-            self._switch_owner(self._owner)
+            self._switch_owner(self._owner)  # gives the empty generation a first marker
             return
+        # A collection has the same effects, because Python calls ``_on_collection`` for it.
         self._is_assigning = True
         try:
-            gc.collect(0)  # ``_on_collection`` does the work
+            gc.collect(generation=0)
         finally:
             self._is_assigning = False
 
@@ -468,27 +512,17 @@ class Owners(trio.abc.Instrument):
             is_alone: No daemon thread is left. Such a thread may be using any object, and holding its lock.
         """
         process = current_process()
-        if not self.has_work_at_exit():
+        if not self.has_work_at_exit():  # this also records the process's newest objects
             return
         owned = self._objects_of(process)
-        # First the ``weakref.finalize`` objects, newest first, as their ``atexit`` handler would call them.
-        for finalizer in reversed(owned.finalizers):
-            with suppress(Exception):  # CPython only prints it
-                if finalizer.atexit:
-                    finalizer()
+        _call_exit_finalizers(owned.finalizers)
         logging.shutdown([weakref.ref(handler) for handler in owned.find("log handler")])
         if is_alone:
             for item in owned.find("destructor"):
                 # A fault can kill the process during a destructor. The remaining ones must then not run.
                 process.check()
-                _call_finalizer(ctypes.py_object(item))
-        # Newest first, so that a text file is flushed before the binary buffer into which it writes.
-        for file in reversed(owned.find("buffer")):
-            with suppress(OSError, ValueError):  # it is closed, has no descriptor, or cannot be written
-                is_simulated = file.fileno() >= FIRST_DESCRIPTOR
-                # A daemon thread could be blocked in a write to a pipe or socket, which is not seekable.
-                if is_simulated and file.writable() and (is_alone or file.seekable()):
-                    file.flush()
+                _call_finalizer(ctypes.py_object(item))  # calls ``__del__``, and prevents a second call
+        _flush_files(owned.find("buffer"), is_alone=is_alone)
 
     def release(self, process: Process) -> None:
         """Disable the finalizers of a dead process whose threads and tasks have ended."""
@@ -496,19 +530,50 @@ class Owners(trio.abc.Instrument):
         self._release(process)
 
     def _release(self, owner: Process | None) -> None:
-        """Disable the finalizers of an owner's objects, close its generators, and stop tracking them."""
-        was_killed = owner is not None and owner.was_killed
+        """Make sure that no object of an ended process runs a finalizer later, and stop tracking them.
+
+        Args:
+            owner: The process, or None for the objects that modules have created during the run.
+        """
         owned = self._owned.pop(owner, None)
         if owned is None:
             return
+        was_killed = owner is not None and owner.was_killed
         for finalizer in owned.finalizers:
-            # Otherwise ``weakref`` would call it when the real process exits.
-            finalizer.atexit = False
+            finalizer.atexit = False  # otherwise ``weakref`` would call it when the real process exits
         _disable_destructors(owned.find("destructor"))
         _hide_from_logging_shutdown(owned.find("log handler"))
-        # Closing an unstarted coroutine suppresses the "never awaited" warning, which only a kill excuses.
-        unfinished = [item for item in owned.find("frame") if was_killed or not _is_unstarted_coroutine(item)]
-        _close_abandoned(unfinished)
+
+        to_close = owned.find("frame")  # generators and coroutines
+        if not was_killed:
+            # Closing an unstarted coroutine would hide the "never awaited" warning, which points to a bug.
+            to_close = [item for item in to_close if not _is_unstarted_coroutine(item)]
+        _close_abandoned(to_close)
+
+
+def _call_exit_finalizers(finalizers: list[Any]) -> None:
+    """Call these ``weakref.finalize`` objects as Python would at exit: newest first, ignoring errors."""
+    for finalizer in reversed(finalizers):
+        with suppress(Exception):  # CPython only prints it
+            if finalizer.atexit:
+                finalizer()
+
+
+def _flush_files(files: list[Any], *, is_alone: bool) -> None:
+    """Flush the buffered files of an exiting process, which are given in order of creation.
+
+    Args:
+        is_alone: No daemon thread is left. Otherwise pipes and sockets are skipped, because such a thread
+            could be blocked in a write to one.
+    """
+    # Newest first, so that a text file is flushed before the binary buffer into which it writes.
+    for file in reversed(files):
+        with suppress(OSError, ValueError):  # it is closed, has no descriptor, or cannot be written
+            is_simulated = file.fileno() >= FIRST_DESCRIPTOR
+            if not is_simulated or not file.writable():
+                continue
+            if is_alone or file.seekable():  # pipes and sockets are not seekable
+                file.flush()
 
 
 def _hide_from_logging_shutdown(handlers: list[logging.Handler]) -> None:
@@ -531,7 +596,7 @@ def _close_abandoned(items: list[Any]) -> None:
     frames_in_use = set() if root_task is None else set(_frames_of_tasks(root_task))
     for item in items:
         if _frame_of(item) not in frames_in_use:
-            _call_as(None, partial(_close, item))
+            _call_as(process=None, function=partial(_close, item))  # its system calls fail
 
 
 def current_owners() -> Owners:
@@ -543,7 +608,7 @@ def load_module(spec: object) -> object:
     """Stand in for the function that executes a module. The module's objects belong to no process."""
     owners = current_owners()
     previous = owners._owner
-    owners._switch_owner(None)
+    owners._switch_owner(None)  # the objects that are created from now on belong to no process
     try:
         return _load_module(spec)
     finally:
@@ -567,24 +632,24 @@ def register_for_module(function: Callable[..., object], /, *args: Any, **option
 
 
 def is_silenced(problem: object) -> bool:
-    """Return whether a warning or an error of a finalizer only results from the end of its process.
+    """Return whether to hide a warning or a finalizer's exception, because only a process's end causes it.
 
-    ``problem`` is the warning or the exception. The caller hides it if the result is True.
+    A simulated process ends without its objects disappearing, so Python reports things that the user of a
+    real process would never see, such as unclosed sockets after a kill.
     """
-    process = _caller()
-    # A finalizer has made a system call for a dead process.
-    if isinstance(problem, ProcessDied):
+    if isinstance(problem, ProcessDied):  # a finalizer has made a system call for a dead process
         return True
     is_about_open_resource = isinstance(problem, ResourceWarning)
-    # No process is running. ``_AFTER_DEATH`` is set if this module is cleaning up after one.
-    if process is None:
+    process = _caller()
+    if process is None:  # the simulator is running, perhaps to clean up after a dead process
         return _AFTER_DEATH.get() or is_about_open_resource
-    if process.alive:  # a program need not close its files and sockets before it exits
+    if process.alive:
+        # A program need not close its files and sockets before it exits.
         return is_about_open_resource and current_kernel().state().main_has_ended
-    # A really killed process would have run no finalizers at all.
-    if process.was_killed:
+    if process.was_killed:  # a real process would then have run no finalizers at all
         return True
-    # After a normal exit, only warnings such as that about a coroutine that was never awaited are shown.
+    # The process has exited normally. Show only warnings, such as that about a coroutine that was never
+    # awaited, but again none about open files.
     return is_about_open_resource or not isinstance(problem, Warning)
 
 

@@ -55,9 +55,9 @@ def next_hash(name: str) -> int:
 
 
 def _number(item: object) -> None:
-    """Assign a deterministic hash to an object, unless it has one. It is forgotten when the object is."""
+    """Assign a hash that does not depend on its address to a new object, unless it already has one."""
     key = id(item)
-    if key in _hashes:  # the ``__init__`` of a subclass has already assigned it
+    if key in _hashes:  # the ``__init__`` of a subclass has assigned it, and is now calling that of its base
         return
     hash_value = next_hash(type(item).__qualname__)
     # Python can reuse the ``id`` once the object is freed, so a weak reference removes the entry then.
@@ -75,7 +75,10 @@ def numbered_hash(item: object) -> int:
 
 
 def can_number(kind: Any) -> bool:
-    """Return whether a class hashes by address, and its ``__init__`` and ``__hash__`` can be replaced."""
+    """Return whether the instances of a class can be given deterministic hashes, instead of those by address.
+
+    That requires replacing its ``__init__``, which assigns the hash, and its ``__hash__``, which returns it.
+    """
     if issubclass(kind, type):  # a metaclass
         return False
     # A metaclass with its own ``__setattr__`` could reject or react to the replacement of the methods.
@@ -84,12 +87,11 @@ def can_number(kind: Any) -> bool:
         return False
     if getattr(kind, "_is_protocol", False):  # ``isinstance`` would require a ``__hash__`` of its instances
         return False
-    # The class defines its own hash, or is unhashable.
-    if kind.__hash__ is not object.__hash__ and kind.__hash__ is not numbered_hash:
+    has_default_hash = kind.__hash__ is object.__hash__ or kind.__hash__ is numbered_hash
+    if not has_default_hash:  # the class defines its own, or is unhashable
         return False
-    # The wrapper of ``__init__`` assigns the hash, and a weak reference discards it with the object.
     has_own_python_init = hasattr(vars(kind).get("__init__"), "__code__")
-    supports_weak_references = bool(kind.__weakrefoffset__)
+    supports_weak_references = bool(kind.__weakrefoffset__)  # needed to discard the hash with the object
     return has_own_python_init and supports_weak_references
 
 

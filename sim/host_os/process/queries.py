@@ -31,14 +31,13 @@ _real_sysconf: Final[Any] = getattr(os, "sysconf", None)
 
 
 def configuration(name: str | int, /) -> Any:
-    """Stand in for ``os.sysconf``. Half of the memory is free."""
-    names = getattr(os, "sysconf_names")  # noqa: B009 - not on Windows
-    # The caller can pass a name or its number.
-    number = names.get(name, name)
-    if number in (names.get("SC_NPROCESSORS_ONLN"), names.get("SC_NPROCESSORS_CONF")):
+    """Stand in for ``os.sysconf``, with fixed results for the number of CPUs and the free memory."""
+    numbers_by_name = getattr(os, "sysconf_names")  # noqa: B009 - not on Windows
+    number = numbers_by_name.get(name, name)  # the caller can pass a setting's name or its number
+    if number in (numbers_by_name.get("SC_NPROCESSORS_ONLN"), numbers_by_name.get("SC_NPROCESSORS_CONF")):
         return CPU_COUNT
-    if number == names.get("SC_AVPHYS_PAGES"):
-        return _real_sysconf("SC_PHYS_PAGES") // 2
+    if number == numbers_by_name.get("SC_AVPHYS_PAGES"):
+        return _real_sysconf("SC_PHYS_PAGES") // 2  # half of the memory is always free
     return _real_sysconf(name)
 
 
@@ -94,7 +93,10 @@ def interface_name(number: int, /) -> str:
 
 
 def describe_executable(target: str, default: str = "") -> str:
-    """Stand in for the run of ``file`` in ``platform.architecture``."""
+    """Return a description of the executable ``target`` as the command ``file`` would, or else ``default``.
+
+    This stands in for the function with which ``platform.architecture`` runs that command.
+    """
     try:
         with open(target, "rb") as file:
             header = file.read(5)

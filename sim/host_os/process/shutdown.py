@@ -16,7 +16,8 @@ import trio
 
 from ...engine.escape_guard import is_importing
 from ...world.host import Process, ProcessDied
-from ..kernel import current_kernel, current_process
+from ..kernel import Kernel, current_kernel, current_process
+from ..process_state import ExitHandler
 from .finalizers import current_owners, register_for_module
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -39,14 +40,15 @@ def register(function: F, /, *args: Any, **options: Any) -> F:
     if is_importing():  # the module is imported only once, for all processes and runs
         register_for_module(function, *args, **options)
     else:
-        current_kernel().state().exit_handlers.append((function, partial(function, *args, **options)))
+        handler = ExitHandler(function, call=partial(function, *args, **options))
+        current_kernel().state().exit_handlers.append(handler)
     return function
 
 
 def unregister(function: object, /) -> None:
     """Stand in for ``atexit.unregister``."""
     handlers = current_kernel().state().exit_handlers
-    handlers[:] = [(registered, call) for registered, call in handlers if registered != function]
+    handlers[:] = [handler for handler in handlers if handler.function != function]
 
 
 def has_work() -> bool:
@@ -56,22 +58,24 @@ def has_work() -> bool:
 
 
 def shut_down(on_lingering: Callable[[], object]) -> None:
-    """Join the non-daemon threads, call the exit handlers and finalize the objects, in the main thread.
+    """Do what CPython does after the main function of the calling process has ended, in its main thread.
 
-    An exception of an exit handler fails the test, where CPython would only print it.
+    That is to join the non-daemon threads, call the exit handlers and finalize the objects. An exception of
+    an exit handler fails the test, where CPython would only print it.
 
     Args:
         on_lingering: Called before waiting for a thread that the program itself has left running.
     """
     state = current_kernel().state()
     end_threads(on_lingering)
+
     handlers = state.exit_handlers
     state.exit_handlers = []  # as in CPython, a handler that is registered from now on is not called
     while handlers:
-        _call(handlers.pop()[1])  # the newest function, with its arguments bound
-    # Any thread besides this one is a daemon thread that is still running.
-    is_alone = len(state.threads) == 1
-    _call(partial(current_owners().finalize_at_exit, is_alone=is_alone))
+        _run_step(handlers.pop().call)  # the newest first
+
+    is_alone = len(state.threads) == 1  # any thread besides this one is a daemon that is still running
+    _run_step(partial(current_owners().finalize_at_exit, is_alone=is_alone))
 
 
 def register_before_join(function: Callable[..., object], /, *args: Any, **options: Any) -> None:
@@ -79,19 +83,18 @@ def register_before_join(function: Callable[..., object], /, *args: Any, **optio
     current_kernel().state().thread_exit_handlers.append(partial(function, *args, **options))
 
 
-def end_threads(on_lingering: Callable[[], object] = bool) -> None:
+def end_threads(on_lingering: Callable[[], object] = lambda: None) -> None:
     """Stand in for ``threading._shutdown``: stop the executors, and join the non-daemon threads.
 
     Args:
-        on_lingering: See ``shut_down``. The default does nothing.
+        on_lingering: Called before waiting for a thread that the program itself has left running.
     """
     state = current_kernel().state()
-    # As in CPython, a thread that joins the main thread continues now. Otherwise each would wait for the
-    # other.
+    # As in CPython, a thread that joins the main thread continues now. Otherwise each would await the other.
     state.main_has_ended = True
     state.main_ended.fire()
-    while state.thread_exit_handlers:
-        _call(state.thread_exit_handlers.pop())
+    while state.thread_exit_handlers:  # from ``threading._register_atexit``; the newest runs first
+        _run_step(state.thread_exit_handlers.pop())
     # An idle worker waits for jobs forever. CPython's exit handler for executors tells the workers to end; do
     # the same for those of this process.
     workers = [thread for thread in state.threads if _is_executor_worker(thread)]
@@ -99,7 +102,7 @@ def end_threads(on_lingering: Callable[[], object] = bool) -> None:
         executor = _executor_of(worker)
         if executor is not None:
             executor.shutdown(wait=False)
-    _call(partial(_join_threads, on_lingering))
+    _run_step(partial(_join_threads, on_lingering))
 
 
 def _is_executor_worker(thread: threading.Thread) -> bool:
@@ -131,20 +134,22 @@ class _Wakeup:
 def clean_up(process: Process) -> None:
     """Disable the finalizers of a process that has just ended, as soon as its code has stopped."""
     kernel = current_kernel()
-
-    async def wait_and_release() -> None:
-        """Wait until the tasks and threads of the process have ended, then disable its finalizers."""
-        await process.done.wait()
-        # Killed threads still run their ``finally`` blocks. Each leaves this table when it has ended.
-        while threads := kernel.state(process).threads:
-            wakeup = _Wakeup()
-            oldest_id = id(next(iter(threads)))
-            kernel.threads[oldest_id].exited.waiters[wakeup] = None
-            await wakeup.event.wait()
-        current_owners().release(process)
-
     if kernel.sim.is_running:  # otherwise the end of the run does it
-        Context().run(kernel.nursery.start_soon, wait_and_release)  # the task belongs to no process
+        # The empty context keeps the task from belonging to any simulated process.
+        Context().run(kernel.nursery.start_soon, _disable_finalizers_when_stopped, kernel, process)
+
+
+async def _disable_finalizers_when_stopped(kernel: Kernel, process: Process) -> None:
+    """Wait until the tasks and threads of a dead process have ended, and then disable its finalizers."""
+    await process.done.wait()  # for its tasks
+    # Killed threads still run their ``finally`` blocks. Each leaves this table when it has ended.
+    unfinished_threads = kernel.state(process).threads
+    while unfinished_threads:
+        oldest_id = id(next(iter(unfinished_threads)))
+        wakeup = _Wakeup()
+        kernel.threads[oldest_id].exited.waiters[wakeup] = None  # makes the thread's end set the event
+        await wakeup.event.wait()
+    current_owners().release(process)
 
 
 def _join_threads(on_lingering: Callable[[], object]) -> None:
@@ -165,17 +170,16 @@ def _join_threads(on_lingering: Callable[[], object]) -> None:
         remaining[0].join()
 
 
-def _call(step: Callable[[], object]) -> None:
+def _run_step(step: Callable[[], object]) -> None:
     """Perform one step of the shutdown. An error fails the test, and does not prevent the later steps."""
     try:
         step()
-    # A kill is no error of the program, and does end the shutdown.
-    except ProcessDied:
+    except ProcessDied:  # a kill is no error of the program, and does end the shutdown
         raise
     except (SystemExit, KeyboardInterrupt):  # as from a signal handler; CPython goes on to the next step
         pass
     except BaseException as error:
         process = current_process()
-        # If the process was killed meanwhile, the error may only be a result of that, so do not report it.
+        # This raises if the process was killed meanwhile. The error may then only be a result of the kill.
         process.check()
         current_kernel().on_thread_error(f"an exit handler on {process.host.name}", error)

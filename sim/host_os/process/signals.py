@@ -133,36 +133,43 @@ def send(process: Process, number: int) -> None:
     Raises:
         Escape: The signal would stop the process, or end the test's own process.
     """
-    kernel = current_kernel()
-    state = kernel.state(process)
+    state = current_kernel().state(process)
     handler = _handler(state, number)
     if number in state.blocked_signals:
         state.pending_signals.add(number)
-        state.signalled.fire()
+        state.signalled.fire()  # wakes a thread that is in ``sigwait``
     elif callable(handler):
-        # The handler does not run here, but later in the receiver's main thread.
-        state.caught_signals[number] = handler
-        state.has_caught_signal = True
-        wakeup = kernel.descriptors.get(state.wakeup_descriptor)  # from ``signal.set_wakeup_fd``
-        # An event loop such as asyncio's learns of the signal from this byte. As in CPython, the byte is lost
-        # if it cannot be written.
-        if wakeup is not None and wakeup.writable():
-            with suppress(OSError):
-                wakeup.write(bytes([number]))
-        state.signalled.fire()
+        _queue_handler(state, number, handler)
     elif handler is signal.SIG_DFL and number not in _IGNORED_BY_DEFAULT:
-        # The default action of the remaining signals is to stop or to end the process.
-        name = getattr(_named(number), "name", f"signal {number}")
-        if number in _STOPPING:
-            refuse(f"sending {name}", "one process cannot be stopped; use world.pause for its host")
-        # The test function runs in its host's main process, whereas programs run in child processes.
-        if process is process.host.process:
-            refuse(f"sending {name}", "it would end the test; run this code as a program on a host")
-        kernel.sim.end_process(process, name)
+        _take_default_action(process, number)
+
+
+def _queue_handler(state: ProcessState, number: int, handler: Callable[..., object]) -> None:
+    """Record that a process has caught a signal, and wake its main thread, which will run the handler."""
+    state.caught_signals[number] = handler
+    state.has_caught_signal = True
+    # An event loop such as asyncio's learns of the signal from a byte on the descriptor that it has given to
+    # ``signal.set_wakeup_fd``. As in CPython, the byte is lost if it cannot be written.
+    wakeup = current_kernel().descriptors.get(state.wakeup_descriptor)
+    if wakeup is not None and wakeup.writable():
+        with suppress(OSError):
+            wakeup.write(bytes([number]))
+    state.signalled.fire()
+
+
+def _take_default_action(process: Process, number: int) -> None:
+    """End a process that neither handles nor ignores a signal. Raise ``Escape`` if that is not simulated."""
+    name = getattr(_named(number), "name", f"signal {number}")  # such as "SIGTERM" or "signal 40"
+    if number in _STOPPING:
+        refuse(f"sending {name}", "one process cannot be stopped; use world.pause for its host")
+    is_test_function = process is process.host.process  # programs run in children of that process
+    if is_test_function:
+        refuse(f"sending {name}", "it would end the test; run this code as a program on a host")
+    current_kernel().sim.end_process(process, fatal_signal=name)
 
 
 def kill(pid: int, number: int, /) -> None:
-    """Stand in for ``os.kill``. Each program leads a process group, which its children join."""
+    """Stand in for ``os.kill``: send the signal ``number`` to a process or process group of this host."""
     caller = system_call()
     if not 0 <= index(number) < signal.NSIG:
         raise os_error(errno.EINVAL)
@@ -174,20 +181,21 @@ def kill(pid: int, number: int, /) -> None:
         targets = [find_process(caller, pid)]
     else:
         # A negative PID names a process group, and 0 the caller's group.
-        targets = _members(caller, -pid)
-    if number == 0:  # it only checks that the targets exist
+        targets = _members(caller, group=-pid)
+    if number == 0:  # this only checks that the targets exist, and the lookup above has raised if not
         return
     for target in targets:
-        # A target may be a child that has ended and was not reaped yet, or may have died with an earlier
-        # target.
+        # A target may have ended before this call, or together with an earlier target that was its ancestor.
         if target.alive:
             send(target, number)
-    # The caller may be one of the targets.
-    _handle_now()
+    _handle_now()  # in case the caller is one of the targets
 
 
 def _members(caller: Process, group: int) -> list[Process]:
-    """Return the processes of a group, with the caller last. 0 stands for the caller's group."""
+    """Return the processes of a process group on the caller's host. The group 0 is the caller's own.
+
+    The caller comes last, so that a signal that kills it has already reached the others.
+    """
     kernel = current_kernel()
     group = group or kernel.state(caller).group
     others = [process for process in caller.host.children if process is not caller]
@@ -249,7 +257,7 @@ def pause() -> None:
     is_main = _in_main_thread()
     handled_before = state.handled_signals
     # No queue is needed: ``block`` wakes a main thread for each signal, and runs the handler.
-    block("signal.pause", lambda: is_main and state.handled_signals != handled_before, None)
+    block("signal.pause", lambda: is_main and state.handled_signals != handled_before, seconds=None)
 
 
 def set_mask(how: int, mask: Iterable[int]) -> set[int]:
@@ -276,8 +284,8 @@ def set_mask(how: int, mask: Iterable[int]) -> set[int]:
     for number in sorted(state.pending_signals - new_mask):
         state.pending_signals.remove(number)
         send(process, number)
-        process.check()
-    _handle_now()
+        process.check()  # raises if it has
+    _handle_now()  # runs the handlers of those signals
     return set(map(_named, old_mask))
 
 
@@ -293,12 +301,13 @@ def wait(sigset: Iterable[int]) -> int:
     state = current_kernel().state()
     wanted = set(map(_valid, sigset)) - _UNCATCHABLE
     # Block all wanted signals during the wait, so that they become pending instead of being handled.
-    added = wanted - state.blocked_signals
-    state.blocked_signals = state.blocked_signals | added
+    temporarily_blocked = wanted - state.blocked_signals
+    state.blocked_signals = state.blocked_signals | temporarily_blocked
+    no_timeout = None
     try:
-        block("signal.sigwait", lambda: wanted & state.pending_signals, None, state.signalled)
+        block("signal.sigwait", lambda: wanted & state.pending_signals, no_timeout, state.signalled)
     finally:
-        state.blocked_signals = state.blocked_signals - added
+        state.blocked_signals = state.blocked_signals - temporarily_blocked
     # If several are pending, take the one with the lowest number.
     number = min(wanted & state.pending_signals)
     state.pending_signals.remove(number)
@@ -326,21 +335,29 @@ class _TrioMain:
         return True
 
     async def _run_handlers(self) -> None:
-        """Run the handlers of the caught signals. If one raises, cancel the main function."""
-        with suppress(ProcessDied):
+        """Run the handlers of the signals that have arrived. If one raises, cancel the main function."""
+        try:
             current_process().check()
-            try:
-                if self in self.state.signalled.waiters:  # otherwise the main function has returned meanwhile
-                    self.state.run_signal_handlers()
-            except BaseException as error:
-                self.errors.append(error)
-                self.scope.cancel()
+        except ProcessDied:  # the process has been killed since the signal arrived
+            return
+        is_main_running = self in self.state.signalled.waiters  # ``run_as_main`` removes this at its end
+        if not is_main_running:
+            return
+        try:
+            self.state.run_signal_handlers()
+        except BaseException as error:  # often ``KeyboardInterrupt`` or ``SystemExit``
+            self.errors.append(error)  # ``run_as_main`` raises it
+            self.scope.cancel()
 
 
 async def run_as_main(function: Callable[..., Awaitable[T]], *args: Any) -> T:
-    """Return ``await function(*args)``, and handle signals meanwhile. A handler's exception cancels it."""
+    """Return ``await function(*args)``, and run the process's signal handlers meanwhile.
+
+    This is for a main thread that is blocked in ``trio.run``, and so cannot run them itself. If a handler
+    raises, the function is cancelled, and this raises the handler's exception.
+    """
     main = _TrioMain()
-    # Each signal now calls ``main.fire``, which starts a task for the handlers.
+    # Add it to the set of waiters, so that each signal calls ``main.fire``, which starts a task for handlers.
     main.state.signalled.waiters[main] = None
     try:
         with main.scope:

@@ -39,7 +39,7 @@ from ...world.host import CURRENT_PROCESS, Process, ProcessDied
 from ..host_thread import HostThread
 from ..kernel import Kernel, block, current_process, machine_of, start_due_faults
 from ..preemption import HARNESS, LIBRARY, ORIGINS, SIMULATOR, TESTED, locate, tested_frame
-from ..waiting import WaitQueue, until, with_slack
+from ..waiting import NEVER_READY, WaitQueue, until, with_slack
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -150,7 +150,9 @@ class LockTable:
         kernel.on_thread_killed = self._release_abandoned
 
     def switch_point(self, caller: FrameType, call: str) -> None:
-        """Start the faults that are due, and let the seed preempt the calling thread.
+        """Let the simulation interrupt the calling thread at a call of a lock or queue.
+
+        As at a system call, a fault can start here, and the thread can be delayed or preempted.
 
         Args:
             caller: The frame that calls a method of a lock or queue.
@@ -158,17 +160,17 @@ class LockTable:
         """
         kernel = self.kernel
         thread = kernel.thread
-        # A Trio task can be stopped only at an ``await``.
-        if thread is None:
+        if thread is None:  # the caller is a Trio task, which can be interrupted only at an ``await``
             return
-        # A dead thread needs its locks to unwind, so nothing here may raise ``ProcessDied`` again.
+        # ``can_be_preempted`` is false for a killed thread, which needs its locks to unwind, and must not get
+        # ``ProcessDied`` from them. It is checked twice, because a fault that starts here can be a kill.
         if kernel.due_faults and thread.can_be_preempted():
             start_due_faults()
         # A loop that polls a lock or queue never blocks, so virtual time would stand still. ``charge`` makes
         # the thread sleep after many such calls.
         if call != "release" and thread.can_be_preempted():
-            thread.charge(_FREE_ACQUISITIONS)
-        if thread.is_preemptible:
+            thread.charge(free_calls=_FREE_ACQUISITIONS)
+        if thread.is_preemptible:  # the run has preemptions, and the thread is not alone on its host
             kernel.preemptor.at_call(thread, caller, call)
 
     def wait(
@@ -176,8 +178,8 @@ class LockTable:
         subject: Any,
         attempt: Callable[[], bool],
         seconds: float | None,
-        is_with: bool = False,
         *,
+        is_with: bool = False,
         is_interruptible: bool = True,
     ) -> bool:
         """Block until ``attempt`` succeeds, and return True. Return False after a timeout.
@@ -185,64 +187,74 @@ class LockTable:
         Args:
             subject: The lock or queue. ``attempt`` is repeated whenever it changes.
             attempt: Tries to acquire the lock, or tests whether the queue has an item. It has just failed.
-            seconds: The timeout, or None for no limit.
-            is_with: A ``with`` statement acquires the lock; see ``begin_wait``.
+            seconds: The timeout in virtual time, or None for no limit.
+            is_with: A ``with`` statement acquires the lock, which matters for the detection of deadlocks.
             is_interruptible: A main thread runs its signal handlers during the wait.
 
         Raises:
             Escape: The caller is a Trio task, which cannot block.
         """
-        key = id(subject)
-        thread = self.kernel.thread
         clock = machine_of(current_process()).clock
         is_lock = not isinstance(subject, _QUEUES)
-        deadline = None
+        deadline_ns = None
         if seconds is not None:
-            deadline = clock.monotonic_ns() + seconds_to_ns(with_slack(seconds))
+            deadline_ns = clock.monotonic_ns() + seconds_to_ns(with_slack(seconds))
 
         while True:
+            has_known_holder = is_lock and subject in self.held
             # A Trio task or a thread of another process must not wait for a holder that is merely preempted.
-            if is_lock and subject in self.held:
+            if has_known_holder:
                 was_acquired = self._acquire_from_preempted_holder(subject, attempt)
                 if was_acquired:
                     return True
             seconds_left = None
-            if deadline is not None:
-                seconds_left = (deadline - clock.monotonic_ns()) / 1e9
+            if deadline_ns is not None:
+                seconds_left = (deadline_ns - clock.monotonic_ns()) / 1e9
                 if seconds_left <= 0:
                     return False
-
-            # Each wait has a queue of its own, so that ``wake_one`` can wake a single thread. Waking removes
-            # the queue from ``_waiters``, which is what ``was_woken`` tests.
-            waiter = WaitQueue()
-            was_woken = partial(self._was_woken, key, waiter)
-            if thread is None:
-                method = "acquire" if is_lock else "get"
-                block(f"{type(subject).__name__}.{method}", bool, seconds_left)  # raises ``Escape``
-            else:
-                state = thread.state
-                handles_signals = is_interruptible and thread.thread is thread.main
-                try:
-                    self._blocked[thread] = was_woken
-                    self._waiters.setdefault(key, {})[waiter] = thread.process
-                    # Only a wait without a timeout, for a lock with a known holder, can be part of a
-                    # deadlock.
-                    if seconds_left is None and is_lock and subject in self.held:
-                        self.begin_wait(thread, subject, is_with)
-                    if handles_signals:
-                        queues = (waiter, state.signalled)
-                        thread.give_way(until, state.or_signal(was_woken), seconds_left, queues)
-                    else:
-                        thread.give_way(until, was_woken, seconds_left, (waiter,))
-                finally:
-                    del self._blocked[thread]
-                    self.awaited.pop(thread, None)
-                    self._remove_waiter(key, waiter)
-                if handles_signals:
-                    state.run_signal_handlers()
-            # Another thread may have been faster, or a signal or the timeout has ended the wait.
+            self._sleep_until_woken(subject, seconds_left, is_with=is_with, is_interruptible=is_interruptible)
+            # This fails if another thread was faster, or if a signal or the timeout has ended the sleep.
             if attempt():
                 return True
+
+    def _sleep_until_woken(
+        self, subject: Any, seconds: float | None, *, is_with: bool, is_interruptible: bool
+    ) -> None:
+        """Block the calling thread until the lock ``subject`` is released, or that queue gets an item.
+
+        The sleep also ends after ``seconds`` (None: no limit), and, if ``is_interruptible``, at a signal for
+        a main thread. ``is_with`` means that a ``with`` statement acquires the lock.
+        """
+        is_lock = not isinstance(subject, _QUEUES)
+        thread = self.kernel.thread
+        if thread is None:  # the caller is a Trio task, so ``block`` raises ``Escape`` and names this call
+            method = "acquire" if is_lock else "get"
+            block(f"{type(subject).__name__}.{method}", NEVER_READY, seconds)
+            return
+
+        # Each sleep has a queue of its own, so that ``wake_one`` can wake a single thread.
+        key = id(subject)
+        waiter = WaitQueue()
+        was_woken = partial(self._was_woken, key, waiter)
+        state = thread.state
+        handles_signals = is_interruptible and thread.thread is thread.main
+        try:
+            self._blocked[thread] = was_woken
+            self._waiters.setdefault(key, {})[waiter] = thread.process
+            # Only a wait without a timeout, for a lock with a known holder, can be part of a deadlock.
+            if seconds is None and is_lock and subject in self.held:
+                self.begin_wait(thread, subject, is_with=is_with)
+            # ``give_way`` blocks this thread while its Trio task awaits ``until``.
+            if handles_signals:
+                thread.give_way(until, state.or_signal(was_woken), seconds, (waiter, state.signalled))
+            else:
+                thread.give_way(until, was_woken, seconds, (waiter,))
+        finally:
+            del self._blocked[thread]
+            self.awaited.pop(thread, None)  # undoes ``begin_wait``
+            self._remove_waiter(key, waiter)
+        if handles_signals:
+            state.run_signal_handlers()
 
     def _was_woken(self, key: int, waiter: WaitQueue) -> bool:
         """Return whether ``wake`` or ``wake_one`` has removed a waiter of the object with this ``id``."""
@@ -256,18 +268,18 @@ class LockTable:
             del self._waiters[key]
 
     def wake_one(self, subject: Any) -> None:
-        """Wake one waiter of a queue in each process. The seed chooses which.
+        """Wake one thread in each process that waits for the ``SimpleQueue`` ``subject``, chosen by the seed.
 
-        One waiter in total would not be enough, because its process could be paused.
+        Waking one thread in total would not be enough, because its process could be paused.
         """
         key = id(subject)
-        by_process: dict[Process, list[WaitQueue]] = {}
+        waiters_by_process: dict[Process, list[WaitQueue]] = {}
         for waiter, process in self._waiters.get(key, {}).items():
-            by_process.setdefault(process, []).append(waiter)
-        for candidates in by_process.values():
-            waiter = self.kernel.io_choices.choice(candidates)
-            self._remove_waiter(key, waiter)
-            waiter.fire()
+            waiters_by_process.setdefault(process, []).append(waiter)
+        for candidates in waiters_by_process.values():
+            chosen = self.kernel.io_choices.choice(candidates)
+            self._remove_waiter(key, chosen)  # by this, the thread recognizes that it was woken
+            chosen.fire()
 
     def wake(self, subject: Any) -> None:
         """Wake all threads that wait for a lock or queue."""
@@ -279,31 +291,38 @@ class LockTable:
         self.held.pop(lock, None)
         if self._waiters:  # ``wake`` calls ``id``, which is slow because it raises an audit event
             self.wake(lock)
+        # If this thread was preempted, and ``_hurry`` has resumed it only so that it releases this lock, it
+        # must now give the turn back to the task that wants the lock.
         if self._wanted is lock:
-            # ``_hurry`` has resumed this thread only to release the lock, so return to its caller now.
             thread = self.kernel.thread
             if thread is not None and thread.process.alive:
                 thread.give_way(trio.lowlevel.checkpoint)
 
     def _acquire_from_preempted_holder(self, lock: Any, attempt: Callable[[], bool]) -> bool:
-        """Let the preempted holder of a lock run until it releases it. Return whether ``attempt`` succeeded.
+        """Try to get a lock without waiting, by letting its preempted holder run until it releases the lock.
 
         This serves two kinds of callers that must not wait for the holder. A Trio task cannot wait at all.
         A thread of another process would not share the lock on a real system, as with that of a log handler,
         so a pause of the holder must not stop it.
+
+        Args:
+            attempt: Tries to acquire the lock, and returns whether it has.
+
+        Returns:
+            True if the caller now holds the lock, and False if it has to wait after all.
         """
-        thread = self.kernel.thread
+        thread = self.kernel.thread  # None for a Trio task
         # Within one process, waiting for the holder is what a real thread would do.
         if thread is not None and self.held[lock].process is thread.process:
             return False
         # One turn may not be enough: the holder can wait again before it releases the lock, or depend on the
         # holder of another lock.
         for _ in range(_HURRIES_MAX):
-            self._release_abandoned()
+            self._release_abandoned()  # the holder's process may be dead
             if attempt():
                 return True
             hold = self._hold_to_hurry(lock)
-            if hold is None:
+            if hold is None:  # the holder is not merely preempted
                 return False
             if thread is None:
                 self._hurry(hold)
@@ -331,8 +350,8 @@ class LockTable:
             return None
         # ``can_be_hurried`` is also true during a wait for a lock or queue. Resuming such a thread is useless
         # until that wait has been satisfied.
-        check_woken = self._blocked.get(holder)
-        if check_woken is not None and not check_woken():
+        was_holder_woken = self._blocked.get(holder)  # None if it waits for no lock or queue
+        if was_holder_woken is not None and not was_holder_woken():
             return None
         return chain[-1]
 
@@ -352,19 +371,28 @@ class LockTable:
             self._hurry(hold)
 
     def _release_abandoned(self) -> None:
-        """Release the locks of dead processes. The restarted program would have new ones."""
+        """Release the locks that dead processes still hold.
+
+        A lock in a module outlives a simulated process, whereas a really restarted program has a new one.
+        """
         for hold in list(self.held.values()):
+            if hold.process is None or hold.process.alive:
+                continue
             # A killed thread that has not ended yet releases its locks itself, in its ``finally`` blocks.
             is_unwinding = hold.thread is not None and id(hold.thread.thread) in self.kernel.threads
-            if hold.process is not None and not hold.process.alive and not is_unwinding:
-                del self.held[hold.lock]
-                _force_release(hold.lock)
-                self.wake(hold.lock)
+            if is_unwinding:
+                continue
+            del self.held[hold.lock]
+            _force_release(hold.lock)
+            self.wake(hold.lock)
 
     # -- deadlocks --------------------------------------------------------------------------------
 
     def _chain(self, lock: Any) -> list[_Hold]:
-        """Return the hold of ``lock``, that of the lock which its holder awaits, and so on."""
+        """Return the record of who holds ``lock``, then that of the lock which this holder awaits, and so on.
+
+        The list is empty if no simulated code holds ``lock``.
+        """
         chain: list[_Hold] = []
         hold = self.held.get(lock)
         # In a deadlock the chain is a cycle, so stop at the first repetition.
@@ -386,7 +414,10 @@ class LockTable:
         return None if hold is None else hold.thread
 
     def _cycle(self, first: HostThread) -> list[HostThread]:
-        """Return the cycle of live threads that wait for each other, from ``first``. It is empty if none."""
+        """Return the live threads that wait for each other in a cycle through ``first``, or an empty list.
+
+        The list starts with ``first``. Each thread waits for the next, and the last one for ``first``.
+        """
         cycle = [first]
         blocker = self._blocker(first)
         while blocker is not None and blocker not in cycle:
@@ -397,38 +428,50 @@ class LockTable:
             return cycle
         return []
 
-    def begin_wait(self, thread: HostThread, subject: Any, is_with: bool = False) -> None:
-        """Record in ``awaited`` that the caller waits for a lock or thread. Fail the test on a deadlock.
+    def begin_wait(self, thread: HostThread, subject: Any, *, is_with: bool = False) -> None:
+        """Record that ``thread`` starts to wait without a timeout, and fail the test if that is a deadlock.
+
+        The caller must remove the thread from ``awaited`` when the wait ends.
 
         Args:
-            is_with: A ``with`` statement acquires the lock. Only then is it a deadlock if the thread waits
-                for a lock that it holds itself. A second ``acquire`` is the usual way to wait for a signal.
+            subject: The lock that it wants, or the ``HostThread`` that it joins.
+            is_with: A ``with`` statement acquires the lock.
         """
         self.awaited[thread] = subject
         cycle = self._cycle(thread)
-        if not cycle or (len(cycle) == 1 and not is_with):
+        if not cycle:
+            return
+        # A thread may call ``acquire`` on a lock that it holds, to sleep until another thread releases it.
+        # Only a nested ``with`` statement is taken for a mistake.
+        waits_for_itself = len(cycle) == 1
+        if waits_for_itself and not is_with:
             return
         # If a thread outside the cycle could still release one of the locks, this is no deadlock yet.
-        if all(map(self._is_certain, cycle)):
-            lines = ["threads wait for each other:", *map(self._describe, cycle)]
-            error = Deadlock("\n  ".join(lines))
-            self.kernel.on_thread_error(f"{thread.name} on {thread.process.host.name}", error)
+        if not all(map(self._is_certain, cycle)):
+            return
+        lines = ["threads wait for each other:", *map(self._describe, cycle)]
+        error = Deadlock("\n  ".join(lines))
+        self.kernel.on_thread_error(f"{thread.name} on {thread.process.host.name}", error)
 
     def _is_certain(self, thread: HostThread) -> bool:
-        """Return whether only the thread that blocks ``thread`` can end its wait.
+        """Return whether the wait of ``thread`` can be ended only by the one thread that it waits for.
 
-        That is true for a join and for an ``RLock``. Any thread may release a plain lock, so for that it is
-        assumed only if the holder is going to release it, in a ``with`` statement or a ``finally`` block.
+        If that is true for all threads of a cycle, the cycle is a deadlock.
         """
         subject = self.awaited[thread]
-        if isinstance(subject, HostThread) or type(subject) is not _Lock:
+        if type(subject) is not _Lock:  # it is a joined thread, or an ``RLock``, which only its holder frees
             return True
+        # Any thread may release a plain lock. Assume that no other one will if the holder's own code is going
+        # to release it, at the end of a ``with`` statement or in a ``finally`` block.
         hold = self.held[subject]
         assert hold.thread is not None
-        if hold.code is None:  # a ``with`` statement
+        acquiring_function = hold.code
+        if acquiring_function is None:  # a ``with`` statement has acquired it
             return True
-        # Look for the function that has called ``acquire`` on the holder's stack, and inspect its bytecode.
-        return any(frame.f_code is hold.code and _releases_in_handler(frame) for frame in _stack(hold.thread))
+        for frame in _stack(hold.thread):
+            if frame.f_code is acquiring_function and _releases_in_handler(frame):
+                return True
+        return False
 
     def describe_cycles(self) -> list[str]:
         """Return a line for each thread that is in a cycle of waits with other threads.
@@ -468,18 +511,21 @@ def _stack(thread: HostThread) -> Iterator[FrameType]:
 
 
 def _releases_in_handler(frame: FrameType) -> bool:
-    """Return whether the frame is inside a ``try`` whose ``finally`` block calls ``release``."""
+    """Return whether the frame is inside a ``try`` statement whose ``finally`` block calls ``release``.
+
+    Python compiles a ``finally`` block into an exception handler that raises the exception again. So this
+    follows an imagined exception from the current instruction through all enclosing handlers.
+    """
     bytecode: Any = dis.Bytecode(frame.f_code)
-    offset = frame.f_lasti
-    # Follow an imagined exception from the innermost handler outward. It cannot pass more handlers than this.
-    for _ in range(len(bytecode.exception_entries)):
-        handler = _exception_handler_at(bytecode, offset)
-        if handler is None:
+    raised_at = frame.f_lasti  # the offset of an instruction
+    handlers_max = len(bytecode.exception_entries)
+    for _ in range(handlers_max):
+        instructions = _exception_handler_at(bytecode, raised_at)
+        if instructions is None:  # the exception would leave the function
             return False
-        if any(instruction.argval == "release" for instruction in handler):
+        if any(instruction.argval == "release" for instruction in instructions):  # loads ``lock.release``
             return True
-        # This handler raises the exception again at its end, so continue from there.
-        offset = handler[-1].offset
+        raised_at = instructions[-1].offset  # the handler raises the exception again at its end
     return False
 
 
@@ -517,15 +563,15 @@ def _global_values() -> Iterator[tuple[str, Any]]:
 
 def _force_release(lock: Any) -> None:
     """Release a ``Lock`` or ``RLock``, no matter which thread holds it."""
-    with suppress(RuntimeError):  # it was released through a method that was bound before the run
+    # The lock may be free already: a ``release`` method that was bound before the run bypasses the table.
+    with suppress(RuntimeError):
         if type(lock) is _Lock:
             _release_lock(lock)
-        elif sys.version_info >= (3, 14):  # only the owner can release it
-            # This resets the lock to its unlocked state.
-            lock._at_fork_reinit()
+        elif sys.version_info >= (3, 14):
+            lock._at_fork_reinit()  # resets the ``RLock``, because ``_release_save`` now checks the owner
         else:
-            # This releases all levels of the lock, and does not check the owner.
-            _REAL[_RLock]["_release_save"](lock)
+            real_release_save = _REAL[_RLock]["_release_save"]
+            real_release_save(lock)  # releases all levels of the ``RLock``, and does not check the owner
 
 
 #: The table of the run in progress, or None between runs.
@@ -538,19 +584,23 @@ def current_locks() -> LockTable | None:
 
 
 def _use_by(caller: FrameType | None) -> _Use:
-    """Return how to simulate the call of a lock or queue that the frame ``caller`` makes.
+    """Return how much of a call of a lock or queue is simulated, which depends on whose code makes it.
 
-    ``caller`` is None if C code calls the method as the function of a new thread.
+    A program's call waits in virtual time and can be preempted. An internal call of the simulator or of
+    ``Condition`` only waits. A call of the test runner stays real (``_REAL_USE``).
+
+    Args:
+        caller: The calling frame, or None if C code calls the method as the function of a new thread.
     """
-    # Between runs, and in a real thread outside the simulation, locks behave as usual.
-    if _table is None or caller is None or not is_guarded_thread():
+    is_run_in_progress = _table is not None
+    if not is_run_in_progress or caller is None or not is_guarded_thread():
         return _REAL_USE
     caller_globals = caller.f_globals
     # ``threading`` uses locks both for the program, as in ``Condition``, and to manage the real threads.
     if caller_globals is _THREADING:
         return _USES_IN_THREADING.get(caller.f_code.co_qualname, _REAL_USE)
-    # Otherwise it depends on whose code calls: the program's, a library's, the simulator's or the runner's.
-    return _USES[ORIGINS[caller_globals.get("__name__")]]
+    origin = ORIGINS[caller_globals.get("__name__")]  # the program, a library, the simulator or the runner
+    return _USES[origin]
 
 
 def _acquire(lock: Any, caller: FrameType, use: _Use, seconds: float | None, is_with: bool) -> bool:
@@ -586,8 +636,8 @@ def _take(
 
     Args:
         caller: The frame that has called the lock.
-        use: How the call is simulated. ``_SWITCHING`` is an ordinary call of the program. ``_SIGNAL`` is the
-            sleep in ``Condition.wait``, and ``_RESTORING`` takes the condition's lock back after it.
+        use: The kind of call. ``Condition.wait`` makes two special ones: it sleeps on a lock that ``notify``
+            releases (``_SIGNAL``), and then takes the condition's own lock back (``_RESTORING``).
         seconds: The timeout; 0 for no wait, and None for no limit.
         is_with: A ``with`` statement acquires the lock.
     """
@@ -596,101 +646,147 @@ def _take(
     if is_reentrant and lock._is_owned():  # the caller holds it already
         return bool(real_acquire(lock))
 
-    # Never block on the real lock at first: a simulated holder cannot run while this thread has the turn.
-    is_acquired = real_acquire(lock, False)
-    if not is_acquired:
-        if seconds == 0:
-            return False
-        is_simulated_lock = use is _SIGNAL or lock in table.held or lock in table.created
-        if not is_simulated_lock:  # a thread outside the simulation may hold it, which needs real time
-            is_acquired = real_acquire(lock, True, _FOREIGN_SECONDS)
-    if not is_acquired:
-        # A signal interrupts neither the end of ``Condition.wait`` nor the wait for a lock in C code.
-        is_interruptible = use in (_SWITCHING, _SIGNAL)
-        attempt = partial(real_acquire, lock, False)
+    # The argument means ``blocking=False``: a simulated holder could not run while this thread blocks.
+    was_free = real_acquire(lock, False)
+    if not was_free:
         try:
-            if not table.wait(lock, attempt, seconds, is_with, is_interruptible=is_interruptible):
+            if not _wait_for_lock(table, lock, use, seconds, is_with=is_with):
                 return False
         except ProcessDied:
             if use is not _RESTORING:
                 raise
-            return True  # so that ``Condition.wait`` goes on to remove its waiter
+            return True  # pretend success, so that ``Condition.wait`` goes on to remove its waiter
+    if use is _SIGNAL:  # this lock only serves as a wakeup, so it has no holder
+        return True
 
-    # Record the holder, for deadlock reports and to free the lock if its process dies. The lock on which
-    # ``Condition.wait`` sleeps is only a wakeup signal, and has no holder.
-    if use is not _SIGNAL:
-        thread = table.kernel.thread
-        process = CURRENT_PROCESS.get(None) if thread is None else thread.process
-        frame = tested_frame(caller)
-        # A ``with`` statement is sure to release the lock. For a plain ``acquire``, keep the function, in
-        # which ``_is_certain`` looks for a ``finally`` block that releases it.
-        is_in_with = is_with or use is _RESTORING or caller.f_code.co_name == "__enter__"
-        file = frame.f_globals.get("__file__")
-        code = None if is_in_with else frame.f_code
-        table.held[lock] = _Hold(lock, thread, process, file, frame.f_lineno, code)
+    # Record the holder, for deadlock reports and to free the lock if its process dies.
+    thread = table.kernel.thread  # None for a Trio task
+    process = CURRENT_PROCESS.get(None) if thread is None else thread.process
+    frame = tested_frame(caller)  # the innermost frame of the code under test
+    file = frame.f_globals.get("__file__")
+    # A ``with`` statement is sure to release the lock. For a plain ``acquire``, keep the function, in which
+    # the deadlock check looks for a ``finally`` block that releases it.
+    is_in_with = is_with or use is _RESTORING or caller.f_code.co_name == "__enter__"
+    code = None if is_in_with else frame.f_code
+    table.held[lock] = _Hold(lock, thread, process, file, frame.f_lineno, code)
     return True
+
+
+def _wait_for_lock(table: LockTable, lock: Any, use: _Use, seconds: float | None, *, is_with: bool) -> bool:
+    """Wait for a lock that is not free, and acquire it. Return False after a timeout.
+
+    Args:
+        use: The kind of call. ``_SWITCHING`` is an ordinary call of the program, and ``_SIGNAL`` is the sleep
+            in ``Condition.wait``.
+        seconds: The timeout in virtual time; 0 for no wait, and None for no limit.
+        is_with: A ``with`` statement acquires the lock.
+    """
+    if seconds == 0:
+        return False
+    real_acquire = _acquire_lock if type(lock) is _Lock else _acquire_reentrant
+    # A lock that the simulation does not know may be held by a real thread, which needs real time to free it.
+    is_simulated_lock = use is _SIGNAL or lock in table.held or lock in table.created
+    if not is_simulated_lock:
+        was_acquired = real_acquire(lock, timeout=_FOREIGN_SECONDS)
+        if was_acquired:
+            return True
+    # A signal interrupts neither the end of ``Condition.wait`` nor the wait for a lock in C code.
+    is_interruptible = use in (_SWITCHING, _SIGNAL)
+    attempt = partial(real_acquire, lock, blocking=False)
+    return table.wait(lock, attempt, seconds, is_with=is_with, is_interruptible=is_interruptible)
 
 
 def _lock_methods(kind: type) -> dict[str, Any]:
     """Return the methods that replace those of the built-in type ``Lock`` or ``RLock``, by name."""
+    release = _release_method(kind)
+    return {
+        "acquire": _acquire_method(kind),
+        "__enter__": _enter_method(kind),
+        "release": release,
+        "__exit__": release,
+    }
+
+
+def _acquire_method(kind: type) -> Callable[..., Any]:
+    """Return the replacement for ``acquire`` of the built-in type ``Lock`` or ``RLock``.
+
+    With it, a caller in the simulation waits in virtual time, and any other caller in real time.
+    """
     real_acquire = _REAL[kind]["acquire"]
-    real_release = _REAL[kind]["release"]
 
     def acquire(self: Any, blocking: bool = True, timeout: float = _NO_TIMEOUT) -> Any:
-        """Acquire the lock. A caller in the simulation waits in virtual time, and any other in real time."""
         caller: Any = sys._getframe().f_back
         use = _use_by(caller)
-        if use is _REAL_USE:
+        if use is _REAL_USE:  # the caller is outside the simulation
             return real_acquire(self, blocking, timeout)
         seconds = None
         if timeout != _NO_TIMEOUT:
-            # A new, free lock raises CPython's errors for invalid arguments.
+            # Let CPython validate the arguments, on a new lock, which is free and so cannot block.
             _acquire_lock(_thread.allocate_lock(), blocking, timeout)
             seconds = timeout
         if not blocking:
             seconds = 0
         return _acquire(self, caller, use, seconds, is_with=False)
 
+    return acquire
+
+
+def _enter_method(kind: type) -> Callable[..., Any]:
+    """Return the replacement for ``__enter__`` of the built-in type ``Lock`` or ``RLock``."""
+    real_acquire = _REAL[kind]["acquire"]
+
     def __enter__(self: Any) -> Any:
         caller = sys._getframe(1)
         use = _use_by(caller)
-        if use is _REAL_USE:
+        if use is _REAL_USE:  # the caller is outside the simulation
             return real_acquire(self)
         return _acquire(self, caller, use, seconds=None, is_with=True)
 
+    return __enter__
+
+
+def _release_method(kind: type) -> Callable[..., None]:
+    """Return the replacement for ``release`` and ``__exit__`` of the built-in type ``Lock`` or ``RLock``.
+
+    In the simulation, it also wakes the threads that wait for the lock, and then allows a preemption.
+    """
+    real_release = _REAL[kind]["release"]
+
     def release(self: Any, *_: object) -> None:
-        """Release the lock, wake its waiters, and allow a preemption. This is also ``__exit__``."""
         try:
             caller: Any = sys._getframe(1)  # faster than ``f_back``
         except ValueError:  # no Python code has called it
             caller = None
         use = _use_by(caller)
         table = _table
-        if use is _REAL_USE or table is None:
+        if use is _REAL_USE or table is None:  # the caller is outside the simulation
             real_release(self)
             return
 
         kernel = table.kernel
-        thread = kernel.thread
+        thread = kernel.thread  # None for a Trio task
         if thread is not None and not thread.process.alive:
-            # A thread that is killed in ``Condition.wait`` leaves its ``with`` block without the lock.
+            # A thread that is killed in ``Condition.wait`` leaves its ``with`` block without having the lock.
+            # It must not release the lock of the thread that does have it.
             hold = table.held.get(self)
             if hold is not None and hold.thread is not thread:
                 return
-        # In the run that a failure report shows, the log performs the release and records it.
-        if use is _SWITCHING and kernel.call_log is not None:
+
+        is_call_of_program = use is _SWITCHING  # and not an internal one of ``Condition`` or the simulator
+        if is_call_of_program and kernel.call_log is not None:
+            # This run is for a failure report. The log performs the release, and records it.
             kernel.call_log.lock_call("release", self, caller, partial(real_release, self))
         else:
             real_release(self)
         if kind is _RLock and self._is_owned():  # the caller has acquired it more than once
             return
-        table.released(self)
-        if use is _SWITCHING and thread is not None:
-            # Otherwise ``switch_point`` would do nothing for a release, so save the call.
-            if thread.is_preemptible or kernel.due_faults:
-                table.switch_point(caller, "release")
 
-    return {"acquire": acquire, "__enter__": __enter__, "release": release, "__exit__": release}
+        table.released(self)
+        # ``switch_point`` has an effect only in these cases. The test saves a call for most releases.
+        if is_call_of_program and thread is not None and (thread.is_preemptible or kernel.due_faults):
+            table.switch_point(caller, "release")
+
+    return release
 
 
 def _release_save(self: Any) -> Any:
@@ -703,56 +799,75 @@ def _release_save(self: Any) -> Any:
 
 
 def _acquire_restore(self: Any, state: Any) -> None:
-    """Stand in for ``RLock._acquire_restore``, with which ``Condition.wait`` takes the lock back."""
+    """Stand in for ``RLock._acquire_restore``, with which ``Condition.wait`` takes the lock back.
+
+    Args:
+        state: The lock's recursion count and owner from before the wait.
+    """
     caller = sys._getframe(1)
     if _use_by(caller) is not _REAL_USE:
-        # Wait in virtual time until the lock is free. The real method then takes it without blocking.
+        # Only the real method can restore ``state``, but it would block in real time. So first acquire the
+        # lock in virtual time and release it again. No other thread can run before the real method takes it.
         _acquire(self, caller, _RESTORING, seconds=None, is_with=True)
-        if not self._is_owned():  # the process is dead
+        if not self._is_owned():  # the process has died during the wait
             return
         _release_reentrant(self)
-    _REAL[_RLock]["_acquire_restore"](self, state)
+    real_acquire_restore = _REAL[_RLock]["_acquire_restore"]
+    real_acquire_restore(self, state)
 
 
 def _queue_methods(kind: Any) -> dict[str, Any]:
     """Return the methods that replace those of the built-in type ``SimpleQueue``, by name."""
+    put = _put_method(kind)
+    get = _get_method(kind)
+
+    def get_nowait(self: Any) -> Any:
+        return get(self, block=False)
+
+    return {"put": put, "put_nowait": put, "get": get, "get_nowait": get_nowait}
+
+
+def _put_method(kind: Any) -> Callable[..., None]:
+    """Return the replacement for ``put`` of the type ``SimpleQueue``, which also wakes a simulated waiter."""
     real_put = kind.put
-    real_get = kind.get
 
     def put(self: Any, item: Any, block: bool = True, timeout: float | None = None) -> None:
-        """Add an item, and wake a waiter. The thread can be preempted both before and after that."""
+        # The queue has no size limit, so ``block`` and ``timeout`` have no effect, as in the real method.
         caller: Any = sys._getframe().f_back
         table = _table
-        if _use_by(caller) is _REAL_USE or table is None:
+        if _use_by(caller) is _REAL_USE or table is None:  # the caller is outside the simulation
             real_put(self, item)
             return
-        table.switch_point(caller, "put")
+        table.switch_point(caller, "put")  # allows a preemption before the item is added
         real_put(self, item)
         table.wake_one(self)
-        table.switch_point(caller, "put")
+        table.switch_point(caller, "put")  # and after it, so that a consumer can run before ``put`` returns
+
+    return put
+
+
+def _get_method(kind: Any) -> Callable[..., Any]:
+    """Return the replacement for ``get`` of the type ``SimpleQueue``, which waits in virtual time."""
+    real_get = kind.get
 
     def get(self: Any, block: bool = True, timeout: float | None = None) -> Any:
-        """Wait for an item in virtual time, and take it. The real method raises ``Empty`` after a timeout."""
         caller: Any = sys._getframe().f_back
         table = _table
-        if _use_by(caller) is _REAL_USE or table is None:
+        if _use_by(caller) is _REAL_USE or table is None:  # the caller is outside the simulation
             return real_get(self, block, timeout)
         if block and timeout is not None and timeout < 0:
             raise ValueError("'timeout' must be a non-negative number")
-        table.switch_point(caller, "get")
+        table.switch_point(caller, "get")  # allows a preemption
         if block and kind.empty(self):
             try:
                 table.wait(self, lambda: not kind.empty(self), timeout)
-            except BaseException:  # from a signal handler; another waiter must take the item
-                table.wake_one(self)
+            except BaseException:  # such as the exception of a signal handler
+                table.wake_one(self)  # if this thread was woken for an item, another one must take that
                 raise
-        # The wait is over, so take the item without blocking.
-        return real_get(self, False)
+        # This raises ``Empty`` if the wait has timed out.
+        return real_get(self, block=False)
 
-    def get_nowait(self: Any) -> Any:
-        return get(self, False)
-
-    return {"put": put, "put_nowait": put, "get": get, "get_nowait": get_nowait}
+    return get
 
 
 _METHODS: Final = {
@@ -784,12 +899,12 @@ def _rebinding_property(name: str, default: Any) -> property:
 
     def get_method(self: Any) -> Any:
         stored = vars(self).get(name)
-        # This is a real method that was bound before the run. Look it up again, to get the replacement.
         if type(stored) is BuiltinMethodType:
+            # This is a real method that was bound before the run. Look it up again, to get the replacement.
             lock = stored.__self__
             return getattr(lock, name)
         if stored is None:
-            return default.__get__(self)
+            return default.__get__(self)  # binds the class's own function to the condition
         return stored
 
     def set_method(self: Any, method: Any) -> None:
@@ -811,25 +926,34 @@ def simulated_locks(kernel: Kernel) -> Iterator[None]:
     global _table
     table = LockTable(kernel)
     _table = table
-    for kind, methods in _METHODS.items():
-        set_methods(kind, methods)
-    # A ``Condition`` from before the run has stored the real methods of its lock. These properties override
-    # them.
-    for name, default in _CONDITION.items():
-        setattr(threading.Condition, name, _rebinding_property(name, default))
+    _replace_methods()
     try:
         yield
     finally:
         _table = None
-        for name, default in _CONDITION.items():
-            delattr(threading.Condition, name)
-            if default is not None:
-                setattr(threading.Condition, name, default)
-        for kind, methods in _METHODS.items():
-            set_methods(kind, {name: _REAL[kind][name] for name in methods})
+        _restore_methods()
         # A lock in a module outlives the run, and would block the next run or test.
         for hold in table.held.values():
             _force_release(hold.lock)
+
+
+def _replace_methods() -> None:
+    """Make the built-in lock and queue types, and all existing conditions, use the simulated methods."""
+    for kind, methods in _METHODS.items():
+        set_methods(kind, methods)
+    # A ``Condition`` from before the run has stored the real methods of its lock. Properties override them.
+    for name, own_method in _CONDITION.items():
+        setattr(threading.Condition, name, _rebinding_property(name, default=own_method))
+
+
+def _restore_methods() -> None:
+    """Give ``Condition`` and the built-in lock and queue types their real methods back."""
+    for name, own_method in _CONDITION.items():
+        delattr(threading.Condition, name)  # the property that ``_replace_methods`` has added
+        if own_method is not None:  # the property has displaced it
+            setattr(threading.Condition, name, own_method)
+    for kind, methods in _METHODS.items():
+        set_methods(kind, {name: _REAL[kind][name] for name in methods})
 
 
 def _record_creation(lock: Any) -> Any:

@@ -95,15 +95,15 @@ def _check_owner(thread: threading.Thread) -> None:
 
 
 def submit(executor: ThreadPoolExecutor, /, *args: Any, **options: Any) -> Future[Any]:
-    """Stand in for ``ThreadPoolExecutor.submit``.
+    """Stand in for ``ThreadPoolExecutor.submit``, to check that the job will run in the calling process.
 
     Raises:
-        Escape: The executor's threads are real or belong to another process, so the call would run there.
+        Escape: The executor's threads are real or belong to another process, so the job would run there.
     """
-    # One worker is enough to tell whose executor this is. Each simulated thread has ``_simulated_by``.
-    worker = next(iter(executor._threads), None)
+    worker = next(iter(executor._threads), None)  # any one shows whose executor this is
     if worker is not None:
-        if "_simulated_by" not in vars(worker):
+        is_simulated = "_simulated_by" in vars(worker)  # ``HostThread`` marks its threads with this
+        if not is_simulated:
             refuse(
                 "ThreadPoolExecutor.submit", "its threads are real; create the executor inside the program"
             )
@@ -112,7 +112,7 @@ def submit(executor: ThreadPoolExecutor, /, *args: Any, **options: Any) -> Futur
 
 
 def join(thread: threading.Thread, timeout: float | None = None) -> None:
-    """Stand in for ``Thread.join``."""
+    """Stand in for ``Thread.join``. It waits in virtual time, and fails the test on a deadlock."""
     system_call()
     if thread.ident is None:
         raise RuntimeError("cannot join thread before it is started")
@@ -120,22 +120,22 @@ def join(thread: threading.Thread, timeout: float | None = None) -> None:
         raise RuntimeError("cannot join current thread")
     _check_owner(thread)
     kernel = current_kernel()
-    running = kernel.threads.get(id(thread))
-    if running is None:  # it has ended
+    target = kernel.threads.get(id(thread))
+    if target is None:  # it has ended
         return
+
     caller = kernel.thread  # None for a Trio task
     locks = current_locks()
     assert locks is not None
-    # A join without a timeout can be part of a deadlock.
+    # A join without a timeout can be part of a deadlock, so tell the deadlock detector about it.
     if caller is not None and timeout is None and not _has_ended(thread):
-        locks.begin_wait(caller, running)
+        locks.begin_wait(caller, target)
     try:
-        # A main thread counts as ended once its function has returned, so wait for that event too.
-        block("Thread.join", lambda: _has_ended(thread), timeout, running.exited, running.state.main_ended)
+        # A main thread counts as ended once its function has returned, so wake up at that event too.
+        block("Thread.join", lambda: _has_ended(thread), timeout, target.exited, target.state.main_ended)
     finally:
         if caller is not None:
-            # Undo ``begin_wait``.
-            locks.awaited.pop(caller, None)
+            locks.awaited.pop(caller, None)  # undoes ``begin_wait``
 
 
 def _has_ended(thread: threading.Thread) -> bool:
@@ -161,7 +161,9 @@ def is_alive(thread: threading.Thread) -> bool:
 
 
 def set_pending_error(ident: Any, error: Any, /) -> int:
-    """Stand in for ``PyThreadState_SetAsyncExc``. The thread raises when its current or next wait ends.
+    """Stand in for ``PyThreadState_SetAsyncExc``, which raises an exception in a thread of this process.
+
+    The simulated thread raises it when its current or next wait ends.
 
     Args:
         ident: The thread's ID. Both arguments may be wrapped in ``ctypes`` objects.
@@ -171,13 +173,14 @@ def set_pending_error(ident: Any, error: Any, /) -> int:
         The number of threads with that ID, which is 1 or 0.
     """
     process = system_call()
+    kernel = current_kernel()
+    thread_id = getattr(ident, "value", ident)  # unwraps a ``ctypes`` object
     error_class = getattr(error, "value", error) or None
-    for thread in current_kernel().threads.values():
-        if thread.process is process and thread.thread.ident == getattr(ident, "value", ident):
-            thread.pending_error = error_class
-            # A thread that names itself is not waiting, so it raises at once.
-            if thread is current_kernel().thread:
-                thread.raise_pending_error()
+    for host_thread in kernel.threads.values():
+        if host_thread.process is process and host_thread.thread.ident == thread_id:
+            host_thread.pending_error = error_class
+            if host_thread is kernel.thread:  # the caller has named itself, and is not waiting
+                host_thread.raise_pending_error()
             return 1
     return 0
 
