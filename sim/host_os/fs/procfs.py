@@ -17,8 +17,9 @@ from tercet.net.common.portable import credentials
 
 from ...engine.engine import SECOND
 from ...world.host import Process
-from ..kernel import ProcessState, current_kernel, current_process, machine_of
+from ..kernel import current_kernel, current_process, machine_of
 from ..nodes import Attributes, Directory, Node
+from ..process_state import ProcessState
 
 __all__ = ["CPU_COUNT", "RESIDENT_KIB", "ProcDirectory"]
 
