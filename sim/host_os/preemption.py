@@ -311,8 +311,9 @@ class Preemptor:
             thread: The calling thread, which must be preemptible.
             frame: The frame that makes the call.
             call: The name of the call, such as "acquire", for the case that ``frame`` is code under test.
-            by_own_line: Each line of the user's own code that leads to the call has a site of its own. All
-                statements of an application pass through one line of its ORM, which would soon be a hot site.
+            by_own_line: Each line of the user's own code that leads to the call has a site of its own.
+                Without this, all SQL statements of an application would share one site in its ORM, and a site
+                is preempted less often the more visits it has had.
         """
         if ORIGINS[frame.f_globals.get("__name__")] == TESTED:
             self._visit(thread, frame, call, by_own_line)
@@ -336,8 +337,9 @@ class Preemptor:
                     outermost_simulator_frame = caller
             caller = caller.f_back
 
-        # ``caller`` is now the code under test, or None if the stack has none. One line can reach several
-        # calls through a library, some only while a cache is cold, so the site includes a function's name.
+        # ``caller`` is now the code under test, or None if the stack has none. One line can make several
+        # calls through a library, and some of them happen only while a cache is cold. Those must not shift
+        # the visit numbers of the others, so the site also has the name of the function that makes the call.
         if innermost_library_frame is not None:
             site_frame = caller or innermost_library_frame
             action = innermost_library_frame.f_code.co_name
@@ -450,7 +452,9 @@ class Preemptor:
             action: What happens on that line, such as "acquire" or "enter-work".
             by_own_line: If ``frame`` is in a third-party package, use the user's line that has called it.
         """
-        if _imports_in_progress and is_importing():  # only the first run in a process would see this visit
+        # Python imports a module only once, so later runs would not repeat a visit during an import. Counting
+        # it would make a run depend on the runs before it.
+        if _imports_in_progress and is_importing():
             return
 
         # Reading ``f_code`` for the file name would be slow, because it raises an audit event.
@@ -464,7 +468,7 @@ class Preemptor:
 
         site.visits += 1
         site.visits_by_thread[thread.key] = site.visits_by_thread.get(thread.key, 0) + 1
-        # The seed has chosen in advance which visit it preempts next. A replay prescribes visits instead.
+        # ``site.due`` is the visit that the seed has chosen to preempt next. A schedule can name any visit.
         if site.visits == site.due or self._scheduled:
             fault = self._preemption_at(thread, site, action)
             # If a switch is not safe here, the preemption is dropped, not postponed.
@@ -489,11 +493,13 @@ class Preemptor:
         # A schedule identifies a visit by the thread and that thread's own count.
         thread_visits = site.visits_by_thread[thread.key]
         fault = self._scheduled.get((*thread.key, site.name, thread_visits))
-        # The seed counts the visits of all threads together. A scheduled preemption takes precedence.
+        # ``site.due`` is the number of the visit that the seed preempts next, counted over all threads. If
+        # the schedule also has a preemption for this visit, that one takes precedence.
         if site.visits == site.due:
             site.due = self._next_due(site)
             if fault is None and len(self.fired) < _PREEMPTIONS_MAX:
                 fault = self._choose(thread, site, thread_visits, action)
+        # Even a scheduled stall is dropped on the test's own host, and once the test waits for healing.
         if fault is not None and fault.is_stall and not self._can_stall(thread):
             return None
         return fault
@@ -544,7 +550,9 @@ class Preemptor:
             # A log-uniform delay between 5 µs and 5 ms, as if the operating system had run something else.
             return _Length(microseconds=int(_DELAY_MICROSECONDS * _DELAY_RANGE**-fraction))
         if is_call and self._uniform(f"disk/{visit}") < 0.5 and _is_in_file_call():
-            # Even a healthy disk takes time. Threads that poll for a lock, as SQLite does, wake up meanwhile.
+            # Even a healthy disk takes time, so half of the preemptions in file calls are short sleeps. A
+            # thread that polls for a file lock, as SQLite does, sleeps between its attempts. It can therefore
+            # interrupt this thread only if some time passes.
             return _Length(microseconds=int(_DELAY_MICROSECONDS * fraction))
         # No time passes. The other threads run first, and then up to two more times.
         return _Length(rounds=int(fraction * _ROUNDS))
@@ -567,7 +575,8 @@ class Preemptor:
         if site is None:
             site = _Site(name)
             self._sites_by_name[name] = site
-            # Otherwise the site only counts its visits, for the preemptions that a schedule prescribes.
+            # If the seed may preempt here, choose the first visit that it preempts. Any other site only
+            # counts its visits, because a schedule can still prescribe a preemption there.
             if self._seed_may_preempt(site, action):
                 site.due = self._next_due(site)
         self._sites[key] = site
@@ -589,9 +598,10 @@ class Preemptor:
     def _next_due(self, site: _Site) -> int:
         """Return the number of the next visit of ``site`` that the seed preempts.
 
-        If visit n is preempted with probability rate / n, then none between the visits v and m is preempted
-        with a probability of about (v / m) ** rate. Solving that for m turns one uniform random number into
-        the next preempted visit (inverse transform sampling), so the visits in between need none.
+        Visit n is preempted with the probability rate / n. After visit v, the probability p that no visit up
+        to m is preempted is therefore about (v / m) ** rate. This method draws p uniformly and computes m = v
+        * p ** (-1 / rate), which is inverse transform sampling. The visits in between then need no random
+        numbers.
         """
         probability = max(self._uniform(f"{site.name}/{site.visits}"), 1e-6)  # the bound keeps m finite
         start = site.visits or 0.5  # v in the formula; with 0, the result would always be the first visit
@@ -652,6 +662,8 @@ def _may_switch(frame: FrameType, action: str) -> bool:
     """Return whether the calling thread can safely be preempted at the site ``action`` in ``frame``."""
     if not is_guarded_thread():  # the simulator is using the real system
         return False
+    # Python can call ``__del__`` whenever an object is freed, even in the middle of a simulated call. The
+    # simulator's state may then be inconsistent.
     is_in_finalizer = any(caller.f_code.co_name == "__del__" for caller, _ in walk_stack(sys._getframe()))
     if is_in_finalizer:
         return False
@@ -671,7 +683,9 @@ def _is_in_callback(frame: FrameType) -> bool:
         module = caller.f_globals.get("__name__")
         if ORIGINS[module] in (TESTED, LIBRARY):
             continue
-        # ``HostThread._main`` only starts the thread, and ``_WRAPPERS`` only start programs or constructors.
+        # This frame belongs to the simulator or the test runner. Two kinds of such frames only start the code
+        # under test, and have no work in progress: ``HostThread._main``, at the bottom of a thread's stack,
+        # and those of ``_WRAPPERS``, which call a program's main function and constructors.
         is_entry_point = caller.f_code.co_name == "_main" or module in _WRAPPERS
         if not is_entry_point:
             return True

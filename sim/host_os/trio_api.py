@@ -187,7 +187,8 @@ class TrioSocket(trio.socket.SocketType):
     async def connect(self, address: Any) -> None:
         """Connect to ``address``, or raise ``OSError``. A cancellation closes the socket."""
         try:
-            # ``connect_ex`` looks up the host's name, but cannot block a task, so spend that time here.
+            # A simulated name lookup takes virtual time. ``connect_ex`` performs the lookup, but a
+            # synchronous call cannot suspend a Trio task. So the task sleeps for that time here.
             is_inet = isinstance(address, tuple)  # otherwise it is the path of a Unix socket
             await trio.sleep(lookup_seconds(address[0]) if is_inet else 0)
             error_code = self._sock.connect_ex(address)

@@ -169,7 +169,11 @@ class _LoggerSettings(NamedTuple):
     handlers: list[logging.Handler]
 
     def restore(self) -> None:
-        """Put the saved settings back. A handler that an import has added meanwhile stays."""
+        """Put the saved settings back, and add the handlers that were removed meanwhile.
+
+        No handler is removed here. A program's handlers are removed when its process ends. One that a module
+        has added during its import must stay, because the import is not repeated.
+        """
         logger = self.logger
         if logger.level != self.level:  # ``setLevel`` is slow, because it clears the caches of all loggers
             logger.setLevel(self.level)

@@ -111,7 +111,8 @@ def _notify_relatives(process: Process) -> None:
     state = kernel.state(process)
     for child in state.children:
         kernel.state(child).parent = None
-    # This list is empty unless ``process`` is the first process of its program.
+    # ``descendants_of`` returns the other processes of the program that began with ``process``. The list is
+    # therefore empty unless ``process`` is the first process of a program.
     for descendant in descendants_of(process):
         kernel.sim.end_process(descendant, "SIGKILL")
     if state.parent is not None and state.parent.alive:

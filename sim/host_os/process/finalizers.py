@@ -213,8 +213,9 @@ def _call_as(process: Process | None, function: Callable[[], Any]) -> Any:
 def _call_after_death(function: Callable[[], Any]) -> None:
     """Call a finalizer whose process has ended, so that it can reach no system, real or simulated.
 
-    Its errors are ignored, because each of its system calls fails. It is not called at all if the caller is
-    outside a run that is in progress, because nothing would then keep it from the real system.
+    Its errors are ignored, because each of its system calls fails. There is one case in which it is not
+    called at all: a run is in progress, but the calling thread is outside the simulation. Nothing could then
+    keep the finalizer from the real system.
     """
     is_in_run = Kernel.current is not None and escape_guard.is_guarded_thread()
     is_between_runs = Kernel.current is None and not escape_guard.is_active()
@@ -249,10 +250,14 @@ def _needs_wrapper(callback: Any) -> bool:
         function = function.func if type(function) is partial else function.__func__
     if function is None:  # the reference has no callback
         return False
-    if type(function) in (_Callback, weakref.finalize):  # ``create_finalizer`` wraps the latter's function
+    # These need no wrapper: a ``_Callback`` is one, and ``create_finalizer`` has already wrapped the function
+    # inside a ``weakref.finalize``.
+    if type(function) in (_Callback, weakref.finalize):
         return False
     if type(function) is FunctionType:
+        # The callbacks of the simulator, the test runner and modules such as ``weakref`` use no files.
         return _is_program_code(function, excluded=_INFRASTRUCTURE + _BOOKKEEPERS)
+    # Any other callable object may run a program's code, unless it is a built-in function.
     return not inspect.isbuiltin(function)
 
 
@@ -344,12 +349,14 @@ class _Owned:
         self.held = [reference() for reference in self.references]
 
     def hold_only_garbage(self) -> None:
-        """Remove from ``held`` the objects that are still in use, and keep those that only it refers to.
+        """Remove from ``held`` the objects that are still in use, and keep the garbage.
 
-        Dropping the latter would finalize them now, on behalf of the wrong process. The others must be
-        dropped, so that they are freed as soon as their program stops using them.
+        An object is garbage if ``held`` has the only reference to it. Removing it would run its finalizer
+        now, on behalf of whichever process is running. An object in use must be removed, so that it is freed
+        as soon as its program drops it.
         """
-        # The measurement itself adds references. A new object, which has no others, shows how many.
+        # ``getrefcount`` also counts the temporary references that this expression creates. A new object has
+        # no other references, so its count shows how many are temporary.
         *counts, count_of_new_object = map(sys.getrefcount, [*self.held, object()])
         count_of_garbage = count_of_new_object + 1  # the one reference from ``held``
         self.held = [item for item, count in zip(self.held, counts, strict=True) if count == count_of_garbage]
@@ -444,8 +451,9 @@ class Owners(trio.abc.Instrument):
 
         Python calls this before and after each collection, with the phase "start" or "stop".
         """
-        # A collection is started by a program or by the engine, unless it comes from a thread outside the
-        # simulation or from this class.
+        # A collection can be started by a simulated process, by the simulator's engine, by
+        # ``_assign_new_objects``, or by a thread outside the simulation (which is not "guarded"). Only in the
+        # first case is there a ``collecting_process``.
         is_by_program_or_engine = escape_guard.is_guarded_thread() and not self._is_assigning
         collecting_process = _caller() if is_by_program_or_engine else None
         if phase == "start":
@@ -463,11 +471,15 @@ class Owners(trio.abc.Instrument):
         self._read_youngest_generation()  # the collection will destroy the order of creation
         for owner, owned in list(self._owned.items()):
             owned.hold_all()
+            # A process that collects may finalize its own garbage, so its objects need no protection.
             if collecting_process is not None and owner is collecting_process:
                 owned.held.clear()
 
     def _after_collection(self, *, is_by_engine: bool) -> None:
         """Drop the references that have protected the objects in use from the collection.
+
+        Before the collection, ``held`` received a reference to each tracked object. Only the garbage stays
+        there, so that it can later be finalized on behalf of its own process.
 
         Args:
             is_by_engine: The engine has collected, to bound the memory of a long run. So also free the
@@ -489,7 +501,8 @@ class Owners(trio.abc.Instrument):
             gc.freeze()  # empties that generation without visiting its objects
             self._switch_owner(self._owner)  # gives the empty generation a first marker
             return
-        # A collection has the same effects, because Python calls ``_on_collection`` for it.
+        # Python calls ``_on_collection`` before and after a collection, and that method reads the youngest
+        # generation and creates the next marker. The collection itself empties the generation.
         self._is_assigning = True
         try:
             gc.collect(generation=0)
@@ -509,7 +522,8 @@ class Owners(trio.abc.Instrument):
         """Finalize the objects of the calling process, which is ending normally, and flush its files.
 
         Args:
-            is_alone: No daemon thread is left. Such a thread may be using any object, and holding its lock.
+            is_alone: No daemon thread is left. If one is, the destructors are not called, because that thread
+                may still use any object, and may hold its lock.
         """
         process = current_process()
         if not self.has_work_at_exit():  # this also records the process's newest objects
@@ -546,7 +560,8 @@ class Owners(trio.abc.Instrument):
 
         to_close = owned.find("frame")  # generators and coroutines
         if not was_killed:
-            # Closing an unstarted coroutine would hide the "never awaited" warning, which points to a bug.
+            # Python warns that an unstarted coroutine was "never awaited", unless it has been closed. After a
+            # kill, the warning would be noise. Without a kill, it points to a bug, so keep it.
             to_close = [item for item in to_close if not _is_unstarted_coroutine(item)]
         _close_abandoned(to_close)
 
@@ -641,7 +656,9 @@ def is_silenced(problem: object) -> bool:
         return True
     is_about_open_resource = isinstance(problem, ResourceWarning)
     process = _caller()
-    if process is None:  # the simulator is running, perhaps to clean up after a dead process
+    # The caller is the simulator itself. ``_AFTER_DEATH`` is true while it runs the finalizers of a dead
+    # process, and then every problem is hidden.
+    if process is None:
         return _AFTER_DEATH.get() or is_about_open_resource
     if process.alive:
         # A program need not close its files and sockets before it exits.

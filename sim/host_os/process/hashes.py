@@ -85,7 +85,9 @@ def can_number(kind: Any) -> bool:
     custom_metaclasses = type(kind).__mro__[:-2]  # without ``type`` and ``object``
     if any("__setattr__" in vars(metaclass) for metaclass in custom_metaclasses):
         return False
-    if getattr(kind, "_is_protocol", False):  # ``isinstance`` would require a ``__hash__`` of its instances
+    # ``isinstance`` checks that an object has every method of a ``typing.Protocol``, so adding ``__hash__``
+    # to a protocol would change which objects match it.
+    if getattr(kind, "_is_protocol", False):
         return False
     has_default_hash = kind.__hash__ is object.__hash__ or kind.__hash__ is numbered_hash
     if not has_default_hash:  # the class defines its own, or is unhashable

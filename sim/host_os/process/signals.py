@@ -284,7 +284,7 @@ def set_mask(how: int, mask: Iterable[int]) -> set[int]:
     for number in sorted(state.pending_signals - new_mask):
         state.pending_signals.remove(number)
         send(process, number)
-        process.check()  # raises if it has
+        process.check()  # raises ``ProcessDied`` if the signal has ended the process
     _handle_now()  # runs the handlers of those signals
     return set(map(_named, old_mask))
 
@@ -357,7 +357,8 @@ async def run_as_main(function: Callable[..., Awaitable[T]], *args: Any) -> T:
     raises, the function is cancelled, and this raises the handler's exception.
     """
     main = _TrioMain()
-    # Add it to the set of waiters, so that each signal calls ``main.fire``, which starts a task for handlers.
+    # ``waiters`` is a dictionary that serves as an ordered set. While ``main`` is in it, each signal calls
+    # ``main.fire``, which starts a task that runs the handlers.
     main.state.signalled.waiters[main] = None
     try:
         with main.scope:
@@ -399,7 +400,10 @@ class _Receiver(AsyncIterator[int]):
 
 @contextmanager
 def open_receiver(*numbers: int) -> Iterator[AsyncIterator[int]]:
-    """Stand in for ``trio.open_signal_receiver``, which wakes its task through a real socket."""
+    """Stand in for ``trio.open_signal_receiver``: yield an async iterator over the signals that arrive.
+
+    Trio's own version cannot be used, because it wakes its task through a real socket.
+    """
     if not numbers:
         raise TypeError("No signals were provided")
     receiver = _Receiver()

@@ -141,7 +141,8 @@ class LockTable:
         self.created: WeakKeyDictionary[Any, tuple[str, int]] = WeakKeyDictionary()
         #: The lock or thread that each thread awaits without a timeout.
         self.awaited: dict[HostThread, Any] = {}
-        #: The waiters, by the ``id`` of the lock or queue. Each has its own ``WaitQueue``, and its process.
+        #: By the ``id`` of a lock or queue, the threads that sleep on it. The inner dictionary maps the
+        #: ``WaitQueue`` that wakes one such thread to that thread's process.
         self._waiters: dict[int, dict[WaitQueue, Process]] = {}
         #: For each thread in ``wait``, a function that returns whether the thread has been woken.
         self._blocked: dict[HostThread, Callable[[], bool]] = {}
@@ -162,8 +163,9 @@ class LockTable:
         thread = kernel.thread
         if thread is None:  # the caller is a Trio task, which can be interrupted only at an ``await``
             return
-        # ``can_be_preempted`` is false for a killed thread, which needs its locks to unwind, and must not get
-        # ``ProcessDied`` from them. It is checked twice, because a fault that starts here can be a kill.
+        # A killed thread still uses locks while its stack unwinds, and these calls must not raise
+        # ``ProcessDied``. ``can_be_preempted`` is false for such a thread. It is checked again below, because
+        # a fault that starts here can kill the thread.
         if kernel.due_faults and thread.can_be_preempted():
             start_due_faults()
         # A loop that polls a lock or queue never blocks, so virtual time would stand still. ``charge`` makes
@@ -198,11 +200,13 @@ class LockTable:
         is_lock = not isinstance(subject, _QUEUES)
         deadline_ns = None
         if seconds is not None:
+            # ``with_slack`` lengthens a very short timeout to Linux's timer slack of 50 µs.
             deadline_ns = clock.monotonic_ns() + seconds_to_ns(with_slack(seconds))
 
         while True:
             has_known_holder = is_lock and subject in self.held
-            # A Trio task or a thread of another process must not wait for a holder that is merely preempted.
+            # A Trio task cannot block, and a thread of another process would not share this lock on a real
+            # system. For such a caller, a preempted holder is resumed so that it releases the lock.
             if has_known_holder:
                 was_acquired = self._acquire_from_preempted_holder(subject, attempt)
                 if was_acquired:
@@ -301,9 +305,10 @@ class LockTable:
     def _acquire_from_preempted_holder(self, lock: Any, attempt: Callable[[], bool]) -> bool:
         """Try to get a lock without waiting, by letting its preempted holder run until it releases the lock.
 
-        This serves two kinds of callers that must not wait for the holder. A Trio task cannot wait at all.
-        A thread of another process would not share the lock on a real system, as with that of a log handler,
-        so a pause of the holder must not stop it.
+        This serves two kinds of callers that must not wait for the holder. The first is a Trio task, which
+        cannot block at all. The second is a thread of another process. Simulated processes share the locks in
+        modules, such as that of a log handler, but real processes would each have their own. So a pause of
+        the holder must not stop another process.
 
         Args:
             attempt: Tries to acquire the lock, and returns whether it has.
@@ -441,8 +446,9 @@ class LockTable:
         cycle = self._cycle(thread)
         if not cycle:
             return
-        # A thread may call ``acquire`` on a lock that it holds, to sleep until another thread releases it.
-        # Only a nested ``with`` statement is taken for a mistake.
+        # Any thread may release a plain ``Lock``. So a thread may deliberately call ``acquire`` on a lock
+        # that it holds, to sleep until another thread releases it. Waiting for one's own lock therefore
+        # counts as a deadlock only in a ``with`` statement.
         waits_for_itself = len(cycle) == 1
         if waits_for_itself and not is_with:
             return
@@ -655,7 +661,10 @@ def _take(
         except ProcessDied:
             if use is not _RESTORING:
                 raise
-            return True  # pretend success, so that ``Condition.wait`` goes on to remove its waiter
+            # The process was killed while ``Condition.wait`` was taking its lock back. An exception here
+            # would skip the cleanup in ``wait``, and leave a stale waiter in a condition that may outlive the
+            # process. So pretend that the lock was acquired.
+            return True
     if use is _SIGNAL:  # this lock only serves as a wakeup, so it has no holder
         return True
 
@@ -684,13 +693,15 @@ def _wait_for_lock(table: LockTable, lock: Any, use: _Use, seconds: float | None
     if seconds == 0:
         return False
     real_acquire = _acquire_lock if type(lock) is _Lock else _acquire_reentrant
-    # A lock that the simulation does not know may be held by a real thread, which needs real time to free it.
+    # If the run has neither created this lock nor recorded a holder, a thread outside the simulation may hold
+    # it. That thread needs real time to release it, so first wait briefly in real time.
     is_simulated_lock = use is _SIGNAL or lock in table.held or lock in table.created
     if not is_simulated_lock:
         was_acquired = real_acquire(lock, timeout=_FOREIGN_SECONDS)
         if was_acquired:
             return True
-    # A signal interrupts neither the end of ``Condition.wait`` nor the wait for a lock in C code.
+    # Signal handlers run during two kinds of wait. They do not run while ``Condition.wait`` takes its lock
+    # back, or during a wait for one of the simulator's own locks, which stand in for locks in C code.
     is_interruptible = use in (_SWITCHING, _SIGNAL)
     attempt = partial(real_acquire, lock, blocking=False)
     return table.wait(lock, attempt, seconds, is_with=is_with, is_interruptible=is_interruptible)
@@ -782,7 +793,8 @@ def _release_method(kind: type) -> Callable[..., None]:
             return
 
         table.released(self)
-        # ``switch_point`` has an effect only in these cases. The test saves a call for most releases.
+        # After a release, ``switch_point`` can only preempt the thread or start a fault that is due. For
+        # speed, it is not called if neither is possible.
         if is_call_of_program and thread is not None and (thread.is_preemptible or kernel.due_faults):
             table.switch_point(caller, "release")
 
@@ -948,9 +960,11 @@ def _replace_methods() -> None:
 
 def _restore_methods() -> None:
     """Give ``Condition`` and the built-in lock and queue types their real methods back."""
+    # ``_replace_methods`` has added a property to ``Condition`` for each of these names. Where the class had
+    # a method of that name (``own_method``), the property has overwritten it.
     for name, own_method in _CONDITION.items():
-        delattr(threading.Condition, name)  # the property that ``_replace_methods`` has added
-        if own_method is not None:  # the property has displaced it
+        delattr(threading.Condition, name)
+        if own_method is not None:
             setattr(threading.Condition, name, own_method)
     for kind, methods in _METHODS.items():
         set_methods(kind, {name: _REAL[kind][name] for name in methods})

@@ -156,7 +156,8 @@ def is_alive(thread: threading.Thread) -> bool:
     if id(thread) not in current_kernel().threads:
         # The thread has not started, has ended, or is not simulated.
         return _real_is_alive(thread)
-    _check_owner(thread)  # the caller would rely on another process to do its work
+    # Real processes share no threads, so this raises ``Escape`` if another process has started the thread.
+    _check_owner(thread)
     return not _has_ended(thread)
 
 
@@ -206,4 +207,5 @@ def sleep(seconds: float) -> None:
         if thread is not None:
             # ``block`` returns at once for 0 s, so give up the turn explicitly.
             thread.call(trio.lowlevel.checkpoint)
+    # ``with_slack`` lengthens a very short sleep to Linux's timer slack of 50 µs.
     block("time.sleep", NEVER_READY, with_slack(seconds))

@@ -129,8 +129,10 @@ class _DynamicSection:
 def replace_pointer(address: int, value: int) -> int:
     """Store ``value`` in the pointer at ``address``, and return the pointer's previous value.
 
+    This makes the pointer's page of memory writable, and leaves it so.
+
     Raises:
-        OSError: The memory cannot be made writable. Otherwise it stays writable afterward.
+        OSError: The memory cannot be made writable.
     """
     # The linker may have made the table read-only after filling it in. ``mprotect`` returns 0 on success.
     page = ctypes.c_void_p(address - address % mmap.PAGESIZE)

@@ -104,7 +104,9 @@ def enable(kernel: Kernel, trampolines: Path) -> None:
     if not _trampolines:
         _load_trampolines(trampolines)
     kernel.singleton(_Redirection).is_enabled = True
-    _redirect_libraries(kernel)  # a program may use a connection of an earlier run without making one
+    # The libraries are also redirected before each new connection. That is not enough, because a program may
+    # use a connection from an earlier run without opening a new one.
+    _redirect_libraries(kernel)
 
 
 def _load_trampolines(path: Path) -> None:
@@ -151,9 +153,14 @@ def redirecting(name: str) -> Callable[..., Any]:
 
 
 def in_python(function: str) -> Callable[..., Any]:
-    """Return a stand-in that calls a function of ``psycopg.waiting`` instead of its version in C."""
+    """Return a stand-in that calls a function of ``psycopg.waiting`` instead of its version in C.
+
+    The C version would wait on the real system, which does not know the simulated descriptors. The Python
+    version uses the simulated calls.
+    """
 
     def stand_in(*args: Any, **options: Any) -> Any:
+        # During a run, the module's attribute may be a wrapper. ``unwrap`` finds the original behind it.
         python_version = unwrap(getattr(sys.modules["psycopg.waiting"], function))
         return python_version(*args, **options)
 
@@ -168,7 +175,8 @@ def _redirect_libraries(kernel: Kernel) -> None:
         if os.path.basename(library.path).startswith((b"libpq.", b"libpq-")):
             state.redirect(kernel, library, tuple(_LIBPQ_CALLS))
         elif exports(library, "PyInit__psycopg"):
-            # It is recognized by its entry point, because a command loads a copy with another file name.
+            # This is psycopg2's extension module. A program that runs as a command line loads its own copy
+            # under another file name, so the module is recognized by its entry point.
             state.redirect(kernel, library, tuple(_PSYCOPG2_CALLS))
 
 
@@ -457,9 +465,10 @@ def _callback(name: str) -> Any:
 
 
 def _has_real_descriptor(stand_in: object, args: tuple[Any, ...]) -> bool:
-    """Return whether libpq uses a file, or a connection from before the run, which the barrier guards.
+    """Return whether a call of libpq operates on a real descriptor, and not on a simulated one.
 
-    Real descriptors are those below ``FIRST_DESCRIPTOR``.
+    Real descriptors are those below ``FIRST_DESCRIPTOR``. They belong to files, or to connections from before
+    the run. Such a call goes to the real C library, where the barrier still applies.
 
     Args:
         stand_in: Identifies the C function that libpq has called.
@@ -484,8 +493,10 @@ def _call_deferring_signals(stand_in: Callable[..., int], args: tuple[Any, ...])
     try:
         return stand_in(*args)
     except ProcessDied:
-        # This exception cannot pass through libpq either. If the process was dead before, that is harmless,
-        # because its thread is already unwinding.
+        # ``ProcessDied`` cannot pass through libpq either. The driver would see only a connection error,
+        # which the killed program could handle. So ``_raise_died_in`` makes the Python code that has called
+        # libpq raise it once libpq returns. If the process was dead before the call, its thread is already
+        # unwinding.
         if was_alive:
             caller_of_libpq = sys._getframe(2)  # frame 1 is the ``callback`` that libpq has called
             _raise_died_in(caller_of_libpq)

@@ -102,7 +102,8 @@ def _is_zombie(pid: int) -> bool:
 
 def _initialize(shared: _Shared, seed: int, wall_ns: int) -> None:
     """Prepare the shared memory of a server that is about to start, for a run that begins at ``wall_ns``."""
-    # Redis seeds its generators with the time. Start up to a second early, so that they depend on the seed.
+    # Redis seeds its random generators with the wall time at its start. To make them depend on the run's
+    # seed, the server's wall clock starts early by a fraction of a second that the seed determines.
     shared.wall = wall_ns - seed % SECOND
     shared.monotonic = SECOND
     shared.entropy = seed
@@ -141,8 +142,9 @@ class RealServer:
     def start(self, library: Path, seed: int, wall_ns: int) -> None:
         """Start the server from its initial data. Call ``stop`` afterwards, even if this raises.
 
-        Except for the first time, this does not wait until the server is ready: it boots in parallel with the
-        run, and the first use waits for it. The server is killed when the calling thread ends.
+        Only the first start with this data directory waits until the server is ready. Later, the server boots
+        in parallel with the run, and the first use waits for it. Linux kills the server when the calling
+        thread ends, because ``lockstep.c`` sets PR_SET_PDEATHSIG.
 
         Args:
             library: The compiled ``lockstep.c``, which is loaded into the server.
@@ -337,11 +339,13 @@ class RealServer:
         )
 
     def _has_crashed(self) -> bool:
-        """Return whether the server's first process, or the one that should be running, has crashed."""
-        # A process that exits in an orderly way first sets its state in the shared memory to ``_EXITED``.
+        """Return whether the server's first process, or the process that has the turn, has crashed."""
+        # A process that exits in an orderly way first sets its state in the shared memory to ``_EXITED``. So
+        # a process has crashed if it has really ended, but still has another state there.
         if self._process.poll() is not None:
             return bool(self._shared.processes[_MAIN_SLOT].state != _EXITED)
-        # Any other process that crashes stays a zombie, because its parent cannot run and reap it.
+        # A child that ends while it has the turn stays a zombie, because its parent needs the turn to reap
+        # it.
         running = self._shared.processes[self._shared.running]
         return _is_zombie(running.real_pid) and running.state in (_WAITING, _RUNNABLE)
 

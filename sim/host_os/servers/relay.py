@@ -206,8 +206,8 @@ class Relay:
     def _set_clocks(self) -> None:
         """Give the server the current virtual time, and let it handle the timers that are due."""
         clock = machine_of(current_process()).clock
-        # The programs' clocks are ahead of their host's by the time that their calls have taken. The server's
-        # wall clock must agree with theirs.
+        # File calls and process starts advance the clocks that programs read by ``elapsed_ns``, but not the
+        # host's own clock. The server's wall clock must agree with the programs', so it gets the same offset.
         wall_ns = clock.wall_ns() + current_kernel().durations.elapsed_ns
         with harness():
             self._server.set_clocks(wall_ns, clock.monotonic_ns())
@@ -241,6 +241,8 @@ class Relay:
         if not self._connections:  # no client could notice a late timer
             return None
         delay = self._server.next_timer_ns()
+        # Redis has a periodic timer, which fires several times per second even without work. Only such a
+        # server's timers may be postponed.
         if delay is None or not self._server.kind.has_periodic_timer:
             return delay
         # A client may be waiting for a timeout in the server, as in BLPOP, so the timer must be punctual.
@@ -309,6 +311,7 @@ def _start_server(kernel: Kernel, server: RealServer, library: Path, cleanup: Ex
     server.start(library, seed, kernel.sim.epoch_ns)
     relay = Relay(server)
     cleanup.callback(relay.close)
-    # The summary of a search lists these parts as not simulated.
+    # ``trusted`` names the real components that a run relies on. The summary of a search over many seeds
+    # lists them as not simulated.
     kernel.trusted.add(f"the disk and scheduler of {server.kind.title}")
     return relay

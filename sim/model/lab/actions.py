@@ -182,11 +182,14 @@ class LabChoices(RandomChoices):
             # Any other node may be the sender. IDs start at 1, and wrap around after the last one.
             skipped_nodes = rng.randrange(node_count - 1)
             sender = (node + skipped_nodes) % node_count + 1
+            # This delivers the last message that the sender had sent to ``node`` by the time ``sent_by``.
             return Replay(at=at, sender=sender, receiver=node, sent_by=rng.randint(0, at))
         if kind == LabAction.CALL:
             return random_call(rng, at, node)
         if kind == LabAction.REPEAT:
+            # This delivers a delayed copy of one of the clients' recent writes.
             return Repeat(at=at, node=node, writes_ago=rng.randint(1, node_count))
+        # This requests that ``node`` adds the server, or removes it if it is a member.
         return Reconfigure(at=at, node=node, server=rng.randint(1, node_count))
 
     def _change(self, at: int, leader: int) -> Action:

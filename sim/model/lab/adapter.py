@@ -185,7 +185,9 @@ class Incarnation:
         snapshot_meta = None
         if snapshot.last_index:  # the initial snapshot at index 0 is only a placeholder
             snapshot_meta = raft.SnapshotMeta(snapshot.last_index, snapshot.last_term, snapshot.members)
-        # A snapshot holds only committed and applied entries, so both indexes start at its end.
+        # A snapshot holds only committed and applied entries, so the commit index and the applied index start
+        # at its end. The configuration is left empty, because the lab's rules check quorums against the
+        # servers' disks.
         return RaftState(
             config=replace(config, voters=self.members),
             configuration=_NO_VOTERS,
@@ -211,8 +213,9 @@ class Incarnation:
         server.snapshot = self.saved.snapshot
         server.log = self.saved.log.copy()
         server.commit_index = server.snapshot.last_index
-        # Without a limit, the server keeps its default, which no run reaches.
+        # Without a limit, the server keeps its default, which is larger than the log of any run.
         server.max_log_entries = max_log_entries or server.max_log_entries
+        # Real servers share no memory, so the instance gets its own copies of mutable class attributes.
         self._guarded(copy_class_attributes, server)
         self.call("on_start")
 
@@ -268,12 +271,15 @@ class Incarnation:
         sender = envelope.sender
         message = envelope.message
         kind = type(message)
-        # Remember the newest message from this peer, so that the server's next message to it can echo that.
+        # The lab stamps each envelope with ``step``, the step that sent it, and with ``echo``, the ``step``
+        # of the newest message that its sender had received from its receiver. Record the value for the next
+        # ``echo`` to this peer.
         if envelope.step > self._newest_received[sender]:
             self._newest_received[sender] = envelope.step
 
-        # The peer's own echo says which of this server's messages it had received. For a read, that confirms
-        # the server's leadership as of that message, unless the peer is already in a later term.
+        # The peer's ``echo`` proves that it had received the message that this server sent in that step.
+        # Unless the peer is in a later term, it still accepted this server's term then. A leader needs such
+        # confirmations before it responds to a read.
         is_from_later_term = kind in _HANDLERS and message.term > self.in_memory.term
         if envelope.echo > self.confirmed_steps[sender] and not is_from_later_term:
             self.confirmed_steps[sender] = envelope.echo
@@ -402,8 +408,9 @@ class Incarnation:
         if has_newer_snapshot and server.log and server.log == before_handler.log:
             text = f"n{self.me} saves a new snapshot, but its log still has the entries that it covers"
             self._defer(RuleViolation("compaction", text))
-        # The reverse order cannot be judged yet, because a conflict with the leader can remove the first
-        # entry too. The rules report it if the same handler goes on to set a new snapshot.
+        # The opposite mistake is to save the shortened log first, with the old snapshot. But a follower also
+        # loses its first entry if that conflicts with the leader's log, which is correct. So only record the
+        # loss here. The rules report it if the same handler goes on to set a new snapshot.
         if server.snapshot is before_handler.snapshot and before_handler.log:
             has_lost_first_entry = server.log[:1] != before_handler.log[:1]
             if has_lost_first_entry:
@@ -470,7 +477,8 @@ class Incarnation:
             # The student's attributes may hold anything, or may have been deleted.
             raise RuleViolation("invalid state", f"n{self.me}: {error}") from error
         if snapshot.last_index > previous.snapshot.last_index:
-            # A snapshot holds only committed entries. The lab raises the commit index for the student.
+            # A snapshot holds only committed entries, so the commit index is at least its last index. The lab
+            # updates it here, so that the student's code need not.
             server.commit_index = max(server.commit_index, snapshot.last_index)
         # Keep copies of the mutable values, because the next handler may change them in place.
         match_index_copy = dict(server.match_index)
@@ -480,7 +488,11 @@ class Incarnation:
         return new_entries
 
     def _state_inputs(self, log: list[Entry], match_index: dict[int, int]) -> tuple[object, ...]:
-        """Return all values that ``state`` depends on. The caller passes the mutable ones, or copies."""
+        """Return all values that ``state`` depends on, so that ``observe`` can detect a change.
+
+        The server changes its ``log`` and ``match_index`` in place, so they are arguments: the caller passes
+        the server's own objects for a comparison, and copies for a result that it keeps.
+        """
         server = self.server
         return (
             server.current_term,
@@ -510,6 +522,7 @@ class Incarnation:
         elif self._known_leader.term == server.current_term:
             # A leader of an earlier term does not count. The core uses 0 for "no leader" and for "no vote".
             leader_id = self._known_leader.server
+        # The configuration is left empty, because the lab's rules check quorums against the servers' disks.
         return RaftState(
             self.state.config,
             _NO_VOTERS,
@@ -564,7 +577,8 @@ class Incarnation:
             term = entry.term
         if not entries:
             return log
-        # ``plain`` declares that no entry is a membership change. To the core, all commands are opaque bytes.
+        # The core treats all the lab's commands as opaque bytes, even the lab's membership changes.
+        # ``plain=True`` declares that none of the entries is a membership change of its own.
         return log.append(to_entries(entries, log.last_index + 1), plain=True)
 
     def _leadership(self, match_index: dict[int, int]) -> raft.Leadership:

@@ -61,7 +61,11 @@ class ClientRules:
         self._results[request] = value
 
     def reading(self, node: Incarnation, request: Request, step: int) -> None:
-        """Record that ``on_read`` is about to run."""
+        """Record the moment at which a get arrives at a leader, just before its ``on_read`` handles it.
+
+        ``_check_read`` later compares the response with this record. ``step`` is the step that will handle
+        the get.
+        """
         read = _Read(
             step=step,
             term=node.state.current_term,
@@ -78,7 +82,8 @@ class ClientRules:
         looks like a stale read or a lost write.
         """
         index = node.applied
-        # The mistake is possible only while the server applies an index at which it had appended the request.
+        # The mistake is possible only in ``on_apply``, the handler that applies the entry at ``index``, and
+        # only if this server had appended the request at that index while it was the leader.
         if node.handler != "on_apply" or (node, index, request) not in self._appended:
             return
         was_replaced = node.in_memory.command_at(index) != request
@@ -93,7 +98,9 @@ class ClientRules:
         # A get with ReadIndex never enters the log, so it has its own conditions.
         if is_get and self._read_index:
             read = self._reads.get((node, request))
-            if read is not None:  # None if the leader has let this server respond in its place
+            # Only the leader that received the get has a record of its arrival. If it lets another server
+            # respond in its place, the conditions cannot be checked.
+            if read is not None:
                 _check_read(node, request, read)
         elif request not in self._results:
             raise RuleViolation("early response", f"{_responds(node, request)}, which is not committed")
@@ -127,7 +134,8 @@ def _check_read(node: Incarnation, request: Request, read: _Read) -> None:
 def _check_leadership_confirmed(node: Incarnation, request: Request, read: _Read) -> None:
     """Check that a majority has replied to messages that the server sent after a get had arrived."""
     confirmed_by = [node.me]
-    # This is the step in which the server sent the newest message that the peer has confirmed.
+    # ``confirmed_step`` is the step in which the server sent the newest message that the peer is known to
+    # have received. ``read.step`` is the step in which the get arrived.
     for peer, confirmed_step in enumerate(node.confirmed_steps):
         if confirmed_step >= read.step:
             confirmed_by.append(peer)

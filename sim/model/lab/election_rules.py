@@ -42,12 +42,14 @@ class ElectionRules:
         self._strict = strict  # report a broken rule before it causes damage
         self._crashes = crashes  # servers must save their votes
         self._votes: dict[tuple[int, int], int] = {}  # by voter and term, the candidate
-        # By candidate, the term of its election, until its election timeout expires.
+        # By candidate, the term of the election in which it is collecting votes. The entry is removed if its
+        # election timeout expires without starting a new term.
         self._election_terms: dict[Incarnation, int] = {}
         # By server, the latest term that it has adopted from RequestVote.
         self._terms_from_vote_request: dict[Incarnation, int] = {}
-        # A solution either resets its election timer after a heartbeat or a vote, or never resets it and
-        # ignores the next timeout instead. This becomes True once it has shown the first style.
+        # A student's solution may handle the election timer in two ways. It can reset the timer when it hears
+        # from its leader or grants a vote, or it can leave the timer running and ignore the next timeout.
+        # This becomes True when a server resets its timer for a request from its leader.
         self._resets_timer = False
         self._must_skip: set[Incarnation] = set()  # the servers that must ignore their next timeout
 
@@ -111,7 +113,8 @@ class ElectionRules:
             timer_reset: The handler has reset the election timer.
         """
         kind = type(message)
-        # Ignoring a reply that the server no longer waits for is the same as losing it.
+        # Only a leader waits for AppendReply, and only a candidate for VoteReply. Any other server may ignore
+        # the reply, even if it has a later term, because the network could just as well have lost it.
         if kind is AppendReply:
             if before.role != _LEADER:
                 return
@@ -135,7 +138,8 @@ class ElectionRules:
     def _check_majority_wins(self, node: Incarnation) -> None:
         """Check that a member does not remain a candidate once a majority has voted for it."""
         term = node.state.current_term
-        # After its election timeout, a candidate may have returned to PreVote and discarded its votes.
+        # With PreVote, a candidate whose election times out keeps its term, but may discard its votes.
+        # ``timed_out`` then removes it from ``_election_terms``, and it need not win that election anymore.
         is_campaigning = node.state.role == _CANDIDATE and self._election_terms.get(node) == term
         if not is_campaigning or node.me not in node.members:
             return
@@ -169,16 +173,19 @@ class ElectionRules:
                 self._missed_reset(node, "when it grants its vote")
             return
 
-        # The server has denied its vote. A reset is tolerated only if the request has a later term.
+        # The server has denied its vote, which is no reason to reset its timer. But a solution may reset the
+        # timer whenever it adopts a later term, so this checks only requests from the server's own term.
         if timer_reset and request.term == before.current_term:
             raise RuleViolation("election timer", f"n{node.me} resets its timer, but denies its vote")
+        # An earlier vote or a known leader in this term justifies the denial. Otherwise, check the logs.
         if had_not_voted and knew_no_leader:
             self._check_denial(node, before, request)
 
     def _check_denial(self, node: Incarnation, before: RaftState, request: RequestVote) -> None:
         """Check that a server that was free to vote has denied its vote only to a less up-to-date log."""
-        # A server may ignore candidates while it trusts a leader of an earlier term. It has certainly stopped
-        # doing so only if it has adopted this term from a candidate.
+        # A server may ignore candidates while it believes that a leader is alive, and the lab cannot see that
+        # belief. But a server that has adopted this term from a RequestVote has not ignored that candidate,
+        # so it must decide the requests of this term by their logs.
         takes_part_in_election = self._terms_from_vote_request.get(node) == request.term
         if takes_part_in_election and _is_up_to_date(request, before):
             text = f"n{node.me} does not vote for {request}, although its own log is not more up-to-date"
@@ -212,7 +219,9 @@ class ElectionRules:
     def timed_out(self, node: Incarnation, before: RaftState) -> None:
         """Check the reaction to an election timeout, at the end of its step."""
         if node.state.current_term == before.current_term:
-            self._election_terms.pop(node, None)  # a candidate that returns to PreVote may discard its votes
+            # The timeout has started no new term. A candidate may have returned to PreVote and discarded its
+            # votes, so ``_check_majority_wins`` must no longer expect it to win.
+            self._election_terms.pop(node, None)
         if node in self._must_skip and node.outbox:
             # Earlier, the server did not reset its timer when it should have. That is correct only if it
             # ignores this timeout, but it has sent messages.
@@ -244,7 +253,10 @@ class ElectionRules:
         vote_request_receivers = {sent.to for sent in node.outbox if type(sent.message) is RequestVote}
         received = node.received
         if received is not None:
-            # A message starts an election only with PreVote, whose messages the student defines.
+            # Normally, a message raises the term because the server adopts the sender's term. The exception
+            # is the reply that completes a PreVote. The student defines the classes of PreVote's messages, so
+            # the lab recognizes that case by a message of an unknown class that makes the server send
+            # RequestVote.
             is_own_message = type(received.message) not in MESSAGES
             has_won_pre_vote = is_own_message and bool(vote_request_receivers)
             if not has_won_pre_vote:
@@ -268,7 +280,8 @@ def _check_election_start(node: Incarnation, before: RaftState, vote_request_rec
     """Check that a new candidate increments its term, votes for itself and requests the members' votes."""
     after = node.state
     text = f"n{node.me} starts an election in term {after.current_term}"
-    # Only an election that a timeout starts is checked for this, not one that follows a PreVote reply.
+    # A timeout must raise the term by exactly one. The increment is not checked if a message has started the
+    # election: that is a PreVote reply of the student's own class, whose content the lab does not know.
     if node.received is None and after.current_term != before.current_term + 1:
         raise RuleViolation("election start", f"{text}, but its term was {before.current_term}")
     if after.role == _FOLLOWER:

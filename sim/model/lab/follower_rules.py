@@ -48,7 +48,9 @@ class _LeaderRequests:
         self.matched = max(self.matched, request.prev_log_index + len(request.entries))
         if new_log is old_log:  # logs are immutable, so this one has not changed
             return
-        # A follower may keep a request that overtook another, and handle it now that the gap is gone.
+        # A request that overtakes an earlier one fails the consistency check. A follower may keep it, and
+        # append its entries once the earlier one has arrived. If the log now has the last entry of such a
+        # request, it matches the leader's log up to there, by the Log Matching property.
         for end in self.rejected_ends:
             if _holds(new_log, end.log_index, end.term):
                 self.matched = max(self.matched, end.log_index)
@@ -74,7 +76,12 @@ class FollowerRules:
         self._requests: defaultdict[tuple[int, int], _LeaderRequests] = defaultdict(_LeaderRequests)
 
     def appended(self, node: Incarnation, before: RaftState, request: AppendEntries) -> None:
-        """Check the reaction to AppendEntries, at the end of its step."""
+        """Check the reaction to AppendEntries, at the end of its step.
+
+        This checks each reply, and that the log grows only after a successful consistency check. It then
+        records what the request has told the follower, and checks that the follower commits and acknowledges
+        no more than that.
+        """
         log = node.state.log
         replies = node.sent(AppendReply)
         is_consistent = _holds(before.log, request.prev_log_index, request.prev_log_term)
@@ -120,6 +127,7 @@ def _check_log_after_snapshot(node: Incarnation, old_log: Log, index: int, term:
     By figure 13, a log that has that entry keeps what follows it, and any other log is discarded.
     """
     log = node.state.log
+    # A follower may also ignore the snapshot. It then keeps its old log, which is no mistake.
     has_installed = log.base_index == index
     if _holds(old_log, index, term):
         if log.last_index != old_log.last_index:
@@ -138,7 +146,8 @@ def _check_acceptance(
         text = f"n{node.me} accepts AppendEntries, but had no entry {request.prev_log_index} of term "
         raise RuleViolation("consistency check", f"{text}{request.prev_log_term}")
     acknowledged_count = reply.match_index - request.prev_log_index
-    # The request shows the leader's term only for its own entries. ``_check_limits`` covers other indexes.
+    # ``_check_stored`` needs the term of the leader's entry at ``match_index``, which is known only if the
+    # request contains that entry. For any other index, ``_check_limits`` checks the acknowledgment.
     if 0 < acknowledged_count <= len(request.entries):
         _check_stored(node, reply.match_index, request.entries[acknowledged_count - 1].term)
 
@@ -148,8 +157,9 @@ def _check_rejection(
 ) -> None:
     """Check that a follower does not simply reject a request whose previous entry is in its snapshot.
 
-    The leader would back up even further, and never succeed. The rejection is allowed if it has a hint: any
-    field that tells the leader where to continue.
+    After a plain rejection, the leader retries with a lower ``prev_log_index``. The snapshot covers that
+    index too, so every retry would be rejected. A rejection is allowed if it has a hint: any field that tells
+    the leader where to continue.
     """
     has_hint = any((reply.conflict_index, reply.conflict_term, reply.match_index))
     if request.prev_log_index < before.log.base_index and not has_hint:
@@ -189,7 +199,9 @@ def check_removal(node: Incarnation, before: RaftState, first: int) -> None:
     if isinstance(request, AppendEntries):
         is_replaced = first <= node.state.log.last_index
         if is_replaced:
-            return  # the check of the Log Matching property covers the new entry and all that follow it
+            # The follower has put another entry at that index, instead of only shortening its log. The check
+            # of the Log Matching property covers that entry and all that follow it.
+            return
         if _is_refuted_by_rejection(before.log, first, request):
             return
     raise RuleViolation("truncation", f"n{node.me} removes entry {first}, which no request conflicts with")
@@ -203,6 +215,8 @@ def _is_refuted_by_rejection(log: Log, index: int, request: AppendEntries) -> bo
     """
     if _holds(log, request.prev_log_index, request.prev_log_term):
         return False
+    # The follower's entry at ``prev_log_index`` is not the leader's. By the Log Matching property, none of
+    # the entries after it can be the leader's either.
     if index >= request.prev_log_index:
         return True
     # Terms in the leader's log never decrease, so it has no earlier entry with a term above prev_log_term.
