@@ -81,7 +81,8 @@ class ThreadTable:
         self.inherit: Callable[[], AbstractContextManager[object]] = nullcontext
         #: The nemesis is injecting a fault, possibly in a program's thread, which must then keep its turn.
         self.is_injecting_fault = False
-        #: Puts the modules of a process in place. Its tasks and their threads need not call this.
+        #: Activates the modules of a process, since a command has its own copies. This happens automatically
+        #: before each step of a task, so only code that runs a thread outside its own task has to call it.
         self.switch_to: Callable[[Process | None], None] = lambda process: None
 
 
@@ -114,7 +115,7 @@ class HostThread:
         self.state = state
         self.thread = thread  # the real thread
         self.main = main or thread  # the program's main thread, which handles signals
-        #: For people: the name of the process, and unless this is its main thread, a unique one within it.
+        #: The name in messages, such as "web" for the main thread of a process, or "web/worker".
         self.name = self._choose_name()
         self.exited = WaitQueue()  # fires when the thread has ended
         #: The asyncio tasks that were created in this thread, by increasing number.
@@ -137,14 +138,17 @@ class HostThread:
         #: The calls since virtual time last advanced, by the ``free_calls`` argument of ``charge``.
         self._calls: dict[int, int] = {}
         self._counted_at = -1  # the virtual time in ns to which ``_calls`` refers
-        self._busy_since = -1  # since this virtual time in ns, it has waited only for its charges
+        #: The virtual time in ns since which the thread has not blocked, except in the sleeps of ``charge``.
+        self._busy_since = -1
 
         self.is_preemptible = False  # the run has preemptions, and other code of its host could run meanwhile
         self.preempted_at: str | None = None  # the name of the preemption site, while it is preempted
         self.pending_error: type[BaseException] | None = None  # from ``PyThreadState_SetAsyncExc``
         self._giving_way: trio.CancelScope | None = None  # around the wait, while it is in ``give_way``
-        self._is_hurried = False  # it runs in ``hurry``
-        self._is_ahead = False  # it has run in ``hurry``, so the request that its task performs is obsolete
+        #: The thread is running a turn that ``hurry`` has given it.
+        self._is_hurried = False
+        #: ``hurry`` has resumed the thread, so the request that its task is still awaiting is obsolete.
+        self._is_ahead = False
 
         self._start()
         self.key: tuple[str, int] = kernel.preemptor.add(self)  # its host, and its number there
@@ -159,7 +163,8 @@ class HostThread:
         self.process.waiting[self] = None
         # The task inherits the context, and thus belongs to the process: a pause of the host stops it.
         self._context.run(kernel.nursery.start_soon, self._drive, on_exit)
-        # A lone thread is never preempted. The creator is not alone anymore, so its code may need watching.
+        # A thread is not preempted while it is the only one. The thread that has started this one is no
+        # longer alone, so ``watch_code`` enables preemptions inside the code that it runs.
         creator = kernel.thread
         if creator is not None and creator.is_preemptible:
             kernel.preemptor.watch_code(creator)
@@ -210,7 +215,11 @@ class HostThread:
             on_exit(result)
 
     async def _serve_requests(self) -> None:
-        """Alternate between running the thread and waiting on its behalf, until it or its process ends."""
+        """Alternate between running the thread and waiting on its behalf, until it or its process ends.
+
+        A preemption of another thread can *stall* the whole process for some virtual time. This thread gets
+        no turn until such a stall has ended.
+        """
         await self._wait_while_stalled()
         while self.process.alive:
             has_ended = self._run_until_next_request()
@@ -225,7 +234,8 @@ class HostThread:
                 # cancelled, the checkpoint raises ``Cancelled`` again and ends the loop.
                 self._deliver(outcome.Error(error))
                 await trio.lowlevel.checkpoint_if_cancelled()
-            if self.kernel.preemptor.stalled_until:  # this is empty in most runs, which saves the call
+            # Most runs stall no process, and this test saves them the cost of a call.
+            if self.kernel.preemptor.stalled_until:
                 await self._wait_while_stalled()
 
     def _unwind(self) -> None:
@@ -274,8 +284,9 @@ class HostThread:
         thread must be waiting in ``give_way``.
         """
         assert self._giving_way is not None
-        # End the wait that the thread's own task performs. That task runs only later, so store the wait's
-        # result here. ``_is_ahead`` tells the task that the thread has gone on without it.
+        # Normally the thread's own task ends the wait, stores its result and resumes the thread. That task
+        # cannot run before the caller yields, so cancel its wait and do the rest here. When the task does
+        # run, ``_is_ahead`` makes it skip these steps.
         self._giving_way.cancel()
         self._result = outcome.Value(None)
         self._is_ahead = True
@@ -330,10 +341,11 @@ class HostThread:
         is_calling_thread = self.thread.ident == get_ident()
         if not is_calling_thread:
             freeze_thread(self.thread.ident or 0)
-        # Wake Trio's thread. The error means that the frozen thread has just done so itself.
+        # Wake Trio's thread. ``release`` raises ``RuntimeError`` if the thread that is being frozen has just
+        # given the turn back itself, in which case Trio's thread is already being woken.
         with suppress(RuntimeError):
             self._yielded.release()
-        # A thread that freezes itself can do so only now, or it could not have woken Trio's thread.
+        # A thread that freezes itself blocks last, because it first had to wake Trio's thread.
         if is_calling_thread:
             _Gate().acquire()  # nothing releases this new lock
 
@@ -393,8 +405,9 @@ class HostThread:
         ``close`` fails if a ``finally`` block awaits something, so this tries several times.
         """
         for _ in range(_CLOSE_ATTEMPTS):
-            # The ``finally`` blocks may get ``ProcessDied``. A thread that gets too many of those is frozen,
-            # so do not add up the errors of all attempts and tasks.
+            # Each system call in a ``finally`` block raises ``ProcessDied``. ``_raise_died`` counts these
+            # errors in ``_catches``, and freezes the thread if there are too many. Reset the count, so that
+            # the errors of earlier attempts and of other tasks do not add up to that limit.
             self._catches = 0
             with suppress(BaseException):
                 coroutine.close()
@@ -414,8 +427,9 @@ class HostThread:
         result = self._result
         self._result = None
         self._raise_if_dead()  # the process may have been killed during the wait
-        # A lone thread is never preempted, but another one may have started during the wait. ``watch_code``
-        # enables preemptions inside the program's code, unless they are already enabled.
+        # A thread is not preempted while it is the only one, but another thread may have started during the
+        # wait. In that case ``is_preemptible`` is now set, and ``watch_code`` enables preemptions inside the
+        # program's code. It does nothing if they are already enabled.
         if self.is_preemptible:
             self.kernel.preemptor.watch_code(self)
         assert result is not None
@@ -462,7 +476,8 @@ class HostThread:
             self._calls.clear()
         calls = self._calls.get(free_calls, 0) + 1
         self._calls[free_calls] = calls
-        # Only the first run in a real process performs an import, so a sleep there would make runs differ.
+        # A module is imported only by the first run in a real process. If the thread slept during an import,
+        # that run would differ from a later run with the same seed.
         if calls >= free_calls and not escape_guard.is_importing():
             self._sleep_for_calls()
 
@@ -507,8 +522,9 @@ def freeze_thread(ident: int) -> None:
     """Block the thread with the Python thread ID ``ident`` forever, when it executes its next bytecode."""
     # The other thread has to construct this exception before it can raise it, and the constructor blocks.
     raise_in_thread(ident, _Freeze)
-    # Python 3.11 has one flag that says that some thread has a pending exception, and a traced thread loops
-    # while it is set. Receiving an exception clears the flag, so send this thread one and discard it.
+    # Python 3.11 has a single flag for all threads that shows that an exception is pending. While the flag is
+    # set, a thread with a trace function spins without making progress. The flag is cleared when any thread
+    # receives its exception, so send one to the calling thread and discard it.
     with suppress(ProcessDied):
         raise_in_thread(get_ident(), ProcessDied)
         while True:  # until the exception arrives

@@ -71,9 +71,12 @@ class Description:
     def __init__(self) -> None:
         #: The description ends with this process: its creator, or later a process that has inherited it.
         self.process = current_process()
-        self.sharers: set[Process] = set()  # once a child has inherited it, all processes that have had it
+        #: Empty until a child process inherits the description. Then, all processes that have ever had it.
+        self.sharers: set[Process] = set()
         self.owner = Owner(self.process)  # detects use by an unrelated process
-        self.is_finalizing = False  # Python is flushing its file object, on behalf of any process
+        #: Python is finalizing the file object that wraps this description. That can happen in any process,
+        #: so ``check_owner`` then accepts every caller.
+        self.is_finalizing = False
         self.changed = WaitQueue()  # fires when ``readable`` or ``writable`` may have changed
         self.blocking = True  # O_NONBLOCK is not set
         self.flags = os.O_RDWR  # the other flags of ``open``
@@ -182,7 +185,8 @@ class Kernel(ThreadTable):
         self.on_log: Callable[[str, logging.LogRecord], None] = lambda host, record: None
         #: Called with the host and the arguments of ``report_io``.
         self.on_file_io: Callable[[str, str, str, str, tuple[str, ...]], None] = lambda *_: None
-        #: The hosts on which a schedule has injected disk errors. A test that injects one itself expects it.
+        #: The hosts on which the fault schedule has injected disk errors; see ``explains_exit``. Errors that
+        #: the test injects itself do not count, because the test expects them.
         self.hosts_with_disk_faults: set[str] = set()
         #: Called with the description and the process whenever a descriptor of a live process is closed.
         self.on_close: list[Callable[[Description, Process], None]] = []
@@ -192,7 +196,7 @@ class Kernel(ThreadTable):
         self.saved_files: dict[str, Any] = {}
         #: Called right before a command starts.
         self.on_command: Callable[[], None] = lambda: None
-        #: The top-level packages of which all commands use the test's copy, in addition to the usual ones.
+        #: Top-level packages that the user wants commands to share with the test, instead of importing anew.
         self.shared_packages: tuple[str, ...] = ()
         #: The kinds of fault that have taken effect so far, apart from preemptions.
         self.fired_faults: Collection[str] = ()
@@ -358,9 +362,10 @@ class Kernel(ThreadTable):
             self._move_to_remaining_holder(description)
 
     def _move_to_remaining_holder(self, description: Description) -> None:
-        """Make an inherited description end with a process that still has it open.
+        """Make sure that ``description.process`` is a process that still has the description open.
 
-        Nothing changes if the process with which it ends now has another descriptor for it.
+        A description is closed when ``description.process`` ends. That process has just closed a descriptor
+        for it. Unless it has another one, hand the description to one of the other processes that share it.
         """
         remaining_holders: list[Process] = []
         for descriptor, candidate in self.descriptors.items():
@@ -415,8 +420,9 @@ def system_call() -> Process:
 
     thread.charge()  # raises if the process is dead, and sleeps after many calls at one virtual time
     if thread.is_preemptible:
-        # Preemptions are chosen per line of code. In a whole application (a command), all calls pass through
-        # a few lines of its libraries, so ``by_own_line`` tells them apart by the application's own line.
+        # The preemptor decides separately for each line of code whether to preempt there. In a whole
+        # application (a command), most calls come from the same few lines of a library, such as an ORM.
+        # ``by_own_line`` makes it also distinguish the lines of the application that lead to those calls.
         caller = sys._getframe(1)
         kernel.preemptor.at_call(thread, caller, "call", by_own_line=thread.state.runs_command)
     # As in CPython, only the main thread runs signal handlers.
@@ -443,8 +449,9 @@ def report_io(event: str, call: str, path: str, faults: tuple[str, ...] | None =
     """
     kernel = current_kernel()
     process = current_process()
-    # A Trio task cannot be preempted here, so the host's other processes never run between its file calls.
-    # The summary of a search lists this among the things that were assumed and not tested.
+    # A Trio task yields only at an ``await``, so the host's other processes never run between two of its file
+    # calls, as they could on a real host. Add that to ``trusted``, the list of untested assumptions that the
+    # user sees in the summary of a search.
     is_trio_task = kernel.thread is None
     if is_trio_task and len(process.host.children) > 1:
         kernel.trusted.add("the atomicity of a Trio task's file calls between two awaits")
@@ -477,7 +484,9 @@ def disk_error(code: int) -> OSError:
 def end_call(result: T) -> T:
     """Return the result of a call, unless a fault that the call has triggered kills the caller first.
 
-    Without this, no kill could fall between a change of the disk and the program's next statement.
+    A fault that a call triggers normally starts at the host's next system call. This function starts it as
+    soon as the call has taken effect, so that a process can also die between a change of the disk and its
+    next statement.
     """
     if current_kernel().due_faults:
         start_due_faults()
@@ -500,7 +509,8 @@ def start_due_faults() -> None:
     if kernel.thread is None:  # a Trio task cannot wait here; the scheduler stops it at its next ``await``
         return
     is_paused = process.alive and process.host.paused  # a fault may also have killed the process
-    # Only the first run in a real process performs an import, so a wait there would make runs differ.
+    # A module is imported only by the first run in a real process. If the thread waited during an import,
+    # that run would differ from a later run with the same seed.
     if is_paused and not escape_guard.is_importing():
         # The tasks of a paused host are not scheduled, so this checkpoint lasts until the pause ends.
         kernel.thread.give_way(trio.lowlevel.checkpoint)

@@ -56,8 +56,8 @@ class Node:
         # The file system's journal numbers all changes. This is the number of the latest one that affected
         # this node's names, size or attributes, or 0. It tells an fsync how much of the journal to persist.
         self.logged = 0
-        # How many writes and size changes ``contents`` had received up to and including the latest truncation
-        # or extension. A failed fsync can lose only later ones.
+        # ``contents`` counts its writes and size changes. This is that count just after the latest truncation
+        # or extension. A failed fsync can lose only the writes that came later.
         self.resized = 0
 
     @property
@@ -164,7 +164,8 @@ class Directory(Node):
         self.durable[name] = node
         node.parent = self
         node.name = name
-        # The node may have a count already, from the real directory or from the node that it is a copy of.
+        # Keep the link count if the node has one, which it has taken from a real directory or from the node
+        # that it is a copy of.
         if not node.links:
             node.links = 2 if isinstance(node, Directory) else 1  # a directory also has the entry "."
 

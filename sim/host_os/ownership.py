@@ -35,12 +35,15 @@ class Owner:
     def check(self, caller: Process, resource: str) -> None:
         """Raise ``Escape``, which fails the test, if ``caller`` uses a resource that another process created.
 
+        Two kinds of use are tolerated: those by a dead process, and those by a log handler or a finalizer.
+
         Args:
             resource: The kind of resource for the error message, such as "a socket".
         """
         if caller is self._process():
             return
-        # A killed process still runs its ``finally`` blocks, which a real one would not.
+        # A killed process still runs its ``finally`` blocks, which a real one would not. What it does there
+        # is caused by the simulation, and must not fail the test.
         if not caller.alive:
             return
         if _is_shared_use():  # by a log handler or a finalizer, which is not the program's fault

@@ -150,8 +150,8 @@ def _is_called_by_a_program() -> bool:
 
     The result is False for the test runner and the import system, which need the real disk.
     """
-    # Start at the caller of the replaced function. The three frames below it are this function, the predicate
-    # that calls it, and the wrapper that ``_replacement`` has created.
+    # Start at the caller of the replaced function. That skips three frames: this function, the predicate that
+    # has called it, and the wrapper that ``_replacement`` has created.
     frame: Any = sys._getframe(3)
     while frame is not None:
         module = str(frame.f_globals.get("__name__"))
@@ -217,6 +217,7 @@ def _initialize_mime_types(files: Any = None) -> None:
         with harness():  # in this block, each replaced function acts as the original, so this is no recursion
             mimetypes.init()
     if files is not None:
+        # Call the original outside ``harness``, so that it opens ``files`` on the simulated disk.
         real_init = mimetypes.init.__wrapped__
         real_init(files)
 
@@ -279,8 +280,9 @@ def _load_module(spec: Any) -> object:
             _patch_private_copy(spec.name)
         return module
 
-    # All processes and later runs share this module. So its objects must belong to no process, and its
-    # stand-ins must be removed at the end of the run.
+    # Outside a command, the module is imported once, and all processes and later runs share it. So the
+    # objects that it creates must not belong to the importing process, which ``load_module`` ensures.
+    # ``add_package`` installs the package's stand-ins, and has them removed at the end of the run.
     module = finalizers.load_module(spec)
     _patches().add_package(spec.name)
     return module
@@ -638,8 +640,9 @@ def _replacement_for_some_calls(
     All other calls go to ``original``. This is for functions such as ``os.read`` and ``open``, which must
     still work on real descriptors, and for the test runner.
     """
-    # If a predicate of this group rejects a call, the caller is the test runner or the import system, or has
-    # a real descriptor. ``harness`` then suspends the guard that forbids access to real files.
+    # The predicates in ``_MAY_USE_REAL_FILES`` are false only for calls that may use the real disk: those of
+    # the test runner or the import system, and those on a real descriptor. For such a call, ``harness``
+    # suspends the guard that would forbid the access.
     real_call_context = harness if applies in _MAY_USE_REAL_FILES else nullcontext
 
     def replacement(*args: Any, **options: Any) -> Any:
@@ -657,7 +660,8 @@ def _replacement_for_some_calls(
                 return original(*args, **options)
 
         call_log = Kernel.current.call_log  # None except in the run that a failure report shows
-        # If the call triggers a kill, ``end_call`` performs that before the caller sees the result.
+        # The call can trigger a fault that kills the process. ``end_call`` then raises ``ProcessDied``
+        # instead of returning the result.
         if call_log is None:
             return end_call(stand_in(*args, **options))
         perform = partial(stand_in, *args, **options)
@@ -777,7 +781,9 @@ class _Patches:
             # The target is a variable. It has no fixed replacement, because each run creates a new value.
             replacement = stand_in
         elif mocking.is_test_double(original, package):
-            # The test has mocked the target, so the real function is unknown. Try again before a later run.
+            # ``original`` is the test's mock, so the real function is unknown and no replacement can be
+            # built. Keep the mock for this run, and leave the name unresolved, to retry before a later
+            # run.
             self._doubles.append(_current_attribute(owner, name, default=original))
             self._unresolved[qualified_name] = stand_in
             return
@@ -920,7 +926,10 @@ def _rebind(references: list[Reference], substitutes: Mapping[int, Any]) -> None
 
 @contextmanager
 def _without_uvloop() -> Iterator[None]:
-    """Make ``import uvloop`` fail in the body. Programs that can use it then fall back to asyncio's loop."""
+    """Make ``import uvloop`` fail in the body. Programs that can use it then fall back to asyncio's loop.
+
+    uvloop does its I/O in C code, which cannot be simulated.
+    """
     modules: dict[str, Any] = sys.modules
     imported = modules.get("uvloop", _ABSENT)
     # Python raises ``ImportError`` for a module whose entry is None.
@@ -951,8 +960,9 @@ def installed(kernel: Kernel) -> Iterator[None]:
 
     The stand-ins themselves are installed later, by ``_running``, when the run's Trio loop has started.
     """
-    # A process that was forked for this one run has inherited the result of ``resolve``. Searching all
-    # modules again would copy many of its memory pages.
+    # ``resolve`` searches all modules for what the run must replace. A process that was forked for this one
+    # run (``is_disposable``) has inherited that result, which is valid unless more modules were imported.
+    # Repeating the search would be slow, because Linux copies each inherited memory page that it changes.
     has_inherited_patches = Kernel.is_disposable and _patches().module_count == len(sys.modules)
     if not has_inherited_patches:
         _patches().resolve()
@@ -997,8 +1007,9 @@ async def _running(kernel: Kernel, barrier: Barrier) -> AsyncIterator[None]:
     """Install the stand-ins for the body, which runs on Trio. All processes must be dead at its end."""
     engine = kernel.sim.engine
     trio.socket.set_custom_hostname_resolver(trio_api.Resolver())
-    # The engine calls this periodically. Collecting only the youngest generation keeps the run's objects out
-    # of the oldest one, so that the end of the run needs no full collection.
+    # The engine calls this periodically to collect garbage. An object that survives a collection moves to the
+    # next older generation. If only generation 0 is collected, the run's objects never get beyond generation
+    # 1, so the end of the run can free them without a slow, full collection.
     engine.collect = partial(gc.collect, generation=0)
     gc_stats_before = gc.get_stats()
     errors: list[BaseException] = []  # the body's exception, if any
@@ -1015,7 +1026,8 @@ async def _running(kernel: Kernel, barrier: Barrier) -> AsyncIterator[None]:
                     yield
                 except BaseException as error:  # raised again outside the nursery, which would wrap it
                     errors.append(error)
-        # This must happen while the finalizers of these objects still reach the stand-ins.
+        # The finalizers of the run's objects make system calls, so free those objects while the stand-ins are
+        # still installed.
         _free_objects_of_run(kernel, gc_stats_before)
     if errors:
         raise errors.pop()
@@ -1029,12 +1041,15 @@ def _install_stand_ins(stack: ExitStack, kernel: Kernel, barrier: Barrier) -> No
     Kernel.current = kernel
     stack.callback(setattr, Kernel, "current", None)
 
+    # Python reports the exceptions of finalizers to this hook. Hide those that occur only because a simulated
+    # process has ended.
     previous_hook = sys.unraisablehook
     sys.unraisablehook = partial(_report_unless_dead, previous_hook)
     stack.callback(setattr, sys, "unraisablehook", previous_hook)
 
     stack.enter_context(_patches().applied())
     stack.enter_context(thread_locks.simulated_locks(kernel))
+    # If the run starts a command, the import system is patched to give it its own modules. Undo that too.
     stack.callback(current_commands().close)
 
 
@@ -1054,7 +1069,8 @@ def _free_objects_of_run(kernel: Kernel, gc_stats_before: list[dict[str, Any]]) 
     kernel.holders.clear()
     if Kernel.is_disposable:  # the real process is about to exit
         return
-    # The simulator collects only generation 0 during a run. If an older one has been collected, a program has
-    # called ``gc.collect``, and its objects have moved to the oldest generation.
+    # The simulator collects only generation 0 during a run, and the survivors move to generation 1. So
+    # collecting up to generation 1 normally finds all of the run's garbage. But if the statistics of an older
+    # generation have changed, a program has called ``gc.collect``, which has moved objects to generation 2.
     has_program_collected = gc.get_stats()[1:] != gc_stats_before[1:]
     gc.collect(generation=2 if has_program_collected else 1)

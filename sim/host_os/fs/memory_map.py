@@ -165,7 +165,11 @@ class _Mirror:
         return has_changed
 
     def _collect_from_span(self, span: _Span, start: int, end: int) -> bool:
-        """Do the work of ``collect`` for the part of the range that lies in both one map and the file."""
+        """Write to the simulated file what the program has stored into the one map that covers ``span``.
+
+        Only the bytes from ``start`` to ``end`` that lie within both the map and the file are compared.
+        Return whether any had changed.
+        """
         file_size = self.inode.size
         end = min(end, span.offset + span.length, file_size)
         # Widen the range to whole disk sectors, but stay within the map's start and the file's end.
@@ -201,7 +205,8 @@ class _Mirror:
         through the map's buffer, as with a ``memoryview``.
         """
         if self.collect(start, end):
-            # No fault could strike at those stores, so tell the user that the run may have missed a bug.
+            # A store through the buffer is not a system call, so the simulator could not inject a fault at
+            # it. Report that the run may therefore have missed a bug.
             self.kernel.trusted.add("stores through the buffer of an mmap")
 
     def remove(self, map_id: int) -> None:
@@ -371,7 +376,8 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
 
     def flush(self, offset: int = 0, size: int | None = None, /) -> None:
         """Sync the file of a shared map. The simulator syncs all of it, even if only a part is requested."""
-        # The real method only checks the arguments here, because it syncs the mirror and not the file.
+        # Call the real method so that invalid arguments raise their usual errors. It syncs only the mirror's
+        # real file, which has no effect on the simulated one.
         if size is None:
             _RealMap.flush(self, offset)
         else:
@@ -430,7 +436,9 @@ def _stored_range(memory_map: MemoryMap, name: str, args: tuple[Any, ...]) -> tu
         positions = range(len(memory_map))[index_or_slice]
         if isinstance(positions, int):
             return positions, positions + 1
-        if not positions:  # an empty slice changes nothing, so any short range will do
+        # An empty slice has changed nothing. The caller only searches the range for changed bytes, so an
+        # arbitrary short range is harmless.
+        if not positions:
             return -1, 1
         ends = (positions[0], positions[-1])  # a slice can run backward
         return min(ends), max(ends) + 1

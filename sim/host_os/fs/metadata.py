@@ -66,8 +66,9 @@ _LIMITS: Final = {"PC_NAME_MAX": NAME_MAX, "PC_PATH_MAX": PATH_MAX, "PC_PIPE_BUF
 
 def look_up(path: Any, dir_fd: int | None = None, follow: bool = True) -> Node:
     """Begin a system call that only reads, and return the node of a path or descriptor."""
-    # Reading a real file does not count as a system call. Libraries cache such reads, so only the first run
-    # in an interpreter would make the call, and runs would differ.
+    # A system call affects the run, because the caller can be delayed or preempted there. Libraries cache
+    # what they read from real files, so only the first run in an interpreter would make such a call, and
+    # would differ from later runs. Therefore looking up a real file does not count as a system call.
     if (node := real_node(path, dir_fd, follow)) is not None:
         return node
     system_call()

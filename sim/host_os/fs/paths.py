@@ -109,8 +109,8 @@ def parse(path: Any) -> str:
 def is_permitted(system: FileSystem, node: Node, wanted: int) -> bool:
     """Return whether the user has the ``wanted`` permissions, a sum of ``os.R_OK``, ``W_OK`` and ``X_OK``."""
     mode, uid, gid, _ = node.attributes
-    # Root may do everything, and so may any user with a file of the real machine, of which a host changes
-    # only its own copy. The one exception is to execute a file that has no execute bit.
+    # Root has every permission. So does any user for a file of the real machine, because a host changes only
+    # its own copy of that. In both cases, executing a file still requires one of its execute bits.
     if system.uid == ROOT_UID or node.real is not None:
         if wanted & os.X_OK and node.kind != stat.S_IFDIR:
             return bool(mode & _EXECUTE_BITS)

@@ -55,14 +55,18 @@ def _lock_of(buffered: Any) -> Any:
 
 
 def _holding_lock(real_method: Any) -> Any:
-    """Wrap a method of a buffered class of ``io``, so that it runs while holding the simulated lock."""
+    """Wrap a method of a buffered class of ``io``, so that it runs while holding the simulated lock.
+
+    The wrapper also corrects the errno of a ``BlockingIOError``.
+    """
 
     def method(self: Any, *args: Any) -> Any:
         with _lock_of(self):
             try:
                 return real_method(self, *args)
             except BlockingIOError as error:
-                # The C code takes the number from the real ``errno``, which a simulated call does not set.
+                # CPython's buffered classes build this error from the C variable ``errno``. A simulated call
+                # does not set that variable, so the error has an arbitrary code instead of EAGAIN.
                 error.errno = errno.EAGAIN
                 error.args = (errno.EAGAIN, *error.args[1:])
                 raise
@@ -81,7 +85,8 @@ def _locked(base: type) -> type:
         is_subclass_of_program = type(self).__base__ is not base
         if is_subclass_of_program:
             return text
-        # For a subclass, the text is "<BufferedReader ...>". The real class gives "<_io.BufferedReader ...>".
+        # ``base.__repr__`` gives "<BufferedReader ...>" for the new class, but "<_io.BufferedReader ...>" for
+        # the real one. Insert the missing prefix.
         return f"<_io.{text[1:]}"
 
     def reduce(self: Any, protocol: int) -> NoReturn:
@@ -89,7 +94,8 @@ def _locked(base: type) -> type:
 
     namespace = {name: _holding_lock(getattr(base, name)) for name in _METHODS if name in vars(base)}
     namespace["__module__"] = "_io"
-    # It must have the memory layout of ``base``, so that it can become the base of existing subclasses.
+    # During a run, ``adopt_subclasses`` makes the existing subclasses of ``base`` inherit from the new class.
+    # Python allows that only if both have the same memory layout, so the new class must add no fields.
     namespace["__slots__"] = ()
     namespace["__repr__"] = describe
     namespace["__reduce_ex__"] = reduce

@@ -391,7 +391,8 @@ def dup2(fd: int, fd2: int, inheritable: bool = True) -> int:
         raise os_error(errno.EBADF)
     is_source_real = fd < FIRST_DESCRIPTOR
     if is_source_real:
-        os.fstat(fd)  # if the descriptor is closed, raise EBADF, and do not fail the test below
+        # An open real descriptor is rejected below, which fails the test. A closed one only raises EBADF.
+        os.fstat(fd)
         description = None
     else:
         description = find(fd)
@@ -484,7 +485,9 @@ def control(descriptor: Any, command: int, argument: Any = 0) -> Any:
     kernel = current_kernel()
     description = find(number)
     if command in (_F_DUPFD, _F_DUPFD_CLOEXEC):
-        # The argument is the lowest acceptable number. A new descriptor is above all that were issued.
+        # The duplicate's number must be at least ``argument``. The simulator cannot choose a number: it
+        # always issues the one after the highest so far. That is certain to be high enough if ``argument`` is
+        # below all simulated numbers or has already been issued.
         is_number_acceptable = argument <= FIRST_DESCRIPTOR or kernel.was_issued(argument)
         if not is_number_acceptable:
             _refuse_control(command, argument)

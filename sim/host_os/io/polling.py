@@ -263,7 +263,9 @@ class _Interests(Description):
         results: list[tuple[_Entry, int]] = []
         while True:
             started_at_ns = clock.monotonic_ns() if seconds else 0
-            # ``block`` calls ``collect_events`` whenever one of the queues fires, until it returns True.
+            # ``block`` calls ``collect_events`` whenever one of the queues fires. That function appends the
+            # ready entries to ``results``. It ends the wait if there are any, or if ``self.version`` has
+            # changed, which means that another thread has added or modified an entry.
             collect_events = partial(self._collect_events, results, self.version)
             queues = [self.changed]
             for entry in list(self.wanted):

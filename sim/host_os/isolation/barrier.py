@@ -142,7 +142,9 @@ def _rule(call: Call, channel: int) -> list[_Instruction]:
         return notify_if(position=3, comparison=_JUMP_IF_ANY_BIT, value=_MAP_SHARED)
     if call.name == "clone":  # allow new threads
         return allow_if(position=0, comparison=_JUMP_IF_ANY_BIT, value=_CLONE_THREAD)
-    if call.name == "sendmsg":  # allow messages to the supervisor, which cannot respond before the first one
+    # Allow ``sendmsg`` on the socket to the supervisor. The thread uses it to send the filter's listener, and
+    # the supervisor cannot respond to any call before it has received that listener.
+    if call.name == "sendmsg":
         return allow_if(position=0, comparison=_JUMP_IF_EQUAL, value=channel)
     return [_NOTIFY]
 
@@ -150,7 +152,9 @@ def _rule(call: Call, channel: int) -> list[_Instruction]:
 def _select_rule(ranges: list[_Range]) -> list[_Instruction]:
     """Return BPF code that finds the range of the loaded call number by binary search, and runs its rule.
 
-    The kernel evaluates a new filter for every number, so a linear search would slow down each run.
+    The preceding BPF code must have loaded the number. When a filter is installed, Linux evaluates it once
+    for every system call number, to cache which calls are always allowed. Each run installs a filter, so a
+    linear search would slow down the start of each run.
     """
     if len(ranges) == 1:
         return ranges[0].rule
@@ -168,9 +172,13 @@ def _compile_filter(machine: _Machine, channel: int) -> bytes:
         channel: The descriptor of the socket that is connected to the supervisor.
     """
     rules = {number: _rule(call, channel) for number, call in call_numbers().items()}
-    rules[_CLONE3] = [_FAIL_WITH_ENOSYS]  # a filter cannot read its flags; glibc then calls ``clone``
+    # The filter distinguishes a new thread from a new process by the flags of the call. ``clone3`` passes its
+    # flags in memory, which a filter cannot read. If the call fails with ENOSYS, glibc falls back to
+    # ``clone``, which passes them in a register.
+    rules[_CLONE3] = [_FAIL_WITH_ENOSYS]
     program = [
-        # Allow the calls of another architecture, whose numbers differ.
+        # The rules know only this architecture's call numbers. A call that uses the convention of another
+        # one, such as 32-bit x86, has a different number and is allowed unchecked.
         _Instruction(_LOAD, _ARCHITECTURE_OFFSET),
         _Instruction(_JUMP_IF_EQUAL, machine.audit_architecture, skip_if_true=1),
         _ALLOW,
@@ -217,8 +225,9 @@ def _start_supervisor(channel: int, shared: int) -> None:
         exemption_address = ctypes.addressof(escape_guard.exempt_thread)
         arguments = [*descriptors, exemption_address]
 
-        # A fork is faster than a new interpreter, but is safe only without other threads, and in a process
-        # that Tercet has started for a single run.
+        # A fork is faster than a new interpreter. It is used only if Tercet has started this process for a
+        # single run (``is_disposable``). There must also be no other thread, because a lock that one of them
+        # holds would stay locked forever in the child.
         if Kernel.is_disposable and threading.active_count() == 1:
             _fork_supervisor(descriptors, arguments)
         else:
@@ -240,7 +249,9 @@ def _spawn_supervisor(descriptors: tuple[int, ...], arguments: list[int]) -> Non
 
 
 def _fork_supervisor(descriptors: tuple[int, ...], arguments: list[int]) -> None:
-    """Start the supervisor without a new interpreter. Only a process that Tercet has started may do this.
+    """Start the supervisor as a fork of this process, which is faster than starting a new interpreter.
+
+    The caller must be the only thread of a process that Tercet has started for a single run.
 
     Args:
         descriptors: Those that the supervisor needs.
@@ -379,8 +390,13 @@ def _connect(pid: int) -> _Connection | None:
 
 
 def supervisor_connection() -> _Connection | None:
-    """Start the supervisor unless it runs. Return None if the system has no barrier."""
-    pid = _real_getpid()  # a test that mocks ``os.getpid`` must not lose the barrier
+    """Return this process's connection to the supervisor, and start the supervisor if none is running.
+
+    The result is None if the system does not support the barrier.
+    """
+    # ``_connect`` caches one connection per PID, and compares the PID with the one in /proc. So it needs the
+    # real PID even if the test has mocked ``os.getpid``.
+    pid = _real_getpid()
     connection = _connect(pid)
     if connection is not None and not connection.is_alive():
         # The supervisor has died, or a test has closed its descriptor. Start a new one.
@@ -486,8 +502,9 @@ def _caller(native_id: int, is_waiting: bool) -> str:
 
     Args:
         native_id: The thread's ID in Linux, which differs from its ``ident`` in Python.
-        is_waiting: The thread is still in the call. If its C code held the GIL, it has continued by now,
-            and its current line is only near the call.
+        is_waiting: Whether the thread is still in the call. The supervisor delays the call briefly so that we
+            can read the stack. But if the thread holds the GIL, this function cannot run until that delay
+            has ended, and the thread's current line is then only near the call.
     """
     frame = _current_frame_of(native_id)
     if frame is None:

@@ -68,10 +68,11 @@ def context_for_thread() -> Callable[[], AbstractContextManager[object]]:
 
 
 def _use_batch_scheduling() -> None:
-    """Keep this thread, and those that it starts, from preempting the thread that wakes them.
+    """Give this thread, and those that it starts, Linux's scheduling policy SCHED_BATCH; see sched(7).
 
-    A thread that wakes the next one still holds the GIL, so that one could only go back to sleep. The policy
-    SCHED_BATCH avoids these useless context switches; see sched(7).
+    The threads of a run take turns, and each one wakes the next while it still holds the GIL. Under the
+    default policy, Linux may switch immediately to the woken thread, which then finds the GIL taken and goes
+    back to sleep. SCHED_BATCH avoids these useless context switches.
     """
     if sys.platform == "linux":
         with suppress(OSError):  # a sandbox may forbid it
@@ -153,8 +154,9 @@ class LoopThread:
                 return function()
 
         thread: Any = threading.current_thread()
-        # New threads inherit this flag, and those of the run must get the caller's. The public attribute
-        # cannot be set once a thread runs.
+        # ``run`` has started this thread as a daemon. A new thread inherits the daemon flag of its creator,
+        # so the threads that the run starts would all be daemons too. Take the flag of the caller of ``run``
+        # instead. The public attribute ``daemon`` cannot be set on a running thread.
         thread._daemonic = is_daemon
         self._result = outcome.capture(confined)
         self._finished.release()

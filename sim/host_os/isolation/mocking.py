@@ -71,8 +71,9 @@ def is_test_double(value: object, owner: str) -> bool:
 def recorded(method: str) -> Callable[..., None]:
     """Return the stand-in for a method of pytest's ``MonkeyPatch``, whose change the end of the run undoes.
 
-    The stand-in makes the change through a new ``MonkeyPatch``. If the test's own one made it, that could
-    save a simulated function as the old value, and would put it back after the run.
+    A ``MonkeyPatch`` saves each old value, and pytest restores that value when the test ends. During a run,
+    the old value may be a simulated function, which must not come back after the run. So the stand-in makes
+    the change through a new ``MonkeyPatch``, which pytest does not know.
     """
 
     def stand_in(monkeypatch: Any, /, *args: Any, **options: Any) -> None:
@@ -81,7 +82,8 @@ def recorded(method: str) -> Callable[..., None]:
         real_method = getattr(monkeypatch_class, method).__wrapped__
         real_undo = monkeypatch_class.undo.__wrapped__
         single_use = monkeypatch_class()
-        # The change is filed under the test's ``MonkeyPatch``, so that its ``undo`` finds it.
+        # Record the test's ``MonkeyPatch`` with the change, so that the change is also reverted if the test
+        # calls ``monkeypatch.undo()`` during the run.
         _changes().append(_Change(monkeypatch, partial(real_undo, single_use)))
         real_method(single_use, *args, **options)
 
@@ -117,13 +119,16 @@ def start_patch(patch: Any) -> Any:
 
 @contextmanager
 def undone_afterwards() -> Iterator[None]:
-    """Undo the changes that the run in the body has left, newest first."""
+    """After the body, undo the ``monkeypatch`` and ``mock.patch`` changes made in it, newest first.
+
+    The body performs a run. Changes that the test has already undone itself are not undone again.
+    """
     changes = _changes()
     try:
         yield
     finally:
         while changes:
             change = changes.pop()
-            # A change such as that of the working directory has ended with its simulated process.
+            # ``monkeypatch.chdir`` affects only a simulated process, which no longer exists.
             if not change.ends_with_process:
                 change.undo()

@@ -298,11 +298,14 @@ class _Supervisor:
         current_run = self._shared.run
         is_between_runs = current_run == 0
         blocked_before = self._blocked[listener]
-        # Between runs, only the retry of a blocked call is denied, and this filter has blocked none.
+        # Between runs, a call is denied only if it repeats one that was blocked earlier (see below). If this
+        # filter has never blocked a call, there is nothing to check.
         if is_between_runs and not blocked_before:
             return _PROCEED
         is_thread_of_test = os.access(f"task/{thread}", os.F_OK, dir_fd=self._process)
-        if not is_thread_of_test:  # it is in a child process, which a thread has started after its run
+        # A child process inherits the filter. A thread can start one only after its run has ended, so the
+        # child is not part of any run.
+        if not is_thread_of_test:
             return _PROCEED
 
         subject = self._subject(call, args)  # the path, address or PID that it acts on
@@ -312,8 +315,10 @@ class _Supervisor:
                 self._own_files.add(os.path.realpath(subject))
             return _PROCEED
         has_own_run_ended = current_run != self._runs[listener]
+        # A library's background thread can outlive its run and retry a call that was blocked. That call was
+        # made for the simulated program, so it must not reach the real system now either.
         if has_own_run_ended and (call.name, subject) in blocked_before:
-            return errno.EPERM  # a background thread retries a call that was blocked during its run
+            return errno.EPERM
         if is_between_runs or self._is_harmless(call, args, subject):
             return _PROCEED
         return self._block(listener, thread, call, subject)
@@ -333,7 +338,7 @@ class _Supervisor:
         return errno.EPERM
 
     def _report(self, thread: int, call: Call, subject: str) -> None:
-        """Write a blocked call to the shared memory, and wait briefly so that its stack can be read."""
+        """Write a blocked call to the shared memory, and wait briefly for the test's process to read it."""
         shared = self._shared
         # The array is full. The call is still blocked, and the earlier reports already fail the test.
         if shared.reported >= len(shared.reports):
@@ -343,8 +348,9 @@ class _Supervisor:
         report.call = call.name.encode()
         report.subject = os.fsencode(subject)[: _Report.subject.size - 1]  # leave room for the null byte
         report.is_waiting = True
-        # This publishes the report. The test's process polls the counter, reads the stack of the blocked
-        # thread, and increments ``seen``. It cannot if that thread holds the GIL, so the wait has a limit.
+        # Incrementing the counter publishes the report. The test's process polls the counter, reads the stack
+        # of the blocked thread, and increments ``seen``. If the blocked thread holds the GIL, that process
+        # cannot run any Python code until we respond, so the wait needs a time limit.
         shared.reported += 1
         deadline = time.monotonic() + _STACK_WAIT_SECONDS
         while shared.seen < shared.reported and time.monotonic() < deadline:
@@ -363,7 +369,9 @@ class _Supervisor:
         allowed_prefixes = os.fsdecode(self._shared.allowed).splitlines()
         if subject.startswith((*_HARMLESS_PATHS, *allowed_prefixes)):
             return True
-        if subject == SIMULATED:  # C code has got a descriptor that Linux does not know
+        # C code is using the descriptor of a simulated file or socket. Linux does not know that number, so
+        # the call cannot work, and the user should get a report.
+        if subject == SIMULATED:
             return False
         if call.name in ("open", "openat", "openat2"):
             return self._is_harmless_open(call, args)

@@ -72,14 +72,15 @@ class ProgramHung(BaseException):
 def watch(kernel: Kernel, loop: LoopThread) -> Iterator[None]:
     """Raise ``ProgramHung`` from the body, which runs the simulation, if that stops making progress."""
     watchdog = _Watchdog(kernel, loop)
-    # The thread that waits for the run advances this iterator, and each step is one check.
+    # The test's thread, which waits for the run to end, calls ``next`` on this generator at intervals. Each
+    # call checks once whether the run hangs.
     loop.checks = watchdog.check_periodically()
     try:
         yield
     finally:
         loop.checks = iter(())
-        # The watchdog has ended the run by force, so any exception of the body is only a consequence. The
-        # first report describes the original hang, and replaces it.
+        # If there is a report, the watchdog has ended the run by force, and any exception from the body is
+        # only a consequence of that. Raise the first report instead, which describes the original hang.
         if watchdog.reports:
             error = ProgramHung(watchdog.reports[0])
             error.preempted_at = frozenset(watchdog.preempted_at)
@@ -151,7 +152,8 @@ class _Watchdog:
         cpu_at_last_check = 0.0
         standstill: _Standstill | None = None
         while True:
-            # After a hang was reported, only ``finally`` blocks run, so the time limits are divided by this.
+            # Once a hang has been reported, the run has failed and only its ``finally`` blocks still execute.
+            # They can hang too, so check more often and lower the CPU limit, to end the test sooner.
             speedup = _CHECKS if self.reports else 1
             yield self._interval / speedup
 
@@ -173,6 +175,8 @@ class _Watchdog:
 
     def _interrupt(self, problem: str) -> None:
         """Report the thread or Trio task that hangs, stop it, and make the run fail.
+
+        This does nothing if the thread or task is stopped in a debugger, where it only waits for the user.
 
         Args:
             problem: The rest of a sentence that begins with the thread or task.
@@ -252,7 +256,8 @@ def _format_stack(frames: list[tuple[FrameType, Any]]) -> str:
     """
     entries = []
     for frame, line in frames:
-        # This function has started the task or thread, so the remaining frames are not the program's.
+        # ``_STACK_BOTTOMS`` names the functions of Trio and ``threading`` that start a task or a thread.
+        # Their frames, and all frames further out, are not the program's.
         if frame.f_code.co_name in _STACK_BOTTOMS:
             break
         entries.append((frame, line or frame.f_code.co_firstlineno))  # some instructions have no line

@@ -172,10 +172,10 @@ class Socket(socket.socket):
             raise os_error(errno.EAGAIN)
         if self._timeout is None and not self._transport.blocking:  # O_NONBLOCK was set on the descriptor
             raise os_error(errno.EAGAIN)
-        # The wait also ends if another thread closes the socket, and ``transport`` then raises EBADF.
+        # The wait also ends if another thread closes the socket, which sets ``_fd`` to -1.
         if not block(call, lambda: self._fd < 0 or ready(), self._timeout, self._transport.changed):
             raise TimeoutError("timed out")
-        self.transport()
+        self.transport()  # raises EBADF if the socket was closed during the wait
 
     # -- attributes and options -------------------------------------------------------------------
 
@@ -330,7 +330,11 @@ class Socket(socket.socket):
         return os.fsdecode(host), port
 
     def _parse_unix(self, address: Any, creates: bool) -> Address:
-        """Like ``_parse``, for a Unix socket. The simulated network represents its name as a local port."""
+        """Validate the address of a Unix socket, and return the host and the port that stand for it.
+
+        The simulated network knows only hosts and ports, so it represents the socket's name as a special port
+        on the loopback address. ``creates`` is true for ``bind``, which also creates the socket's file.
+        """
         is_bound = bool(self._transport.path)
         if creates and is_bound:
             raise os_error(errno.EINVAL)
@@ -350,7 +354,8 @@ class Socket(socket.socket):
         transport = self.transport()
         if index(size) < 0:
             raise ValueError("negative buffersize in recv")
-        # A read of 0 bytes from a stream does not wait. A datagram would still be consumed.
+        # On a stream, a read of 0 bytes returns immediately. On a UDP socket, it waits for a datagram and
+        # consumes it, like any other read.
         if not size and self.type == SOCK_STREAM:
             return b"", None
         if transport.is_listening():

@@ -186,7 +186,9 @@ class BlockingSession:
         call = self._begin("read")
         result = self._perform(call, self._session.read, *args)
         # A read can make OpenSSL produce bytes too, such as a reply to a key update.
-        with suppress(OSError):  # the next operation fails too, and the data must not be lost
+        # Ignore a failure to send them, because raising would lose the data that was just read. The
+        # connection stays broken, so a later operation reports the failure.
+        with suppress(OSError):
             self._send(call.transport)
         return result
 
@@ -245,7 +247,9 @@ class BlockingSession:
         try:
             self._send(transport)
         except BrokenPipeError:
-            if not transport.readable():  # the peer may have sent an alert before it closed
+            # The peer has closed the connection. If it has first sent an alert with the reason, go on to read
+            # that, so that the program gets the TLS error instead of EPIPE.
+            if not transport.readable():
                 raise
         if transport.readable():
             self._receive(transport)
@@ -335,11 +339,11 @@ class _Call:
         # The timeout covers the whole operation, which can wait several times.
         if seconds_left is not None:
             seconds_left -= (self._clock.monotonic_ns() - self._began) / 1e9
-        # The wait also ends if another thread closes the socket, and ``transport`` then raises EBADF.
+        # The wait also ends if another thread closes the socket, which makes ``fileno`` return -1.
         call = f"SSLSocket.{self._operation}"
         if not block(call, lambda: self.socket.fileno() < 0 or ready(), seconds_left, self.transport.changed):
             raise TimeoutError(f"The {self._operation} operation timed out")
-        Socket.transport(self.socket)
+        Socket.transport(self.socket)  # raises EBADF if the socket was closed during the wait
 
 
 # -- files ----------------------------------------------------------------------------------------
@@ -361,7 +365,8 @@ def _readable_by_openssl(path: Any) -> Iterator[str | None]:
         return
     with open(os.fspath(path), "rb") as file:
         data = file.read()
-    # Only the creation and the removal of the copy may use the real disk, and the body may not.
+    # ``harness`` allows access to the real disk, which creating and removing the copy need. The caller's
+    # ``with`` block must not have that access, so the ``yield`` is outside ``harness``.
     cleanup = ExitStack()
     with harness():
         copy_path = cleanup.enter_context(private_file(data))
@@ -400,7 +405,8 @@ def load_verify_locations(
     with _readable_by_openssl(cafile) as real_cafile:
         has_simulated_capath = capath is not None and real_directory is None
         has_only_simulated_capath = has_simulated_capath and real_cafile is None and cadata is None
-        # In that case, the real method would get no argument at all, and raise ``TypeError``.
+        # The real method raises ``TypeError`` if all three locations are None, so skip it if the only
+        # location is a simulated directory.
         if not has_only_simulated_capath:
             _Context.load_verify_locations(context, real_cafile, real_capath, cadata)
     # Even a real directory can have further files that a program has written to the simulated disk.

@@ -223,8 +223,9 @@ class TcpTransport(Transport):
         host, port = address
         ip = self._destination_of(host)
         _, source_port = self.local_address()  # 0 unless the program has bound the socket
-        # Record the port. A simulated Tercet cluster learns from this that it has a client other than
-        # Tercet's own, whose requests its checkers cannot see.
+        # Record the destination port. Tercet's own client does not use the ``socket`` module. So if the
+        # client port of a simulated Tercet cluster appears in this set, the cluster knows that it has another
+        # client, whose requests its checkers cannot see.
         self.network.socket_api_ports.add(port)
         self._attempt = ConnectionAttempt(self.network, self.process, ip, port, source_port)
         self._attempt.waiter = self  # the attempt calls our ``fire`` when it has a result
@@ -308,7 +309,9 @@ class TcpTransport(Transport):
         sender = endpoint.arriving_from(_PACKET_GAP_NS)
         if sender is None:  # the data is so old that all of its packets would have arrived by now
             return size
-        if endpoint.has_unread_handshake:  # the size of a TLS handshake is random, and must not affect a run
+        # The size of a TLS handshake message varies even between runs with the same seed. The choice below
+        # depends on the size, so splitting such a message would make those runs differ.
+        if endpoint.has_unread_handshake:
             return size
         # ``send_ends`` has the stream positions at which the sender's latest calls of ``send`` ended. If the
         # program has read up to the last but one, then all unread data comes from the last call.
@@ -360,7 +363,8 @@ class TcpTransport(Transport):
         if endpoint is None or endpoint.error or self._shut_writing:
             raise os_error(self.take_error() or errno.EPIPE)
         if is_tls_handshake(data):
-            # Encrypted bytes differ between runs. Keep them out of the hash by which runs are compared.
+            # Two runs with the same seed must have the same digest, a hash that includes the bytes that they
+            # send. Encrypted bytes differ in every run, so leave this connection's bytes out of it.
             endpoint.start_tls()
         # A real send buffer always has room for its initial size, and may or may not have grown beyond it.
         # The seed decides, which exposes programs that ignore the result of ``send``.
