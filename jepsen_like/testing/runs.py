@@ -150,6 +150,8 @@ def run_test(
 ) -> SimulationResult:
     """Run the test once. For a deterministic test, the result depends only on ``plan``.
 
+    If a preemption makes the run hang, ``avoiding_hangs`` repeats it in a new world.
+
     ``trace`` receives the trace of all members and does not affect the run. ``records_calls`` fills in
     ``timeline_with_calls``, which is slow.
     """
@@ -173,14 +175,15 @@ def avoiding_hangs(plan: TestPlan, run: Callable[[], SimulationResult]) -> Simul
         try:
             return run()
         except ProgramHung as hung:
-            # ``preempted_at`` has the lines at which threads were preempted when the run hung. The simulator
-            # no longer chooses preemptions at the ``unsafe_sites``, in any later run.
+            # ``preempted_at`` has the lines at which threads were preempted when the run hung.
+            # ``unsafe_sites`` is a set for the whole process, which has the lines that the simulator must not
+            # choose for a preemption.
             new_sites = hung.preempted_at - Preemptor.unsafe_sites
             if not plan.preempt or not new_sites:  # no preemption explains the hang
                 hung.add_note(f"To reproduce: --tercet-replay '{plan}'")
                 raise
             # The simulator itself may have caused the hang: a preempted thread may hold a lock in C code, or
-            # be the one for which a busy loop waits.
+            # another thread may wait for it in a busy loop. So exclude these lines, and retry.
             Preemptor.unsafe_sites.update(hung.preempted_at)
 
 
@@ -256,7 +259,8 @@ def _recording_warnings() -> Iterator[list[warnings.WarningMessage]]:
 
 def _observations(world: SimulatedWorld, setup: Setup, plan: TestPlan) -> SimulationResult:
     """Return what a world has recorded during its run, as a result without an error."""
-    # These are the time until the test began to wait for faults to heal, and the programs' I/O.
+    # ``active_seconds`` is the time during which faults could start: until the test called
+    # ``wait_until_healed``, or else until its end. ``activity`` lists the programs' I/O operations.
     active_seconds, activity = world._activity()
     return SimulationResult(
         plan=plan,
@@ -276,6 +280,6 @@ def _observations(world: SimulatedWorld, setup: Setup, plan: TestPlan) -> Simula
         has_commands=world._kernel.has_commands,
         fired=world._fired(),
         trusted=world._trusted(),
-        # Only writes and syncs have a call site.
+        # The world records a call site (``site``) only for writes and syncs, so one shows the use of a file.
         uses_files=any(io.site is not None for io in activity),
     )

@@ -120,12 +120,19 @@ class Run:
     """
 
     def __init__(self, outcome: RunResult, record: Record) -> None:
+        """Wrap the two values that ``run_plan`` returns.
+
+        Args:
+            outcome: The small summary of the run, with its digest and the violations that were found.
+            record: The bulky data: the clients' ``history``, the linearizability checker's ``verdict``, and
+                the simulator's ``result``.
+        """
         self.operations: tuple[Operation, ...] = record.history.operations
         self.faults: Schedule = record.result.schedule
         self.digest: str = outcome.digest
-        #: Has the violations that the campaign's checks have found.
+        #: The summary of the run. ``check`` reports its violations.
         self._outcome = outcome
-        #: The simulator's record of the run.
+        #: The simulator's observations, such as the number of members and the faults.
         self._result = record.result
         timeline = timeline_of(outcome, record.history, record.verdict)
         #: The events and the history's verdict, with times relative to the start of the workload.

@@ -220,7 +220,8 @@ class Search:
         self._on_shrink = on_shrink
         #: The stages, in the order in which they run.
         self._stages = stages_for(baseline, kinds, file_system)
-        #: The user has set no budget, so the search may exceed the default one to crash at every line.
+        #: Whether the search may exceed its budget in order to crash once at every source line.
+        #: ``with_hypothesis`` sets this if the user has chosen no budget.
         self._covers_all_lines = False
 
         # The members come first in ``hosts``. Their crash points are left out, because Tercet's own tests
@@ -298,7 +299,8 @@ class Search:
     def with_seeds(self, seeds: Iterable[int], *, tries_crash_points: bool) -> SimulationResult | None:
         """Search for a failure with one random run for each of the given seeds, without Hypothesis.
 
-        Return the shrunk failure, or None if all runs have passed.
+        Return the shrunk failure, or None if all runs have passed. If ``hypothesis.assume`` has discarded
+        every run, the test has checked nothing, so this raises instead of letting it pass.
 
         Args:
             tries_crash_points: Whether each stage begins with runs at crash points. In all, there are at most
@@ -350,7 +352,8 @@ class Search:
     def _count(self, plan: TestPlan, budget: _Budget | None = None) -> SimulationResult:
         """Run a plan, and count the run in the summary and in ``budget``, if that is given.
 
-        If the search collects its failures, store a failure and return it without its error.
+        Callers stop at the first result that has an error. A search that collects its failures must go on, so
+        it stores a failing run in ``_failures``, and returns a copy without the error.
         """
         result = self._run(plan)
         self._summary.add_run(result)
@@ -426,7 +429,8 @@ class Search:
         """Return the share of a stage's budget that goes to crash points rather than to random runs."""
         if not self._baseline.uses_files:
             return _CRASH_SHARE_WITHOUT_FILES
-        # The bugs of protocols and threads need several faults, so the random runs matter more for those.
+        # A run at a crash point has only one or two crashes, but a bug in a protocol or between threads
+        # usually needs a combination of faults. Such tests therefore get more random runs.
         sends_messages = any(point.io.event == "send" for point in self._points)
         if self._baseline.has_threads or sends_messages:
             return _CRASH_SHARE_CONCURRENT
@@ -437,7 +441,8 @@ class Search:
     ) -> SimulationResult | None:
         """Fail one file call in each run, until ``budget.spent`` reaches ``end``. Return the first failure.
 
-        If the search covers all lines, it tries one call of each source line even beyond the budget.
+        The first runs fail one call of each source line. If the user has set no budget
+        (``_covers_all_lines``), up to ``_LINES_MAX`` of these runs are made even beyond ``end``.
 
         Args:
             kinds: The ways in which a call may fail, such as "no-space".
@@ -456,7 +461,8 @@ class Search:
             # Runs beyond ``end`` are not charged, so that the random runs keep their share of the runs.
             charged_budget = budget if is_in_budget else None
             result = self._count(plan, charged_budget)
-            # With another seed than the baseline's, the run may not have reached the call.
+            # The call was observed in the baseline. ``seeds`` may have chosen a different seed, with which
+            # the run can take another path. So the call counts as tried only if the fault has fired.
             if kind in result.fired:
                 self._summary.add_tried(kind, _identity([point]))
             if result.error is not None:
@@ -494,9 +500,11 @@ class Search:
         self, stage: Stage, placer: FaultPlacer, seed: int, rng: random.Random, *, pct: bool
     ) -> TestPlan:
         """Return the plan of a random run. ``rng`` chooses its faults, and ``seed`` everything else."""
-        # ``stream`` derives an independent random generator from the seed and a label.
+        # ``stream`` derives an independent random generator from the seed and a label. A preemption that
+        # takes virtual time acts like a fault, so it is allowed only if the test allows some kind of fault.
         preempt = choose_preemption(stream(seed, "preemption"), stage.kinds, may_delay=bool(self._kinds))
         schedule = placer.schedule(rng)
+        # Some runs also get a DNS fault, which is derived from the seed and the schedule.
         schedule = placer.with_dns_fault(schedule, seed)
         return TestPlan(seed=seed, schedule=schedule, pct=pct, preempt=preempt, file_system=stage.file_system)
 
@@ -516,7 +524,8 @@ class Search:
     ) -> SimulationResult | None:
         """Let Hypothesis generate runs until ``budget.spent`` reaches ``end``. Return the first failure.
 
-        Hypothesis remembers every example, so a long search restarts it for each batch of runs.
+        Hypothesis keeps every example in memory, so a long search is divided into batches of runs, and starts
+        Hypothesis anew for each batch.
 
         Args:
             name: Identifies the test in Hypothesis's database.
@@ -586,7 +595,9 @@ class Search:
             with suppress(_StageEnded):
                 run_batch()
         except BaseException as error:  # ``pytest.fail`` raises no ``Exception``
-            # The error of a failing run is expected here. The caller reports it after shrinking.
+            # Hypothesis re-raises the error of a failing run. That run is in ``failed``, and the caller
+            # reports it after shrinking, so the error is dropped here. An interruption or a timeout, or an
+            # error without a failing run, must end the search.
             if not failed or isinstance(error, KeyboardInterrupt | TimedOut):
                 raise
         return failed[0] if failed else None
@@ -659,7 +670,8 @@ class _CrashSweep:
         self._summary = summary
         #: The value of ``budget.spent`` when the sweep began.
         self._spent_before = budget.spent
-        #: The code locations that crash points have without any fault. Only a recovery reaches others.
+        #: The code locations of the baseline's crash points. If a run with a crash reaches any other
+        #: location, that location belongs to the program's recovery.
         self._usual_sites = {point.site for point in points}
         #: The name of the second crashes in the summary.
         self._recovery_label = f"{stage.crash} during recovery"
@@ -669,9 +681,9 @@ class _CrashSweep:
         line_points, other_points = lines_first(points)
         #: This shard's points, in the order to try.
         self._own_points = shard.share_of(line_points + other_points)
-        #: This many of them, at the front, each stand for a different source line.
+        #: The number of points at the front of ``_own_points`` that each belong to a different source line.
         self._line_count = len(shard.share_of(line_points))
-        #: This many of those are tried even beyond the allowance.
+        #: The number of points at the front of ``_own_points`` that are tried even beyond the allowance.
         self._runs_required = min(self._line_count, _LINES_MAX) if covers_all_lines else 0
 
     def find_failure(self) -> SimulationResult | None:
@@ -716,8 +728,9 @@ class _CrashSweep:
             single_crashes: Begins with one point for each line. This consumes at most those.
         """
         for points in islice(single_crashes, self._runs_required):
-            # These runs are made even beyond the allowance, but are then not charged to the budget. Otherwise
-            # a large program would get no random runs.
+            # The first ``_runs_required`` lines are tried even if the allowance is spent. Such extra runs are
+            # not charged, because a program with many lines would otherwise use up the budget before the
+            # random runs begin.
             charged_budget = self._budget if self._has_allowance() else None
             yield self._crash_at(points, charged_budget)
         optional_lines = islice(single_crashes, self._line_count - self._runs_required)
@@ -760,7 +773,9 @@ class _CrashSweep:
         seed = self._seeds.choose(kind, points)
         result = self._run(_crash_plan(self._stage, faults, seed), budget)
         fired_faults = [event for event in result.timeline if event.kind == "fault"]
-        if len(fired_faults) >= len(points):  # with another seed, a run may not reach a point
+        # The points were observed in an earlier run. If this run has a different seed, it can take another
+        # path and miss them. So they count as tried only if every crash has fired.
+        if len(fired_faults) >= len(points):
             self._add_to_summary(points)
         if len(points) == 1:
             self._collect_recovery_points(points[0], result)
@@ -865,7 +880,8 @@ def shrink(
     shrinker.remove_faults()
     shrinker.apply(_with_simpler_triggers)
     if shrinker.smallest.uses_files:
-        # A failure is more convincing if it needs only a kill, or only a common file system.
+        # Try a kill instead of each power cut, and the rules of ext4 and XFS instead of POSIX's. A failure
+        # that remains can happen on more systems.
         shrinker.apply(_with_weaker_assumption)
     else:
         # The file system is irrelevant. "common" is the default, which the plan's text omits.
@@ -938,7 +954,8 @@ class _Shrinker:
 
     def remove_faults(self) -> None:
         """Remove and weaken faults by delta debugging. Then try to remove more with other seeds."""
-        # A run may have many preemptions, each of which takes attempts to remove.
+        # Preemptions are removed like other faults, but a run may have many of them. So the number of runs
+        # that delta debugging may make grows with their number, up to a limit.
         preemption_count = min(len(self.smallest.preemptions), _PREEMPTIONS_WITH_EXTRA_RUNS)
         self._delta_debug(runs=_SHRINK_RUNS + _SHRINK_RUNS_PER_PREEMPTION * preemption_count)
 
@@ -1005,7 +1022,11 @@ def _with_fewer_faults(plan: TestPlan) -> Iterator[TestPlan]:
 
 
 def _perturbed(plan: TestPlan, attempt: int, rng: random.Random) -> TestPlan:
-    """Return a variation of a plan. Even attempts change its seed, and odd attempts move its triggers."""
+    """Return a variation of a plan. Even attempts change its seed, and odd attempts move its triggers.
+
+    The shrinker uses this after it has removed a fault, to look for a slightly different timing with which
+    the test still fails. ``attempt`` counts these tries from 0.
+    """
     if not plan.schedule:  # there is no trigger to move, so every attempt takes a new seed
         return replace(plan, seed=attempt)
     if attempt % 2 == 0:

@@ -351,7 +351,8 @@ class DecoratedTest:
         # The check repeats the run in a new interpreter, where ``@given`` would generate other arguments.
         if _is_called_by_given():
             return None
-        # The summary counts the first run only if that has passed.
+        # If ``find_leak`` cannot start a new interpreter, it repeats the test's first run here. A failure of
+        # that run shows a leak only if it had passed before, which is the case if the summary has counted it.
         has_first_run_passed = summary.runs > 0
         return find_leak(failure, has_first_run_passed, runner.play, self.pytest_command)
 
@@ -382,7 +383,12 @@ class DecoratedTest:
         return error
 
     def _reproduce(self, runner: Runner, failure: SimulationResult) -> _Reproduction:
-        """Run a failing plan again to record the details for its report, or else return the original run."""
+        """Return the run to describe in the report of a failure, with its trace and the number of tries.
+
+        This normally runs the failing plan again, to record details that the search omits. It returns the
+        original run instead if ``_should_repeat`` declines, or if the test has real servers and the last try
+        passes.
+        """
         original = _Reproduction(failure, trace=[])
         reproduction = _repeat(runner, failure) if self._should_repeat(failure) else original
         if not self.world_config.servers:
@@ -429,6 +435,7 @@ class DecoratedTest:
 
         Python's hash seed decides the order of sets, so a failure may depend on it.
         """
+        # If the fork server has made the runs, its hash seed applies, and not that of this process.
         if self.session is not None and self.session.fork_server.is_needed:
             hash_seeds = str(self.session.fork_server.hash_seed)
         else:
@@ -636,8 +643,9 @@ def _repeat(runner: Runner, failure: SimulationResult) -> _Reproduction:
     result = runner.play(failure.plan, trace.append, records_calls=True)
     preempts_in_code = Preempt.CODE in failure.plan.preempt
     if preempts_in_code and not result.repeats(failure):
-        # The simulator stops preempting threads inside Python code after a fixed number of function calls.
-        # Recording the programs' calls adds function calls, which can change the run. So do without it.
+        # To preempt threads inside Python code, the simulator observes their function calls. That is slow, so
+        # it stops after a fixed number of calls. Recording adds calls of its own, so the preemptions may end
+        # earlier than in the failing run. Repeat the run without recording.
         trace.clear()
         result = runner.play(failure.plan, trace.append, records_calls=False)
     return _Reproduction(result, trace)
@@ -738,7 +746,8 @@ def _synchronous_wrapper(test: AsyncTest, simulation: DecoratedTest) -> Callable
 def register_with_hypothesis(test: Any) -> None:
     """Mark a simulated test as a Hypothesis test, or adjust its settings if it already uses ``@given``.
 
-    This must run after decoration; otherwise Hypothesis would reject the user's ``@given`` as a duplicate.
+    ``simulate`` cannot do this itself, because the user's ``@given`` is applied after it, and rejects a
+    function that is already marked as a Hypothesis test. So this must run after all decorators.
     """
     simulation = test.tercet_simulation
     if simulation.is_registered:  # pytest collects a parametrized test several times

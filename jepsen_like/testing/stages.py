@@ -64,7 +64,8 @@ def stages_for(
     if baseline.uses_files and has_power_cuts:
         stages = _stages_with_power_cuts(kinds, weakest_file_system)
     else:
-        # No power cut can lose data here, so one stage suffices. It has the weight of the other three.
+        # The test either uses no files or has no power cuts, so one stage suffices. Its weight is the sum of
+        # the weights of the three stages in ``_stages_with_power_cuts``.
         stages = [Stage("faults", kinds, weakest_file_system, weight=9, crash="kill")]
     if kinds and baseline.has_threads:
         # Look for races between threads first. A test that starts commands (simulated processes) takes

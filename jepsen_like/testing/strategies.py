@@ -67,8 +67,8 @@ def faults(
     """
     if not hosts:
         raise ValueError("expected at least one host")
-    # The environment decides which kinds are available. A test with a leader has cluster members, so it may
-    # also get the kinds that affect only those.
+    # Some kinds of fault apply only to cluster members, and ``parse_kinds`` offers those only with the flag
+    # ``MEMBERS``. Only a cluster has a leader, so ``leader`` implies that the hosts are members.
     environment = Environment.SIMULATOR
     if leader:
         environment |= Environment.MEMBERS

@@ -65,8 +65,9 @@ def _choices(knob: str) -> tuple[int, ...]:
 )
 async def run_calls(feature: FeatureClient) -> None:
     """Run one iteration of the workload, which is usually one randomly chosen check."""
-    # Check permissions as soon as authentication is enabled, but only once per run, because each change of a
-    # role disturbs the other workloads.
+    # Check permissions as soon as another workload has enabled authentication, which shows in the token in
+    # the client's metadata. Do so only once per run, because each change of a role disturbs the other
+    # workloads.
     has_auth_token = bool(feature.client.metadata)
     if has_auth_token and _PERMISSIONS_CHECKED not in feature.recorder.shared:
         feature.recorder.shared[_PERMISSIONS_CHECKED] = True

@@ -94,7 +94,8 @@ _FAILING_WAYS: Final = ("refuse", "removed", "missing", "fenced")
 )
 async def run_machine_client(feature: FeatureClient) -> None:
     """Check calls on one host, and subscriptions on another."""
-    # A restart raises a client's number by ``count``, so the remainder identifies its host.
+    # ``count`` is the number of client hosts. A restarted client gets its former number plus ``count``, so
+    # the remainder identifies its host across restarts.
     host = feature.context.number % feature.context.count
     # The workload runs on two hosts. The first one to get here checks subscriptions for the whole run.
     subscribing_host = feature.recorder.shared.setdefault("g/machine-client/subscriber", host)
@@ -124,10 +125,14 @@ class _CallModel:
         self.possible_runs: dict[int, tuple[int, ...]] = {}  # the possible numbers of runs, by token
         self.in_flight: set[int] = set()  # the tokens of the calls that have not ended
         self.has_expired = False  # a call has raised ``SessionExpired``
-        self.released_lock: LockHandle  # certainly no longer held; ``run`` sets it
+        self.released_lock: LockHandle  # a lock with which fenced calls must fail; ``run`` sets it
 
     async def run(self) -> None:
-        """Make bursts of calls under faults, and check that each has run as often as its outcome says."""
+        """Make bursts of calls under faults, and check that each has run as often as its outcome says.
+
+        This also checks the errors for misuses of the client and for a caller with an outdated class.
+        Meanwhile, a background task checks that no call is stuck in the client.
+        """
         feature = self.feature
         await self._check_usage_errors()
 
@@ -173,6 +178,7 @@ class _CallModel:
             sessions.ROW_BYTES_MAX,
             sessions.RESULT_BYTES_MAX,
         )
+        # If this run has lowered one of these limits so far that its calls can reach it, any expiry is legal.
         if any(is_reachable(limit) for limit in limits):
             return
         now = await call(self.feature, Journal.time)
@@ -182,7 +188,8 @@ class _CallModel:
 
     async def _burst(self) -> None:
         """Let several callers make two calls each, while the proxy injects one random kind of fault."""
-        # Restart the deadline for progress. The text names what the clients wait for if it passes.
+        # The group has a deadline for each step of a check. Restart it, with a text for the error that says
+        # what the client was waiting for.
         self.group.begin_step("the outcome of a state machine call")
         fault = self.rng.choice(("none", "lost responses", "no response", "outage"))
         caller_count = self.rng.choice((3, 4, 6, 8))
@@ -193,7 +200,8 @@ class _CallModel:
         if fault == "lost responses":
             self.proxy.losses_left = 3
         elif fault == "no response":
-            # The next batch gets no response. Its callers either wait, or leave well after it was sent.
+            # The next batch gets no response. Each of its calls is either never cancelled (None), or
+            # cancelled after 50 ms, which is well after the batch was sent.
             self.proxy.ignored_method = "CallMany"
             cancellations = (None, 0.05)
 
@@ -204,7 +212,10 @@ class _CallModel:
             await self.feature.concurrently(*callers)
 
     async def _go_offline_briefly(self) -> None:
-        """Cut the client off while a batch waits for its response, so that it must retry those calls."""
+        """Cut the client off while a batch waits for its response, so that it must retry those calls.
+
+        If this run has a low limit on sessions, the client's session also expires while it is offline.
+        """
         # Drop the response to the next batch, and give the callers some time to send it.
         self.proxy.ignored_method = "CallMany"
         await self.feature.clock.sleep(self.rng.choice((0.002, 0.03, 0.03)))
@@ -212,7 +223,8 @@ class _CallModel:
             # If no batch was sent in time, the proxy must not drop the response to a later one.
             self.proxy.ignored_method = ""
             if is_reachable(sessions.SESSIONS_MAX):
-                # The retries will then find their session expired, and must not run the calls again.
+                # The cluster keeps only the most recently used sessions, so opening enough new ones expires
+                # that of the client under test. Its retries must then fail, and not run the calls again.
                 await self._evict_all_sessions()
 
     async def _evict_all_sessions(self) -> None:
@@ -235,8 +247,8 @@ class _CallModel:
         """
         waiting = set(self.in_flight)
         request_count = len(self.proxy.requests)
-        # Several short sleeps give the client's tasks time to run. One long sleep could pass entirely while
-        # this host is paused.
+        # A fault can pause this host while the clock goes on. One long sleep could then end before the
+        # client's tasks have run at all. Each of several short sleeps gives them a chance to send the calls.
         for _ in range(_IDLE_TICKS):
             if not waiting or not self._has_stayed_idle(request_count):
                 return
@@ -277,7 +289,8 @@ class _CallModel:
             await self._call(token)
         self.in_flight.remove(token)
         if scope.cancelled_caught and self._is_certainly_unsent(token):
-            # The client must not send a cancelled call later, with the rest of its batch.
+            # The call was cancelled while it still waited for its batch. The client must drop such a call,
+            # and not send it later with the rest of the batch, so it may never run.
             self.possible_runs[token] = _NEVER_RAN
 
     def _is_certainly_unsent(self, token: int) -> bool:
@@ -363,7 +376,10 @@ class _CallModel:
         self._compare_runs(tokens, counts, may_be_stale=False)
 
     async def _check_runs_through_proxy(self) -> None:
-        """Query the numbers of runs with the client under test, in a random form, and check them."""
+        """Query how often each call has run, using the client under test, and check the counts.
+
+        The query randomly names its method by object or by string, and is sometimes only serializable.
+        """
         # Sometimes the query gets no response, so that the client must retry it.
         self.proxy.ignored_method = self.rng.choice(("", "", "Call"))
         tokens = list(self.possible_runs)
@@ -399,7 +415,8 @@ class _CallModel:
         try:
             result = await self.db.call(OutdatedJournal.time)
         except TercetError as error:
-            # A fault may cause a true rejection. That has a subclass of ``Rejected``.
+            # A fault may keep the command from running, and a rejection is then correct. Such errors are
+            # subclasses of ``Rejected``, such as ``Unreachable``, so only the base class itself is wrong.
             self.feature.check(type(error) is not Rejected, f"an applied command raised {error!r}")
         else:
             raise Anomaly(f"a command returned {result!r} instead of a str")

@@ -134,8 +134,9 @@ class _NamedModel:
     async def _start_consumers(self) -> None:
         """Start a consumer for each client, and wait until one of them has its turn."""
         progress = self.progress
-        # The subscription may be created after any of the first events, so those must exist. Emitting no
-        # events still updates ``last_event``.
+        # A consumer creates the subscription at a position of up to ``_FIRST_EVENTS``, and the cluster
+        # rejects a position beyond the last event. So emit those events first. Even with a count of 0,
+        # ``_post`` updates ``progress.last_event``.
         missing_events = 0 if progress.is_created else _FIRST_EVENTS - progress.last_event
         await _post(self.feature, progress, count=missing_events)
         for participant in self.group.participants:
@@ -165,7 +166,9 @@ class _NamedModel:
         summary = await expect_ok(self.feature, "Inspect", rpc.InspectRequest(machine="journal"))
         (stored,) = summary.subscriptions
         attempted = self.progress.attempted
-        # The client may acknowledge comments by itself, but never a story.
+        # ``attempted`` is the highest event that a consumer has tried to acknowledge. The client library also
+        # acknowledges the comments that it skips, so the stored position may be higher, but it must stay
+        # below the next story.
         first_unacknowledged_story = _next_story(attempted)
         text = f"the stored position is {stored.position}, but only {attempted} was acknowledged"
         self.feature.check(stored.position < first_unacknowledged_story, text)
@@ -199,8 +202,9 @@ class _NamedModel:
             # Entering a subscription that is already open must fail.
             await expect_usage_error(self.feature, RuntimeError, "a second entry", events.__aenter__)
             await self._receive_stories(events)
-        # A turn must not deliver acknowledged events again. This is checked only after a normal exit, because
-        # a consumer that has lost its lock may have been overtaken by the other one even before it began.
+        # A turn must not deliver acknowledged events again. But if this consumer lost its lock right after it
+        # had learned ``start``, the other one may have acknowledged more before ``acknowledged_before`` was
+        # read. A lost lock makes the block above raise, so this check is skipped in that case.
         text = f"a consumer began after event {start}, but {acknowledged_before} had been acknowledged"
         self.feature.check(start is not None and start >= acknowledged_before, text)
 

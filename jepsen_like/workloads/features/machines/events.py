@@ -84,14 +84,17 @@ class _Model:
     def __init__(self, feature: FeatureClient) -> None:
         self.feature = feature
         self.rng = feature.rng
-        # The lock that fences this model's requests. Its key sorts after those of all earlier models.
+        # This model's requests are valid only while this lock exists. Its key sorts after those of all
+        # earlier models, so that ``load`` can delete their locks as one range, and so make their late
+        # requests fail.
         self.held = rpc.Held(key=_LOCKS + b"%016x" % unique_number(feature))
         self.first = 1  # the number of the oldest retained event
         self.last = 0  # the number of the newest event
         self.positions: dict[str, int] = {}  # by subscription, the last acknowledged event
         self.opened: set[str] = set()  # the subscriptions that were opened with this model's lock
-        # The subscriptions whose removal has an unknown outcome. A removal needs no lock, so it can take
-        # effect late. The next model therefore repeats it, and no name is used again.
+        # The subscriptions whose removal has an unknown outcome. A removal needs no lock, so a delayed one
+        # could take effect during the next model's checks. That model therefore repeats the removal first.
+        # Names are never reused, so the delayed request then finds nothing to remove.
         self.removing: list[str] = feature.recorder.shared.setdefault("g/machine-calls/removing", [])
 
     async def load(self) -> None:

@@ -139,6 +139,7 @@ async def _current_model(feature: FeatureClient) -> _Model:
     """Return the model of the previous iteration, or a new one after a restart or a gap in the events."""
     key = f"g/{feature.kind}/meter/{feature.context.number}"
     model: _Model | None = feature.recorder.shared.get(key)
+    # The shared dict outlives a restart of this client, but the restarted client has a new ``feature``.
     if model is not None and model.feature is feature and not model.has_lost_events:
         return model
     last_event = await _read_last_event(feature)
@@ -165,10 +166,10 @@ class _Model:
     def __init__(self, feature: FeatureClient, last_event: int) -> None:
         self.feature = feature
         self.rng = feature.rng
-        self.client = unique_number(feature)  # a restarted client gets a new counter
-        self.has_lost_events = False  # the subscription has a legal gap, so this model must be replaced
-        self.last_token = 0  # of the latest call
-        self.results: dict[int, tuple[int, int]] = {}  # of the successful calls, by token
+        self.client = unique_number(feature)  # selects the counter; a restarted client gets a new one
+        self.has_lost_events = False  # events have expired unread, so this model must be replaced
+        self.last_token = 0  # the token of the latest call
+        self.results: dict[int, tuple[int, int]] = {}  # each successful call's count and ticket, by token
         self.unknown: set[int] = set()  # the tokens of the calls with an unknown outcome
         self.invoked_at: dict[int, int] = {}  # the invocation times in the history, by token
         self.added: dict[int, tuple[int, int]] = {}  # the count and ticket in each call's event, by token
@@ -344,8 +345,9 @@ class _Model:
 
     async def wait_for_timers(self) -> None:
         """Receive events until all timers of this client have fired or are cancelled."""
-        # No timer fires while the cluster has an alarm, such as NOSPACE. An alarm also fails every command,
-        # so a command without an effect ends this iteration early in that case.
+        # No timer fires while the cluster has an alarm, such as NOSPACE for a full database, so the wait
+        # below would be in vain. An alarm also fails every command. So first cancel a timer that does not
+        # exist: during an alarm, that call raises and ends this iteration.
         unused_token = 0
         cancel_nothing = partial(self.feature.db.call, Meter.cancel, self.client, unused_token)
         await self.feature.expect_ok("cancel", cancel_nothing)

@@ -1,8 +1,8 @@
 """Commands, timers, upgrades and conversions that fail, exceed their time limit, or end their member.
 
-Such code must leave no write, and must not keep other values from being converted. The simulator counts how
-often it ends a member (``sim.checkers.driver_rules``). As in ``machine-lifecycle``, an import activates the
-second release, and each step is idempotent and is repeated until it completes.
+Such code must leave no write, and must not keep other values from being converted. A *check* is one numbered
+test of one such mistake. If ``_does_harm`` returns True, the simulator treats the running code as interrupted
+once it returns, so the member must discard its writes. ``sim.checkers.driver_rules`` counts members' exits.
 """
 
 from __future__ import annotations
@@ -214,6 +214,7 @@ def _all_steps(rng: Random) -> Iterator[Step | None]:
     It then makes that code run, and verifies what it has left behind.
     """
     for number in count(1):
+        # A mistake that ends the members' processes takes seconds, so only the first check may choose one.
         ends_members = number == 1 and rng.random() < 0.7
         place, mistake = rng.choice(_EXITS if ends_members else _MISTAKES)
         check = _Check(number, place, mistake)
@@ -241,15 +242,16 @@ class _Check:
     state names. The code counts its runs and conversions in the state. If it fails, it writes ``_LEAKED`` as
     that count, which the cluster must discard. The mistake "exit" ends the member's process. A timeout or an
     exit is simulated only while the fault ``harmful-calls`` is active, so such code may also succeed.
+    As in ``machine-lifecycle``, an import of the first release's state activates the second release.
     """
 
     def __init__(self, number: int, place: str, mistake: str) -> None:
-        self.number = number  # counts the checks of a run from 1
+        self.number = number  # the number of this check; a run's first check is 1
         self.place = place  # the code that makes the mistake; see ``_MISTAKES``
         self.mistake = mistake
         self.exported = rpc.ExportResponse()  # the first release's state, after ``export_first_release``
         self._last_event = 0  # the number of the last event that ``plant_mistake`` has emitted
-        self._possible_runs: tuple[int, ...] = (0, 1)  # of the command or timer
+        self._possible_runs: tuple[int, ...] = (0, 1)  # how often the command or timer may have run
         self._has_called = False  # the faulty command has been sent
         self._settled_at = 0.0  # the time by which the mistake should have had its effects
 
@@ -295,6 +297,8 @@ class _Check:
         await self.wait_until_settled(feature)
         # Listing the state machines must work, even if the upgrade of one of them fails.
         await expect_ok(feature, "List", rpc.ListMachinesRequest())
+        # A timeout or an exit happens only while a fault is active, but some mistakes fail every upgrade. The
+        # new class then never becomes active, so it must also reject queries.
         must_fail = self.mistake in _CERTAIN_UPGRADE_FAILURES
         if must_fail and feature.rng.random() < 0.5:
             await _check_query_is_rejected(feature)
@@ -319,7 +323,8 @@ class _Check:
             text = f"a conversion ({self.mistake}) has left the counts {counts}"
             feature.check(set(counts) <= {0, 1}, text)
             if self.mistake == "exit":
-                # Once a conversion has ended members, the leader may stop all of them until a new release.
+                # If a conversion keeps ending members, the leader gives up the whole background conversion
+                # until the code changes. The other values may then never be converted.
                 return
             counts_without_mistake = counts[1:]
             if counts_without_mistake == [1] * (_JOBS - 1):
@@ -342,7 +347,8 @@ class _Check:
 async def _check_query_is_rejected(feature: FeatureClient) -> None:
     """Check that the second release serves no query while its upgrade fails."""
     request = rpc.CallRequest(machine="fragile_b", method="read")
-    # The leader holds the query for seconds, so this needs a client with a long timeout.
+    # While a class is not active, the leader keeps its calls waiting for some seconds before it rejects them.
+    # So this needs a client with a long timeout.
     async with feature.context.client(request_timeout=_CALL_SECONDS, login=LOGIN) as client:
         response = await send(feature, "Call", request, client)
     is_rejected = isinstance(response, RpcError) and response.code == Status.FAILED_PRECONDITION
@@ -388,7 +394,7 @@ def _encode_call(method: str, **arguments: object) -> bytes:
 
 
 def _stalled_caller_writes(feature: FeatureClient) -> tuple[bytes, bytes]:
-    """Return all bytes that a gRPC client sends which makes calls but accepts no response data.
+    """Return the bytes that a stalled caller sends: a gRPC client that accepts no response data.
 
     Returns:
         Two consecutive parts. The first has reads whose responses fill the memory that a member allows one
@@ -405,6 +411,7 @@ def _stalled_caller_writes(feature: FeatureClient) -> tuple[bytes, bytes]:
     oversized_call = _encode_call(query_or_command, text="x" * _QUEUED_BYTES, times=0)
     later_calls = [(CALL, small_command), (CALL, oversized_call)]
 
+    # The client announces an HTTP/2 flow-control window of 0, so the member must keep all response data.
     data = grpc_without_window(reads + later_calls, feature.client.metadata)
     start_of_later_calls = data.index(small_command)
     return data[:start_of_later_calls], data[start_of_later_calls:]

@@ -411,7 +411,8 @@ def _change_during_loop(state: Any, name: str, table: Any, rng: Random) -> Itera
             # A change in place to the value that the loop has yielded must be stored too.
             value.balance += 1
         (operation,) = rng.choices(list(_WEIGHTS_IN_LOOP), list(_WEIGHTS_IN_LOOP.values()))
-        # The operation may need a key that is missing. The table and the model then both skip its results.
+        # The operation raises ``KeyError`` if it needs a missing key. The loop then yields no results for it
+        # and goes on, in the same way on a ``Table`` and on the model's dict.
         with suppress(KeyError):
             results = list(_operate(state, name, operation, rng))
             yield repr(results)

@@ -76,7 +76,8 @@ _SHRINKING_ITEMS: Final = {2: ItemModel(price=22)}  # a table that becomes a dic
     ),
     options={
         "machines": tuple(map(definition_of, SUCCESSORS)),
-        # The schemas alone would fill a small quota for good, so that no workload could check anything.
+        # Other workloads may lower the database's quota. The schemas of the releases alone would permanently
+        # exceed a small one, and no workload could write any more. So this asks for the default quota.
         "quota_backend_bytes": MemberConfig().quota_backend_bytes,
     },
     knobs={
@@ -242,7 +243,10 @@ class _Model:
         return {str(key): self._read_json(item) for key, item in items.items()}
 
     def _expected_fields(self) -> dict[str, Any]:
-        """Return the JSON value that a query of the current release must read for each field."""
+        """Return the JSON value that a query of the current release must read for each field.
+
+        The constants are the values that ``StockA.fill`` has stored, as the later releases must read them.
+        """
         version = self.release.machine_version
         return {
             "step": self.step,
@@ -278,7 +282,8 @@ class _Model:
         expected = []
         for key in sorted(fired):
             if self.delays[key] != _NEVER:
-                # A broken item has another price. Its timer can fire only before the first conversion.
+                # A broken item's price is not its key. Its timer can have fired only under the first release,
+                # because the later ones cannot convert its argument.
                 had_right_item = self.prices[key] not in BROKEN
                 expected.append([key, had_right_item])
         feature.check_equal(f"the fired timers of {self.name}", sorted(shipped), expected)
@@ -403,8 +408,9 @@ class _Model:
             return
         feature.check(not timer.failures, f"a timer of {self.name} has failed: {timer.error}")
         if any(other_price in BROKEN for other_price in self.prices):
-            # This timer may not be converted yet. ``_wait_for_rewrite`` then goes by the count of visited
-            # rows, which reaches the total too early if timers fire during the rewrite.
+            # If any item is broken, the rewrite may never complete, so ``_wait_for_rewrite`` waits only until
+            # the number of visited rows equals the number of stored rows. A visited timer that fires lowers
+            # only the latter. The wait can thus end before this timer is converted.
             return
         # The timer's command is ``ship(key, item)``. Some timers pass these by name, others by position.
         arguments = json.loads(timer.arguments)
@@ -423,6 +429,7 @@ class _Model:
             await self.compare(feature)  # updates ``fired``
             if due.issubset(self.fired):
                 return
-            # An import keeps the Unix time of a timer, which is far away if the time was set back meanwhile.
+            # An import keeps a timer's due time as a Unix time. If another workload has set the replicated
+            # time back with ``ResetTime``, that time may now be far in the future, so stop waiting.
             if was_time_reset(feature):
                 return

@@ -190,6 +190,8 @@ async def _send_part(feature: FeatureClient, request: Manage, rows: Sequence[_Ro
     for _ in range(copies):
         progress = await retry(partial(_advance, feature, part))
 
+    # The last row completes an import. So an import that is not done must still lack some rows, but must have
+    # those of this part.
     has_stored_part = progress.rows_stored >= end
     lacks_rows = progress.rows_stored < len(rows)
     text = f"an import has {progress.rows_stored} rows and is not done after {end} of {len(rows)}"
@@ -231,7 +233,8 @@ async def _check_rejections_during_import(feature: FeatureClient, request: Manag
     rng = feature.rng
     candidates = [*_invalid_operations(feature, request), *_uses_of_unavailable_machine(request.machine)]
     rejections = rng.sample(candidates, k=4)
-    # Also try to replace the state of the running class ``StockC`` with states that it cannot read.
+    # The members run a class under the name "stock_c", so the cluster must also reject an import to that name
+    # whose schema this class cannot read. ``_changed`` copies a request with other field values.
     for schema in rng.sample(_INCOMPATIBLE, k=2):
         incompatible = _changed(request, id=unique_number(feature), machine="stock_c", schema=schema)
         rejections.append(_Rejection("Manage", incompatible, Status.FAILED_PRECONDITION))

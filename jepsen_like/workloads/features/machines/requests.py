@@ -210,8 +210,9 @@ class _PollingRounds(AsyncIterator[None]):
 async def time_out(feature: FeatureClient, *, waiting_for: str) -> NoReturn:
     """Give up a wait by raising ``Indeterminate``, with a message that names the cause.
 
-    A full database stops background work, and excuses an iteration that does not complete. To detect one,
-    this first writes a key. If the database is full, that write raises, with the database's own message.
+    The final iteration must complete, unless its error says that the database is full. A full database stops
+    the leader's background work, so it may be the cause of this timeout. This therefore first writes a key:
+    if the database is full, that write raises ``Indeterminate`` with the message that says so.
     """
     await feature.expect_ok("put", partial(feature.client.put, f"g/{feature.kind}/space".encode(), b""))
     raise Indeterminate(f"timed out while waiting for {waiting_for}")
@@ -266,7 +267,8 @@ async def export(feature: FeatureClient, machine: str) -> rpc.ExportResponse:
     try:
         exported = await feature.expect_ok("Export", partial(_receive_export, feature, machine), key=machine)
     except Indeterminate:
-        # Switch to another member for the next attempt. A unary call would do that by itself.
+        # The member may be down or cut off. After a failed unary call, the client switches to another member
+        # by itself. ``_receive_export`` uses the connection directly, so the switch must be made here.
         feature.client.rotate()
         raise
     feature.check_equal(f"the number of exported rows of {machine}", len(exported.rows), exported.row_count)

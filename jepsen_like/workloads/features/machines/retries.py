@@ -145,6 +145,10 @@ def _enter_request(arguments: object, **fields: Any) -> rpc.CallRequest:
 async def _send_enter(feature: FeatureClient, request: rpc.CallRequest) -> Any:
     """Send a request from ``_enter_request``. Return its response, which has a ``result`` or a ``failure``.
 
+    A full database rejects the call with RESOURCE_EXHAUSTED. That outcome is definite and legal, but the
+    caller cannot go on with its check. So this raises ``Indeterminate``, which ends the iteration without
+    failing the run.
+
     Raises:
         Indeterminate: The outcome is unknown, or the database is full.
     """
@@ -175,8 +179,9 @@ async def check_session(feature: FeatureClient) -> None:
     next iteration then sends all eight again, often to another leader.
     """
     session = await _open_session(feature)
-    # With each batch, a client reports the lowest number for which it still awaits an outcome. That number
-    # never decreases, and here it leaves room for a full window of pending calls.
+    # With each batch, a client reports ``first_pending``: the lowest number for which it still awaits an
+    # outcome. A round sends calls with numbers below ``first_pending + _PENDING_MAX``, so that sum must not
+    # exceed the number of calls. ``first_pending`` never decreases, so the two values are sorted.
     highest_first_pending = _CALLS_PER_SESSION - _PENDING_MAX
     earlier, later = sorted(feature.rng.choices(range(highest_first_pending + 1), k=2))
     await session.send_overlapping_batches(first_pending=earlier)
@@ -216,7 +221,8 @@ class _Session:
     async def send_overlapping_batches(self, first_pending: int) -> None:
         """Send two random batches concurrently, so that a call often races with its own retry."""
         rng = self.feature.rng
-        # These include the calls below ``first_pending``, which a delayed request could still contain.
+        # The imitated client awaits ``_PENDING_MAX`` calls from ``first_pending`` on. It has also sent all
+        # earlier calls, and a delayed request could still contain them, so the batches draw from both.
         started_calls = range(first_pending + _PENDING_MAX)
         senders = []
         for _ in range(2):
@@ -229,7 +235,8 @@ class _Session:
         """Send all calls again, and check that none has run since the run that its result names."""
         all_calls = list(range(_CALLS_PER_SESSION))
         await self._send_batch(first_pending, all_calls)
-        # At a lowered limit, that batch has made the session forget its oldest calls. They must not run now.
+        # A session remembers only its latest ``COMMANDS_PER_SESSION_MAX`` calls. If this run has lowered that
+        # limit, the first batch has made the session forget some. The second batch must not run those again.
         await self._send_batch(first_pending, all_calls)
         tokens = list(self.serials)
         returned_serials = list(self.serials.values())
@@ -239,7 +246,8 @@ class _Session:
     async def _send_batch(self, first_pending: int, sequences: list[int]) -> None:
         """Send the calls with these sequence numbers in one request, and check the outcome of each."""
         feature = self.feature
-        # Concurrent batches advance ``used_at``, but only an earlier use can have kept the session alive.
+        # If the session turns out to be expired, its idle time must be measured from a use before this
+        # request. A concurrent batch may advance ``used_at`` in the meantime, so save the current value.
         used_before = self.used_at
         groups = self._split_into_groups(sequences)
         response = await retry(partial(expect_ok, feature, "CallMany", self._request(first_pending, groups)))
@@ -281,7 +289,8 @@ class _Session:
             elif failure.cause == _Failure.SESSION_EXPIRED:
                 pass  # ``_send_batch`` checks whether the expiry is justified
             elif failure.cause == _Failure.RESULT_DROPPED:
-                # The call has run, but the cluster has not kept its result. Only a byte limit allows that.
+                # The call has run, but the cluster has not kept its result. That is legal only if this run
+                # has lowered a limit on the bytes of stored results so far that its calls can reach it.
                 is_limited = is_reachable(sessions.ROW_BYTES_MAX) or is_reachable(sessions.RESULT_BYTES_MAX)
                 self.feature.check(is_limited, "a session has dropped a result below its limits")
             elif failure.code == Status.RESOURCE_EXHAUSTED:
@@ -321,6 +330,7 @@ class _Session:
 
         The valid reasons are a limit on sessions or calls, a long idle time, and a change of the user.
         """
+        # If this run has lowered one of these limits so far that its calls can reach it, any expiry is legal.
         if is_reachable(sessions.SESSIONS_MAX) or is_reachable(sessions.COMMANDS_PER_SESSION_MAX):
             return
         now = await call(self.feature, Gate.time)
@@ -346,14 +356,16 @@ async def check_keys(feature: FeatureClient) -> None:
     """Check that a call with an idempotency key runs once, although it is sent several times.
 
     This sends four random picks of three calls, so at least one of them is sent twice. The next iteration
-    repeats some of them, often after a change of leader.
+    repeats some of them, often after a change of leader. This also checks the reuse of a key whose call has
+    failed.
     """
     auth = await auth_status(feature)
     keyed_calls = _KeyedCalls(feature, auth, count=3)
     # This is set first, so that it also runs if the calls below have an unknown outcome.
     feature.deferred_check = keyed_calls.repeat
     await keyed_calls.send_random_picks(count=4)
-    # The checks of failing calls accept that a key expires, but not that newer keys push it out.
+    # The cluster keeps only the newest ``KEYS_MAX`` keys. ``_check_key_after_failure`` does not allow for
+    # that, so it is skipped if this run has lowered the limit so far that its calls can reach it.
     if not is_reachable(idempotency.KEYS_MAX):
         await _check_key_after_failure(feature, auth)
 
@@ -421,6 +433,8 @@ async def _enter_with_key(feature: FeatureClient, arguments: _EnterArguments) ->
             return await send(idempotency_key=str(token))
         except SessionExpired as error:
             # The client raises this for a dropped outcome, but also if its session expires during a retry.
+            # After a retry, ``__cause__`` is the error of the earlier attempt. The two cases cannot be told
+            # apart then, so the outcome is unknown.
             client_has_retried = error.__cause__ is not None
             if client_has_retried:
                 raise
@@ -527,7 +541,8 @@ async def check_fencing(feature: FeatureClient, late_deletion_probability: float
     may win the race, but the retry must not run the command in either case.
 
     Args:
-        late_deletion_probability: How likely the deletion is delayed. Without that, it wins most races.
+        late_deletion_probability: The probability of delaying the deletion. An undelayed deletion is usually
+            applied before the call.
     """
     lock = feature.name()
     token = unique_number(feature)
@@ -563,8 +578,8 @@ async def _race_with_deletion(
 ) -> tuple[Any, int]:
     """Send a call that needs a lock, the deletion of that lock, and an ordinary call at about the same time.
 
-    The ordinary call may share a log entry with the fenced one. Whichever way the race ends, it must run
-    exactly once.
+    The leader may put the ordinary call into the same log entry as the fenced one. This checks that the
+    ordinary call runs exactly once, even if the fenced call is rejected. The caller checks the fenced call.
 
     Returns:
         The response to the fenced call, and the revision of the deletion.
@@ -597,7 +612,9 @@ async def _race_with_deletion(
 async def _check_key_may_be_forgotten(feature: FeatureClient, auth: AuthStatus, first_use: _Run) -> None:
     """Check that the cluster was allowed to forget the idempotency key of a fenced call that it has run.
 
-    Nothing else explains why the cluster has rejected the call's retry instead of returning its result.
+    The caller has retried that call after the loss of its lock, and the cluster has rejected the retry. A
+    cluster that still knew the key would have returned the stored result. Keys belong to a user, so a change
+    of the client's user also excuses the rejection.
     """
     # The result of a new call shows how many runs and how much time have passed since the key's first use.
     new_call = _enter_request([unique_number(feature)])

@@ -50,7 +50,9 @@ async def check_unless_user_changed(
     """
     if not holds:
         auth_now = await auth_status(feature)
-        # Even if it was disabled before the first call, a member that lagged may have seen the former user.
+        # Equal states before and after do not rule out a change of the user. If authentication was disabled
+        # shortly before the first call, a lagging member may still have attributed that call to the logged-in
+        # user. The revision starts at 1, and each change of users or roles raises it.
         was_ever_configured = auth_now.revision > 1
         may_have_been_disabled = was_ever_configured and not auth_now.is_enabled
         if auth_now != auth_before or may_have_been_disabled:

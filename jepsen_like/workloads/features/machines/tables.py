@@ -42,7 +42,9 @@ _DELAYS: Final = (0.0, 0.0, 0.0, 0.0, 0.001, 0.004)
     options={"machines": (definition_of(Ledger), definition_of(Meter))},
     knobs={
         "core.group.NODE_MAX": (3, 4, 8),
-        # With the usual small values, one program fills an entry, and the writes of two are never merged.
+        # The leader merges the writes of several commands into one log entry of up to this size. The values
+        # in ``sim.faults.knobs`` are so small that one program fills an entry, so this workload also draws
+        # larger ones.
         "net.statemachine.evaluator.ENTRY_BYTES": (300, 5_000, 256 << 10, 256 << 10),
     },
 )
@@ -148,8 +150,9 @@ class _Model:
         more_than_half = len(expected_items) // 2 + 1
         items = await inspect_all(feature, "items", page_size=more_than_half, machine="ledger", field=table)
 
-        # The pages are comparable only if no command with an unknown outcome was applied in the meantime. A
-        # query finds that out, because it makes the model catch up.
+        # ``pending`` has the commands with an unknown outcome. If the cluster has applied one of them by now,
+        # the pages may differ from ``state``. A query appends any such command to ``seeds``, and the
+        # comparison is then skipped.
         if self.pending:
             await self.compare_queried_state(feature)
         if len(self.seeds) == position:

@@ -203,7 +203,8 @@ class _TimerCheck:
         await retry(partial(call, self.feature, Bell.repair, self.number))
         errors = await self._cancel_or_retry(["broken", "plain", "far"], cancel=False)
         if not self.stored["broken"].is_suspended:
-            # The cluster's own retry may have succeeded first, so that the operator's finds no such timer.
+            # The cluster keeps retrying a timer that is not suspended. After the repair, such a retry may
+            # succeed and remove the timer before the request above arrives, so an error for it is legal.
             errors.pop("broken", None)
         expected = {"plain": Status.NOT_FOUND, "far": Status.FAILED_PRECONDITION}
         self.feature.check_equal("the failures of ChangeTimers", errors, expected)
