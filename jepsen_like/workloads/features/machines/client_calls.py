@@ -248,7 +248,7 @@ class _CallModel:
         waiting = set(self.in_flight)
         request_count = len(self.proxy.requests)
         # A fault can pause this host while the clock goes on. One long sleep could then end before the
-        # client's tasks have run at all. Each of several short sleeps gives them a chance to send the calls.
+        # client's tasks have run at all. Several short sleeps let those tasks run in between.
         for _ in range(_IDLE_TICKS):
             if not waiting or not self._has_stayed_idle(request_count):
                 return

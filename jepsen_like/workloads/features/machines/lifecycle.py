@@ -77,7 +77,7 @@ _SHRINKING_ITEMS: Final = {2: ItemModel(price=22)}  # a table that becomes a dic
     options={
         "machines": tuple(map(definition_of, SUCCESSORS)),
         # Other workloads may lower the database's quota. The schemas of the releases alone would permanently
-        # exceed a small one, and no workload could write any more. So this asks for the default quota.
+        # exceed a small one, and no workload could write any more. So this requests the default quota.
         "quota_backend_bytes": MemberConfig().quota_backend_bytes,
     },
     knobs={

@@ -210,9 +210,9 @@ class _PollingRounds(AsyncIterator[None]):
 async def time_out(feature: FeatureClient, *, waiting_for: str) -> NoReturn:
     """Give up a wait by raising ``Indeterminate``, with a message that names the cause.
 
-    The final iteration must complete, unless its error says that the database is full. A full database stops
-    the leader's background work, so it may be the cause of this timeout. This therefore first writes a key:
-    if the database is full, that write raises ``Indeterminate`` with the message that says so.
+    The final iteration must complete, unless its error reports a full database. A full database stops the
+    leader's background work, so it may be the cause of this timeout. This therefore first writes a key: if
+    the database is full, that write raises ``Indeterminate`` with the database's own message.
     """
     await feature.expect_ok("put", partial(feature.client.put, f"g/{feature.kind}/space".encode(), b""))
     raise Indeterminate(f"timed out while waiting for {waiting_for}")
