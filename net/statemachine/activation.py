@@ -49,8 +49,8 @@ class Activation(Transaction):
     def execute(self) -> Outcome:
         """Return the writes that make the new class active. An error of its ``upgrade`` propagates."""
         definition = self.scope.definition
-        # The stored shapes include today's defaults, so that old values get those even if a later class has
-        # others.
+        # A stored value that lacks an attribute gets the default of the class that has added the attribute,
+        # even if a later class has another. So the active schema must store the defaults of this class.
         schema_with_defaults = replace(definition.schema, fields=definition.shapes(defaults=True))
         plan = Plan(schema_with_defaults, self.previous_schema)
         self.plan = plan
@@ -110,7 +110,9 @@ class Activation(Transaction):
         group = self.scope.definition.name + REWRITES
         writes: list[Write] = []
         for row_key, _ in self.scope.rows[group].scan():
-            # A row is named after what is being rewritten: a field, the events or the timers.
+            # The key of a progress row names what is being rewritten: a field, the events or the timers. The
+            # progress is void if that target is new or gone, is now stored under another name
+            # (``Stored.row``), or needs other steps.
             target = row_key.decode()
             before = self.previous_schema.stored.get(target)
             after = schema.stored.get(target)
@@ -119,15 +121,22 @@ class Activation(Transaction):
         return writes
 
     def _upgrade(self, definition: Definition, plan: Plan) -> Outcome:
-        """Run the user's ``upgrade`` for each new version, and return the writes of the changed fields."""
+        """Run the user's ``upgrade`` for each new version, and return the writes of the changed fields.
+
+        This also fills the fields that change between a dict and a table, and stores the initial values of
+        the new fields that ``upgrade`` has not used.
+        """
         machine = self._instance()
-        # An entry in the instance's ``__dict__`` is both what ``upgrade`` sees and what ``finish`` stores.
+        # A field is loaded from the rows only if the instance's ``__dict__`` lacks it. So ``upgrade`` sees
+        # the values that are put there now, and ``finish`` later stores all values that it finds there.
         fields = vars(machine)
         for name, steps in plan.moved.items():
             fields[name] = self._moved(name, plan.before[name], steps)
         for name in plan.unreadable:
             if name in definition.schema.fields:
-                # The old value has another type, so ``finish`` rejects it unless ``upgrade`` replaces it.
+                # The class declares this field with a type that cannot read the stored value, so give it the
+                # value as plain data. ``finish`` checks the type, and so fails unless ``upgrade`` has
+                # assigned a suitable value.
                 fields[name] = self.former_value(name)
 
         if self.previous_schema is not None:
@@ -138,16 +147,17 @@ class Activation(Transaction):
             is_new_and_untouched = name not in plan.before and name not in fields
             if is_new_and_untouched:
                 self._check_not_renamed(name, plan)
-                # Store the initial value, so that a later class with another one does not change the state.
+                # A field without a row reads as the initial value of whichever class is active. Store that
+                # value now, so that a later class with another one does not change the state.
                 fields[name] = self.load(name)
         return self.finish(result=b"", fields=fields, replaced=plan.unreadable)
 
     def _check_not_renamed(self, added: str, plan: Plan) -> None:
         """Raise ``TypeError`` if ``upgrade`` has ignored both a new field and a similar removed one.
 
-        The user has then probably renamed the field and forgotten ``formerly``. Having an ``upgrade``, which
-        may remain from an earlier version, excuses any change of the fields, so the data would be deleted
-        silently.
+        The user has then probably renamed the field and forgotten ``formerly``. The deployment accepts any
+        change of the fields if the class has an ``upgrade``, even one that is left over from an earlier
+        version. Without this check, the data of the old field would be deleted silently.
 
         Args:
             added: A new field that ``upgrade`` has neither read nor assigned.
@@ -174,7 +184,8 @@ class Activation(Transaction):
             ValueError: A table is too large for a dict, which each command must be able to write whole.
         """
         definition = self.scope.definition
-        # A move raises the limit of this activation, but later commands have the ordinary one. 0 is no limit.
+        # ``_switch_to`` has multiplied the limit on writes by ``_MOVE_FACTOR`` for this activation only.
+        # Later commands must write the dict within the original limit. A limit of 0 means that there is none.
         activation_bytes_max = self.scope.writes_max or inf
         command_bytes_max = activation_bytes_max / _MOVE_FACTOR
         too_large = f"the table {name} is too large for a dict: keep it a tercet.Table"
@@ -270,5 +281,6 @@ def _steps_after_activation(
             to_convert[name] = shape.with_conversions_after(old.version)
     if not to_convert:
         return steps
-    # The step applies to what a lower version wrote. Its shape has one part per class of event or command.
+    # With the new version as its stamp, the step applies to the events or timers that earlier versions have
+    # written. Its shape has one part for each class of event or command that it converts.
     return (*steps, Step(stamp=version, shape=Shape("record", parts=to_convert)))

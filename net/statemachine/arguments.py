@@ -27,7 +27,8 @@ def arguments_to_stable_json(arguments: Any) -> bytes:
 
 def _with_sorted_sets(value: Any) -> Any:
     """Return a copy that has the same JSON, except for the order of sets. Dicts keep their order."""
-    # An enum member may also be a tuple or a dataclass, but it must stay a member.
+    # An enum may derive from a tuple or a dataclass. The branches below would rebuild such a member from its
+    # parts, which could change its JSON.
     if isinstance(value, Enum):
         return value
     if isinstance(value, set | frozenset):
@@ -81,7 +82,8 @@ def encode_arguments(
         is_stable: Return the same text in every process, as the retry of an idempotency key needs.
 
     Raises:
-        TypeError: the names do not match the signature, or the method would receive another value.
+        TypeError: The names do not match the signature, or an argument would reach the method changed by its
+            encoding as JSON, such as a tuple that would become a list.
     """
     if named:
         by_name = _bind(function, args, named)

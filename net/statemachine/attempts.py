@@ -109,7 +109,9 @@ def suspect(machine: str, *identity: object, is_upgrade: bool = False, request: 
         machine: The name of the state machine.
         identity: Values that distinguish the suspect from all others in ``machine``. msgpack must support
             them. Their hash is the key of the row that counts the attempts.
-        is_upgrade: Count even the first attempt, and never let a rejection expire.
+        is_upgrade: Treat the suspect like an upgrade: the log records even its first attempt, and its
+            rejection never expires. In contrast, a call or a timer becomes a suspect only after an unrecorded
+            attempt, which counts as its first failure.
         request: For a call, a value that the retries of one request share, such as its idempotency key.
     """
     request_hash = b"" if request is None else _hash(request)
@@ -135,16 +137,22 @@ def code_identity(function: object) -> tuple[object, ...]:
 
 
 class Attempts:
-    """The attempts in the rows of one leader. The event loop may use the public attributes during a job."""
+    """Decides for one leader whether a suspect may run, and records its attempts in the rows.
+
+    If an earlier leader has left an attempt without an outcome, ``decide`` adds it to ``questions``. A task
+    on the event loop (``AttemptChecks``) then asks that member whether its process ended inside the call, and
+    reports back in ``answers`` and ``unanswered``. It may do so while the evaluator runs in another thread.
+    All of these attributes identify an attempt by its ``token``.
+    """
 
     def __init__(self, rows: PendingRows, member: int) -> None:
-        #: The token of the attempt whose entry has not taken effect yet; "": there is none.
+        #: The token of the attempt that this leader has written, until its entry has taken effect; else "".
         self.replicating = ""
-        #: The members to ask about attempts, by token.
+        #: For each attempt that the leader has yet to ask about, the ID of the member that made it.
         self.questions: dict[str, int] = {}
-        #: Whether the member stopped in an attempt, by token.
+        #: For each attempt whose question is settled, whether its member has stopped inside the call.
         self.answers: dict[str, bool] = {}
-        #: The tokens whose members have not responded to the last question.
+        #: The attempts whose members did not respond when they were last asked.
         self.unanswered: set[str] = set()
         self._rows = rows
         self._member = member  # the ID of this leader
@@ -175,6 +183,8 @@ class Attempts:
         if last is None:
             return self._attempt_or_give_up(suspected, now, count=0, failures=suspected.unlogged_failures)
         if last.is_given_up:
+            # Equal calls share one row. If its rejection applies only to another request, whose leader never
+            # responded, then this request still gets an attempt.
             if last.blames_other_request(suspected):
                 return self._attempt_for_all_requests(suspected, last, now)
             return Decision.GIVE_UP
@@ -189,6 +199,8 @@ class Attempts:
         """
         token = self.token(suspected)
         is_member_silent = token in self.unanswered
+        # Equal calls share one row, so ``last`` may belong to another request. This request need not wait for
+        # a member that does not respond about that one.
         if is_member_silent and last.blames_other_request(suspected):
             return self._attempt_for_all_requests(suspected, last, now)
         if token not in self.answers:
@@ -199,16 +211,17 @@ class Attempts:
         has_stopped_member = self.answers[token]
         if has_stopped_member:
             failures += 1
-        # Silence does not prove that the call is harmful, so it must not get all equal calls rejected.
+        # A member that does not respond may have crashed for an unrelated reason. If the suspect is given up
+        # now, the rejection then applies only to the request of ``last``, and not to all equal calls.
         blamed = last.request if is_member_silent else _ALL_REQUESTS
         return self._attempt_or_give_up(suspected, now, count=last.count, failures=failures, blamed=blamed)
 
     def _attempt_for_all_requests(self, suspected: Suspect, last: Attempt, now: float) -> Decision:
-        """Give a request its own attempt, although a leader went silent during another request's equal call.
+        """Start an attempt for a request, after the attempt of an equal call in another request has failed.
 
-        That leader may have crashed by coincidence, so the failures of the attempt ``last`` are not carried
-        over. A second such crash is unlikely, so the new attempt counts against all requests with an equal
-        call.
+        The member that made the attempt ``last`` has not responded, so it may have crashed for an unrelated
+        reason. The failures of ``last`` are therefore not carried over. A second such coincidence is
+        unlikely, so if the new attempt fails too, that counts against all requests with an equal call.
         """
         for_all_requests = replace(suspected, request=_ALL_REQUESTS)
         failures = suspected.unlogged_failures
@@ -232,7 +245,8 @@ class Attempts:
             self._store(suspected, rejection)
             return Decision.GIVE_UP
         if self.replicating:
-            # With several attempts in the log, one crash would be blamed on all of them.
+            # Only one attempt is replicated at a time. If a leader crashed and stayed down with several
+            # unfinished attempts in the log, each of them would count as a failure.
             return Decision.AWAIT_TURN
 
         attempt = Attempt(count + 1, failures, self._member, now, suspected.is_upgrade, suspected.request)

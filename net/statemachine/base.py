@@ -139,11 +139,12 @@ class StateMachine(metaclass=_MachineClass):
     def upgrade(self, version: int) -> None:
         """Migrate the state from the previous version to ``version``. Override this in a new version.
 
-        The leader calls it for each version after the stored one, as one command, so it suits small changes
-        across fields. ``tercet.convert`` suits any number of values. Fields are read with all conversions of
-        the class. A field that the class cannot read with its new type must be assigned, and one that it has
-        removed is deleted: read them with ``former_value``. If it raises, nothing changes and the previous
-        version stays active.
+        The leader calls this method once for each version after the stored one, all within one command. It
+        therefore suits small changes across fields, whereas ``tercet.convert`` suits any number of values.
+        The fields that it reads have already had all conversions of the class. If a field's new type cannot
+        read the stored value, this method must assign the field. A field that the class has removed is
+        deleted. In both cases, ``former_value`` returns the old value. If this method raises, nothing changes
+        and the previous version stays active.
         """
 
     def former_value(self, field: str) -> Any:
@@ -279,7 +280,11 @@ def _empty_container(cls: type, field: str, kind: Any) -> Any:
 
 
 def _annotations(cls: type) -> dict[str, Any]:
-    """Return the annotations of a class that is being defined. They may name classes that follow it."""
+    """Return the annotations of a class that is being defined, without those of its base classes.
+
+    An annotation may name a class that the module defines later. From Python 3.14 on, annotations are
+    evaluated when they are read, and ``FORWARDREF`` keeps such a name from raising ``NameError``.
+    """
     if sys.version_info >= (3, 14):
         from annotationlib import Format, get_annotations
 

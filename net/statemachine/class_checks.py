@@ -149,7 +149,8 @@ def _functions_of(value: Any) -> Iterator[Any]:
     elif isinstance(value, property):
         yield from filter(None, (value.fget, value.fset))
     elif isinstance(value, staticmethod | classmethod):
-        # Such a method cannot read the state, so it may have a cache. ``unwrap`` hides that from the checks.
+        # Such a method has no ``self`` and cannot read the state, so a cache on it is harmless. Yield the
+        # function beneath its decorators, so that ``_check_function`` does not see and reject the cache.
         yield unwrap(value.__func__)
     elif isinstance(value, FunctionType) or hasattr(type(value), "cache_info"):
         # This is a plain method, or one that ``functools.cache`` has wrapped.
@@ -206,8 +207,8 @@ def _uses_of(variable: str, code: CodeType) -> Iterator[Sequence[dis.Instruction
             start = index + 1
             yield instructions[start : start + _INSTRUCTIONS_MAX]
     # Also search nested functions that capture the variable. These include comprehensions in Python 3.11,
-    # which later versions inline. All versions must find the same uses, because the events in a schema depend
-    # on them.
+    # which later versions inline. The uses of ``self.emit`` determine the events in the schema of a class,
+    # and members compare their schemas, so every version of Python must find the same uses.
     for nested in code.co_consts:
         if isinstance(nested, CodeType) and variable in nested.co_freevars:
             yield from _uses_of(variable, nested)
@@ -227,6 +228,7 @@ def _check_body(function: Any, where: str, members: Mapping[str, Any]) -> None:
 
     This only reports mistakes early. An assignment that it misses, such as by ``setattr``, fails its command.
     """
+    # ``first`` and ``second`` are the two instructions that follow a place where the method loads ``self``.
     for first, second, *_ in _uses_of_self(function):
         if first.opname == "STORE_ATTR":  # as in self.name = 1
             _check_assignment(first.argval, where, members)
@@ -245,7 +247,8 @@ def _check_assignment(name: str, where: str, members: Mapping[str, Any]) -> None
         return
     is_private = name.startswith("_")
     is_class_variable = name in members
-    # An unknown public name is allowed, because a subclass may declare it as a field.
+    # A private name that is not a field is taken for an ordinary instance attribute. A public name that this
+    # class does not have is allowed, because a subclass may declare it as a field.
     if is_private or is_class_variable:
         raise TypeError(
             f"{where} assigns self.{name}, which is not a field and would not be replicated: declare it in "

@@ -64,13 +64,15 @@ class LeaderClock:
             last: The time of the previous entry.
             monotonic: The current value of this member's monotonic clock.
         """
+        # This continues from the replicated times that ``observe`` has recorded, slightly slower than real
+        # time, so that a wall clock which is behind can catch up.
         by_monotonic_clock = self._floor + _SLEW_RATE * monotonic
         if self.offset is None:
             by_wall_clock = -inf
         else:
             unix_time = self.offset + monotonic
-            # ``Time.elapsed`` is ahead of Unix time by ``shift``, the seconds by which operators have set the
-            # time back.
+            # ``Time.elapsed`` never decreases. When an operator sets the time back, it stays ahead of Unix
+            # time from then on, and ``shift`` records by how much.
             by_wall_clock = unix_time + last.shift
         elapsed = max(last.elapsed, by_wall_clock, by_monotonic_clock)
         return Time(elapsed, last.shift)

@@ -128,8 +128,9 @@ class Codec:
         except _ERRORS as problem:
             raise TypeError(f"{self.name} cannot be stored: {problem}") from None
         if has_unencoded_attributes:
-            # Assigning an attribute that is not a field leaves the encoding unchanged, so the caller would
-            # skip ``check``. Raise here if such an attribute would be lost.
+            # Only the fields of a record are encoded. If a command has only assigned some other attribute,
+            # the encoding equals the stored one, so the caller skips ``check`` and would not notice that the
+            # attribute is lost. Therefore check the value here.
             self._check_round_trip(value, data)
         return data
 
@@ -147,7 +148,11 @@ class Codec:
         return data
 
     def _check_round_trip(self, value: Any, data: bytes) -> None:
-        """Raise ``TypeError`` unless ``data`` decodes to ``value``. A primitive of its exact type passes."""
+        """Raise ``TypeError`` unless ``data``, the encoding of ``value``, decodes to ``value`` again.
+
+        The check is skipped if the declared type is a primitive such as ``int`` and the value has exactly
+        that type, because msgpack preserves such a value.
+        """
         if type(value) is not self.plain:
             try:
                 decoded = self.decode(data)
@@ -177,7 +182,8 @@ def check_models(
             may have become stricter since they were stored.
     """
     exempt = stored if stored else None
-    # Looking up an exemption decodes all stored values again, so first try whether none is needed.
+    # To find an exempt model, ``StoredModels`` must decode again all values that the call has read. Most
+    # values are valid anyway, so first validate without exemptions.
     if exempt is not None and _is_valid_without_exemptions(value, data, validate):
         return
     try:

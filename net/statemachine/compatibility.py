@@ -178,8 +178,8 @@ def _check_renames(schema: Schema, active: Schema) -> str:
         is_already_renamed = active.formerly.get(new_name) == former_name
         if new_name == former_name or is_already_renamed:
             continue
-        # ``row`` is the name under which a field was first stored. If that differs, the stored field is
-        # itself the result of an earlier rename.
+        # ``row`` is the name under which a field was first stored. If it differs from ``new_name``, the
+        # stored field got that name by an earlier rename, so ``formerly`` is not reported as ignored.
         is_name_taken = new_name in active.stored and active.stored[new_name].row == new_name
         if is_name_taken and former_name in active.stored:
             return (
@@ -222,9 +222,10 @@ def _check_fields(candidate: Candidate, active: Schema, contents: Contents) -> s
 
 
 def _check_tables_fit_in_dicts(plan: Plan, contents: Contents, writes_max: int) -> str:
-    """Return the reason to reject a class that turns a table into a dict above ``writes_max`` bytes; or "".
+    """Return the reason to reject a class that turns too large a table into a dict; else "".
 
-    This happens in a rollback after the table has grown. A dict is written whole, so no call could write it.
+    A dict is written whole, and a call may write at most ``writes_max`` bytes, so no call could change a
+    larger one. The typical case is a rollback to a class with a dict after the table has grown.
     """
     for name in plan.moved:  # the tables that become dicts, and the dicts that become tables
         row = plan.before[name].row
@@ -281,7 +282,8 @@ def merged_events(schema: Schema, active: Schema, contents: Contents) -> dict[st
             # The events stay, so keep their shape for the check of a later class that has them again.
             shapes[name] = stored
             continue
-        # Only a conversion that is new in this deployment can excuse a difference from the stored events.
+        # The merger accepts any change of a type that has a conversion. A conversion up to the active version
+        # applies only to older stored values, so it does not cover the present change and is left out.
         declared = schema.events[name].with_conversions_after(active.version)
         try:
             shapes[name] = merger.merge(name, stored, declared)
@@ -294,10 +296,11 @@ def merged_events(schema: Schema, active: Schema, contents: Contents) -> dict[st
 
 
 def _check_omitted_event(name: str, schema: Schema, active: Schema) -> None:
-    """Raise ``Mismatch`` unless a class may lack the class of event ``name``, of which some are retained.
+    """Raise ``Mismatch`` unless the new class may omit the event ``name``, although some are retained.
 
-    That is normally allowed, so that a release can be rolled back. It is not if the event seems to have been
-    renamed, or if the retained events might need a conversion.
+    Omitting an event is normally allowed, so that the release which has added it can be rolled back. It is
+    rejected if the new class adds another event, which suggests a rename. It is also rejected if the retained
+    events might need a conversion, which requires their class.
     """
     remedy = f"List {name} in the attribute events of the class while they are retained"
     added = [other for other in schema.events if other not in active.stored_events]
@@ -343,9 +346,12 @@ def merged_commands(schema: Schema, active: Schema, contents: Contents) -> dict[
             continue
         if command not in schema.commands:
             _check_omitted_command(command, schema, active)
-            shapes[command] = stored  # its timers are suspended, and a later class may have it again
+            # Without their command, these timers fail and are eventually suspended, but they stay stored.
+            # Keep the shape of their arguments for the check of a later class that has the command again.
+            shapes[command] = stored
             continue
-        # Only a conversion that is new in this deployment can excuse a difference from the stored arguments.
+        # The merger accepts any change of a type that has a conversion. A conversion up to the active version
+        # applies only to older stored values, so it does not cover the present change and is left out.
         declared = schema.commands[command].with_conversions_after(active.version)
         try:
             shapes[command] = _merge_parameters(merger, command, stored, declared, contents)
@@ -405,15 +411,18 @@ def _merge_parameters(merger: Merger, command: str, old: Shape, new: Shape, cont
     for position, (old_name, stored) in enumerate(_by_name(old).items()):
         new_name = old_name
         if is_called_by_position:
-            # A parameter may be renamed if no timer passes it by name. But a new parameter must not take the
-            # position of a hidden one, which an earlier class has removed.
+            # A parameter may be renamed if no timer passes it by name. A hidden parameter is one that an
+            # earlier class has removed, so another name at its position is not a rename. That new parameter
+            # would receive arguments that were meant for the removed one.
             can_rename = not is_called_by_name and not stored.is_hidden
             new_name = _name_at_position(new_names, old_name, position, can_rename)
 
         if new_name in new_names:
             merged[new_name] = merger.merge(new_name, stored, merged[new_name])
         elif stored.is_optional:
-            merged[old_name] = replace(stored, is_hidden=True)  # only the timers that pass it will fail
+            # The new class has removed an optional parameter, as in a rollback. That is accepted, because
+            # only the timers that do pass this argument will fail.
+            merged[old_name] = replace(stored, is_hidden=True)
         else:
             raise Mismatch(f"{old_name} is stored, but the class does not have it")
         if not stored.is_optional:
@@ -428,7 +437,9 @@ def _merge_parameters(merger: Merger, command: str, old: Shape, new: Shape, cont
 def _name_at_position(new_names: list[str], old_name: str, position: int, can_rename: bool) -> str:
     """Return the name of the new parameter that receives the argument which timers pass at ``position``.
 
-    If the new class has no parameter there, return ``old_name``, the former name of that parameter.
+    That is ``old_name``, the name which the parameter had when the timers were set, unless the new class has
+    renamed it. If the new class has no parameter at that position, the result is also ``old_name``, and the
+    caller treats the parameter as removed.
 
     Args:
         new_names: The parameters that the new class declares, in order.

@@ -91,14 +91,19 @@ class Converter:
                 continue
             for version in versions:
                 data = self._convert(step.shape, data, version, outer=_TOP_LEVEL)
-            # The value of a field also gets the defaults of that deployment, so that a later change of a
-            # default does not affect it. No defaults are stored for events and timers, which are JSON.
+            # Each step stores the defaults that the class had in that deployment. Adding them here gives an
+            # old value the same attributes whenever it is converted, even if a later class has other
+            # defaults. The steps of events and timers, which are JSON, store no defaults.
             if not self._is_json:
                 _normalize_records(step.shape, data, outer=_TOP_LEVEL)
         return data
 
     def _convert(self, shape: Shape, data: Any, version: int, outer: Outer) -> Any:
-        """Run the conversions to ``version``, first on a value and then on those in it. Return the result."""
+        """Convert plain ``data`` to ``version``, and return the result.
+
+        The conversion of the value itself runs first, if it has one, and then those of its elements or
+        attributes.
+        """
         shape, outer = resolve(shape, data, outer)
         function_name = shape.conversions.get(version)
         if function_name:
@@ -165,7 +170,8 @@ def _lost_data(shape: Shape, old: dict[str, Any], new: Any, version: int) -> str
         if name in old and encode(old[name]) != encoded_default:
             return f"does not return the attribute {name}, whose value would be lost"
 
-    # Only the last conversion must return today's names. An earlier version may have had other attributes.
+    # ``shape`` has the names that the class declares now, and only the last conversion must return those. An
+    # earlier conversion may rightly return a name that a later one changes.
     is_last_conversion = version == max(shape.conversions)
     if is_last_conversion:
         for name in _unknown_attributes(shape, new):
@@ -200,15 +206,19 @@ def _normalize_records(shape: Shape, data: Any, outer: Outer) -> None:
 
 
 def _normalize_dict_record(shape: Shape, record: dict[str, Any]) -> None:
-    """Delete the unknown attributes of a record, and add the defaults of those that it lacks."""
+    """Delete the unknown attributes of a record, and add the defaults of those that it lacks.
+
+    Raises ``TypeError`` if an attribute seems to have been renamed, because deleting it would lose its value.
+    """
     if record.keys() == shape.parts.keys():
         return
     missing = shape.parts.keys() - record.keys()
     for name in _unknown_attributes(shape, record):
         if missing and not shape.conversions:
-            # An unknown and a missing attribute look like a rename, and no conversion of this record has
-            # handled it. The deployment has not rejected it, because the conversion of an enclosing record
-            # excuses all differences inside that record.
+            # The record has an unknown attribute and lacks a declared one, which suggests a rename, but its
+            # class has no conversion that could have handled that. A deployment normally rejects such a
+            # class. It does not compare nested records if an enclosing record has a conversion, so the
+            # mistake shows only here.
             raise TypeError(
                 f"a nested record has the attribute {name}, but not {min(missing)}: rename or remove "
                 "it in the conversion of the enclosing class"
@@ -238,7 +248,8 @@ def needs_conversion(steps: Sequence[Step], part: str, version: int) -> bool:
 
     Args:
         part: The name of the event's class, or of the timer's command.
-        version: The version of the class that wrote the event or the timer. It serves as the stamp.
+        version: The version of the class that wrote the event or the timer. A step applies only if its stamp,
+            which is the version that added the step, is higher.
     """
     return any(version < step.stamp and part in step.shape.parts for step in steps)
 
@@ -250,7 +261,8 @@ def convert_json(steps: Sequence[Step], functions: Functions, part: str, version
         steps: The steps of all events or of all timers. The shape of each has one part for every class of
             event, or every command, that it converts.
         part: The name of the event's class, or of the timer's command.
-        version: The version of the class that wrote ``text``. It serves as the stamp.
+        version: The version of the class that wrote ``text``. A step applies only if its stamp, which is the
+            version that added the step, is higher.
 
     Raises:
         TypeError: A conversion has failed.
@@ -330,7 +342,8 @@ class StampedCodec(Codec):
         """Encode a value with the current stamp, and with the hidden attributes that its records had.
 
         Args:
-            previous: The stored row that the value replaces; None if there is none.
+            previous: The stored row that the value replaces; None if there is none. A record that the call
+                has created takes its hidden attributes from the record at the same place in this row.
         """
         data = self._base.encode(value)
         if not self._has_hidden:
@@ -339,8 +352,8 @@ class StampedCodec(Codec):
         plain = as_plain(data)
         replaced = None
         if previous is not None:
-            # A stored value that cannot be converted passes nothing on, so that overwriting it repairs the
-            # row.
+            # If the conversion of the stored row fails, its hidden attributes are given up. Raising instead
+            # would keep the user from repairing the row by overwriting it.
             with suppress(TypeError):
                 replaced = self._decode_and_convert(previous)
         self._restore_hidden(self._shape, plain, value, replaced, outer=_TOP_LEVEL)
@@ -390,7 +403,8 @@ class StampedCodec(Codec):
             replaced: The plain data that is stored in the same position; None if there is none.
         """
         shape, outer = resolve(shape, data, outer)
-        # The hidden attributes come from ``source``. A stored value of another type has nothing to pass on.
+        # ``source`` is the stored plain data from which the hidden attributes are copied. It is the replaced
+        # data, provided that has the same type, unless the call has read this record from the state.
         source = replaced if type(replaced) is type(data) else None
         if shape.is_record:
             outer = (*outer, shape)
@@ -405,7 +419,10 @@ class StampedCodec(Codec):
             self._restore_hidden(child.shape, data[child.key], child.value, replaced_child, outer)
 
     def _replaced_children(self, old: Any, new: Any, new_children: list[_Child]) -> dict[Any, Any]:
-        """Return the parts of the stored plain data ``old``, by the key or index of their replacements.
+        """Return the elements or attributes of the stored plain data ``old``, by key or index.
+
+        The part of ``new`` with the same key or index replaces each of them, and may inherit its hidden
+        attributes. The result is empty if the parts of the two values cannot be matched.
 
         Args:
             new, new_children: The plain data that replaces ``old``, and its parts.
@@ -464,7 +481,8 @@ def _typed_children(shape: Shape, data: Any, value: Any) -> list[_Child]:
     if shape.is_record and not isinstance(value, list | tuple):  # an object, such as a dataclass
         return _attributes_of_object(shape, visible, value)
     if isinstance(value, dict):
-        # Keys such as dates differ between the two forms of a dict, but their order does not.
+        # A key such as a date is a string in ``data``, but an object in ``value``, so one cannot be looked up
+        # by the other. Both dicts have the same order, so pair their items by position.
         value_by_plain_key = dict(zip(data, value.values(), strict=False))
         return [_Child(key, part, value_by_plain_key[key]) for key, part in visible]
     return [_Child(index, part, value[index]) for index, part in visible]  # a list or a tuple
@@ -476,7 +494,8 @@ def _attributes_of_object(shape: Shape, parts: list[tuple[Any, Shape]], record: 
     Args:
         parts: For each attribute, its key or index in the plain form of the record, and its shape.
     """
-    # An index does not tell the name of an attribute, so find that through the identity of its shape.
+    # In a record that is stored as an array, ``key`` is an index and does not tell the attribute's name. But
+    # each ``part`` is one of the objects in ``shape.parts``, so its ``id`` leads to the name.
     stored_names = {id(part): shape.part_name(name) for name, part in shape.parts.items()}
     attributes = []
     for key, part in parts:

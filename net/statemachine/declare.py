@@ -88,7 +88,11 @@ class Method(Generic[P, R]):
     @overload
     def __get__(self, instance: object, owner: type[Any]) -> Callable[P, R]: ...
     def __get__(self, instance: Any, owner: type[Any]) -> Any:
-        """Return a bound method for an instance, and for a class a ``Method`` that names that class."""
+        """Return a bound method on access through an instance, and a ``Method`` on access through a class.
+
+        A client passes that ``Method`` to ``db.call``, so its ``machine`` must name the state machine of
+        ``owner``.
+        """
         if instance is not None:
             # An instance with a transaction is already inside a call, so one method calls another directly.
             is_in_cluster = instance._transaction is not None
@@ -255,12 +259,13 @@ class Field:
         if transaction is not None:
             value = transaction.load(self.name)
         elif self.default is None:
-            # The instance is in a unit test. The field may be a ``Table``, which must be opened on rows.
+            # The instance is in a unit test. A ``Table`` has the default None, and needs rows to hold its
+            # items. ``Standalone`` provides those, and also loads an ordinary field whose default is None.
             value = machine._standalone().load(self.name)
         else:
             # The instance is in a unit test, and no call has set the field yet.
             value = deepcopy(self.default)
-        # This descriptor has no ``__set__``, so later accesses find the entry first. The fields in
-        # ``__dict__`` are also the ones that are stored when the call ends.
+        # Python prefers an entry in the instance's ``__dict__`` to a descriptor without ``__set__``, so later
+        # accesses do not come here again. When the call ends, it stores the fields that are in ``__dict__``.
         machine.__dict__[self.name] = value
         return value

@@ -114,8 +114,8 @@ class Function:
         self._unchecked_result_types = EXACT_IN_JSON  # None, bool, int and str
         if result_type is not Any:
             self._unchecked_result_types = EXACT_IN_JSON & {result_type}
-        #: Whether a result may contain a dataclass with defaults, which must be filled in before it is
-        #: encoded.
+        #: Whether a result may contain a dataclass with defaults. Such a result needs ``fill_defaults``, or
+        #: its JSON could lack the attributes that were added after the value was stored.
         self._has_defaults = any(_is_dataclass_with_default(part) for part in type_parts(result_type))
 
     def call(self, machine: Any, arguments: msgspec.Struct, stored_models: StoredModels) -> bytes:
@@ -147,7 +147,9 @@ class Function:
         """Return a result as JSON. Raises ``TypeError`` if the caller would decode another value."""
         if type(result) is Table:
             result = dict(result.items())
-        # msgspec would omit an attribute that a decoded dataclass only inherits from its class.
+        # The result may contain a dataclass that was stored before one of its attributes was added. Such an
+        # instance gets the default from its class and lacks it in its own ``__dict__``. msgspec encodes only
+        # that dict, so copy the defaults into it, or the JSON would lack the attribute.
         if self._has_defaults:
             fill_defaults(result)
         data = to_json(result)
@@ -443,10 +445,11 @@ class Definition:
 
         The class alone does not tell how its fields are stored there: a renamed field keeps the rows of its
         old name, and values of earlier classes may need conversions. Only one call at a time may use the
-        copy.
+        copy, because its ``origins`` holds the records that the running call has read.
 
         Args:
-            active: The cluster's schema, which must equal ``schema``. Its ``stored`` has that information.
+            active: The cluster's schema, which must equal ``self.schema``. ``active.stored`` has the name
+                under which each field is stored, and the conversions that its values may need.
         """
         bound = copy(self)
         bound.active = active
@@ -542,7 +545,11 @@ def _is_record_or_enum(kind: Any) -> bool:
 
 
 def _reject_omitted_defaults(kind: Any) -> None:
-    """Raise ``TypeError`` if a type contains a Struct with ``omit_defaults=True``."""
+    """Raise ``TypeError`` if a type contains a Struct with ``omit_defaults=True``.
+
+    Such a Struct does not store an attribute that equals its default. If a later class had another default,
+    the stored value would silently be read as that one.
+    """
     for part in type_parts(kind):
         # Only the parts that are classes have ``cls``, and only Structs have a ``__struct_config__``.
         cls = getattr(part, "cls", None)

@@ -141,7 +141,8 @@ def describe(problem: BaseException, function: Callable[..., Any]) -> tuple[Fail
     """
     no_traceback = ""
     if type(problem) is InvalidCall and not _has_passed_user_code(problem):
-        # Tercet itself has rejected the call, for example for its arguments.
+        # Tercet itself has rejected the call, for example for its arguments. An ``InvalidCall`` that comes
+        # out of the user's code is instead a bug in the method, and is handled below.
         return Failure(int(problem.code), _sanitized(problem.message)), no_traceback
 
     text = _text_of(problem)
@@ -204,8 +205,10 @@ def _format_traceback(problem: BaseException, last_line: str) -> str:
 def _has_passed_user_code(problem: BaseException) -> bool:
     """Return whether an exception has passed through a frame outside this package.
 
-    A method may call an instance of another state machine with a stored value. That ``InvalidCall`` is a bug
-    of the method and may quote the value, so it must not be taken for an error in the caller's arguments.
+    Tercet raises ``InvalidCall`` when a caller's arguments are invalid, and sends its message to the caller.
+    But a method can cause one too, by calling an instance of another state machine, and the message may then
+    quote a stored value. Such an exception has passed through the method's frame, and must be reported as a
+    bug in the method.
     """
     frames = walk_tb(problem.__traceback__)
     return any(frame.f_globals.get("__package__") != __package__ for frame, _ in frames)

@@ -75,12 +75,16 @@ class Progress:
 
     def __init__(self, request: Request) -> None:
         self.request = request
-        self.outcomes: list[list[bytes | Failure]] = []  # for each group that has been started
+        self.outcomes: list[list[bytes | Failure]] = []  # a list for each started ``request.groups``
         self.result_bytes = 0  # the total size of ``outcomes``
         self.is_complete = False  # every call has an outcome
-        self.is_full = False  # there is no memory for more results, so the remaining calls are not run
-        self.has_lost_lock = False  # ``Options.held`` does not hold in the applied state
-        self.waits: Decision | None = None  # why the last evaluation has not run its call, which is a retry
+        # Set by the leader if it holds too many unsent results. The remaining calls then fail without
+        # running.
+        self.is_full = False
+        # Set by the leader if the request requires a lock (``Options.held``) that the caller no longer holds.
+        self.has_lost_lock = False
+        # If the request is a retry whose call may not run yet, what it waits for (see ``attempts``).
+        self.waits: Decision | None = None
 
 
 class Batch(msgspec.Struct):
@@ -146,13 +150,13 @@ class Evaluator:
         self._writes_max = writes_max
         self._clock = clock
         self._rows = PendingRows(applied.groups)
-        self._large_fields: set[tuple[str, bytes]] = set()  # for which the log has a warning
+        self._large_fields: set[tuple[str, bytes]] = set()  # group and key of those already warned about
         self.lifecycle = Lifecycle(self._rows)
         self._sessions: Sessions | None = None  # the first evaluation builds this index
         self._fences: list[Fence] = []  # the locks that must still be held when the next entry is applied
         self._keys_expire_at = 0.0  # when to look for expired idempotency keys, as ``Time.elapsed``
         self.attempts = Attempts(self._rows, member)
-        #: The state machines with a timer or a rewrite that is due once ``attempts.replicating`` is cleared.
+        #: The state machines whose next timer or rewrite waits until an attempt has been replicated.
         self.waiting_timers: set[str] = set()
         self._overdue: dict[str, _OverdueTimers] = {}  # by state machine
         self._have_timers_changed = False  # ``next_timer`` must be computed again
@@ -229,7 +233,9 @@ class Evaluator:
             timer_due = TimerQueue(self._rows, name).next_due()
             rewrite_due = self._rewriters[name].next_due()
             if name in self.waiting_timers:
-                continue  # it continues as soon as an attempt has been replicated, not at a certain time
+                # Its work waits for an attempt to be replicated, and not for a certain time. The leader
+                # resumes it through ``waiting_timers``.
+                continue
             if timer_due is not None:
                 # A due timer may be blocked for a while, for example because the database is full.
                 due_times.append(max(timer_due, self._blocked_until.get(name, 0.0)))
@@ -239,10 +245,14 @@ class Evaluator:
         self._have_timers_changed = False
 
     def take_entry(self, term: int, number: int, auth_revision: int) -> Writes:
-        """Return the payload of the next log entry, which has all writes since the previous one.
+        """Return the payload of the next log entry, and start collecting writes for the one after it.
+
+        The payload has all writes since the previous entry, and the locks that callers must still hold when
+        it is applied.
 
         Args:
-            term, number: These identify the entry. ``number`` must exceed all that this term has used.
+            term, number: These identify the entry. ``number`` must exceed that of every earlier entry of this
+                term.
             auth_revision: The revision of the permissions under which the calls were authorized.
         """
         # Every entry stores its time, in a group whose only row has an empty key.
@@ -316,8 +326,9 @@ class Evaluator:
             batch.postponed.append(name)
             return
 
-        # An activation is exempt from the quota, as if it had freed unlimited space. In a full database, only
-        # the new class can run the commands that free some.
+        # An activation is exempt from the quota, as if it had freed unlimited space. Commands run only once
+        # their class is active, so rejecting it in a full database would also block the commands that free
+        # space.
         failure = self._commit(batch, activation, outcome, freed_bytes=inf)
         if failure is not None:
             batch.problems[name] = failure.message
@@ -358,7 +369,9 @@ class Evaluator:
             # shortly.
             rewriter.paused_until = now + _ANSWER_POLL_SECONDS
         elif isinstance(outcome, Decision):
-            # An attempt is being replicated. The evaluation after that tries again.
+            # The call may run only after the log has recorded its attempt. That attempt, or one of another
+            # suspect, is still being replicated. The leader evaluates ``waiting_timers`` again when that is
+            # done.
             self.waiting_timers.add(machine)
         else:
             self._commit_rewrite(batch, rewriter, call, outcome, began)
@@ -368,8 +381,9 @@ class Evaluator:
     ) -> None:
         """Add the values that ``call`` has converted to the entry, and schedule the rest of the rewrite.
 
-        If the call fails as a whole, for example by a timeout, the rewrite continues with one value per call.
-        That isolates a value whose conversion hangs, which is then skipped.
+        ``call`` itself records the conversions that raise. It fails as a whole for other reasons, such as a
+        timeout, and it is then unknown which value was at fault. So the rewrite continues with one value per
+        call. If such a call fails too, its value is recorded as failed and skipped.
 
         Args:
             began: The value of ``_clock`` before the call.
@@ -423,7 +437,8 @@ class Evaluator:
         machine = scope.definition.name
         function = scope.definition.methods.get(timer.method)
         if function is None or function.is_query:
-            # During a deployment, a leader with newer code may have set the timer.
+            # During a deployment, a leader with newer code may have set a timer for a command that this
+            # member lacks. The timer fails and is retried later, when the leader may have that command.
             missing = unexpected(f"the leader's class has no command {timer.method}")
             self._handle_failed_timer(batch, machine, timer, missing)
             return True
@@ -442,7 +457,9 @@ class Evaluator:
             self._blocked_until[machine] = self.time.elapsed + _ANSWER_POLL_SECONDS
             return False
         if isinstance(outcome, Decision):
-            # An attempt is being replicated. The evaluation after that tries again.
+            # The call may run only after the log has recorded its attempt. That attempt, or one of another
+            # suspect, is still being replicated. The leader evaluates ``waiting_timers`` again when that is
+            # done.
             self.waiting_timers.add(machine)
             return False
         return self._commit_timer(batch, call, outcome, began)
@@ -452,8 +469,9 @@ class Evaluator:
     ) -> bool:
         """Remove a timer in the same entry as the writes of its command, so that it fires exactly once.
 
-        Return False if the timer is still due, because the database is full or no thread could run the
-        command.
+        Return False if the timer is still due, because the database is full or the member could not start the
+        command. If the command itself has failed, ``_handle_failed_timer`` ends, postpones or suspends the
+        timer, and the result is True.
 
         Args:
             began: The value of ``_clock`` before the call, for the metrics.
@@ -472,7 +490,8 @@ class Evaluator:
 
         had_no_thread = isinstance(outcome, Interrupted) and not outcome.has_run
         if failure is _NO_SPACE or had_no_thread:
-            # The command is not at fault, so the timer is put back without counting a failure.
+            # The command is not at fault, so the timer is put back without counting a failure. Timers fire in
+            # order, so all timers of this state machine pause before the next try.
             timers.put(timer)
             self._blocked_until[machine] = self.time.elapsed + _BLOCKED_SECONDS
             return False
@@ -480,9 +499,14 @@ class Evaluator:
         return True
 
     def _suspect_timers(self, machine: str) -> None:
-        """Treat the timers that are due about now as suspects: an earlier leader may have stopped in one."""
-        # The clock of that leader may have been ahead, and all its entries in flight may have been full of
-        # timers.
+        """Treat the timers that are due about now as suspects, so that their attempts are recorded.
+
+        An earlier leader may have run them and crashed in one. Its last entries would then be lost, so the
+        log does not show which timers it has run.
+        """
+        # That leader's clock may have been ahead by the tolerance, so slightly later timers are included. It
+        # can have run at most as many timers as fit into the entries that a leader replicates at the same
+        # time.
         self._overdue[machine] = _OverdueTimers(
             latest_due=self.time.elapsed + TOLERANCE_SECONDS,
             remaining=ENTRIES_IN_FLIGHT * TIMERS_PER_ENTRY,
@@ -491,13 +515,15 @@ class Evaluator:
     def _as_suspect(self, machine: str, timer: Timer) -> Suspect | None:
         """Return the ``Suspect`` that identifies a due timer; None if no earlier leader can have run it.
 
-        One may have run it if it was due at the change of leader, or if the log has an unfinished attempt of
-        it.
+        An earlier leader may have run the timer if it was already due when the leader changed, or if the log
+        has an attempt of it without an outcome.
         """
         overdue = self._overdue[machine]
         was_due_for_earlier_leader = overdue.remaining > 0 and timer.due <= overdue.latest_due
         if not was_due_for_earlier_leader and not self._rows[machine + ATTEMPTS]:
-            return None  # the usual case, which is spared the hashing below
+            # The state machine has no recorded attempts at all, so there is no need to compute the hash that
+            # would identify one of this timer.
+            return None
         suspected = suspect(machine, "timer", timer.name, timer.method, timer.arguments)
         if was_due_for_earlier_leader or self.attempts.has(suspected):
             return suspected
@@ -612,7 +638,8 @@ class Evaluator:
 
     def _manage(self, batch: Batch, request: Request) -> bytes | Failure:
         """Start or continue an import, a renaming or a deletion. Return the encoded ``ManageResponse``."""
-        # End the entry: the later requests were admitted for a state machine that may now be gone.
+        # The leader has checked that the state machines of the later requests in this batch exist. This
+        # operation may remove one of them, so leave those requests to a later batch, which checks them again.
         batch.close()
         message = ManageRequest.FromString(request.message)
         try:
@@ -627,7 +654,11 @@ class Evaluator:
         return response.SerializeToString()
 
     def _run_calls(self, batch: Batch, progress: Progress, calls: Calls, sessions: Sessions) -> Job:
-        """Run the remaining calls of one group until the entry is full. ``progress`` gets the outcomes."""
+        """Run the ``calls`` that have no outcome yet, and append their outcomes to ``progress``.
+
+        This stops early if the entry is full or a call must wait. A retry that the session recognizes gets
+        its stored outcome instead of running. The new outcomes are stored in the session, for later retries.
+        """
         request = progress.request
         outcomes = progress.outcomes[-1]
         scope = self._scope(calls.machine)
@@ -642,8 +673,8 @@ class Evaluator:
         for position in range(first_position, len(calls.arguments)):
             result: bytes | Failure | None
             if progress.is_full or progress.result_bytes > RESULT_BYTES_MAX:
-                # The response has no room. As a skipped call, this one is not stored, so it can be sent
-                # again.
+                # There is no room for another result, so the call fails without running. Marking it as
+                # skipped keeps the session from storing this failure, so the client can send the call again.
                 result = _RESPONSE_FULL
                 skipped[position] = result
             elif position in skipped:
@@ -714,7 +745,9 @@ class Evaluator:
             progress.waits = outcome
             return None
         if request.is_retry and isinstance(outcome, Outcome) and outcome.timers:
-            # The earlier leader may have stopped in a timer that this call set, before it replicated either.
+            # The earlier leader may have run this call, fired a timer that the call had set, and crashed in
+            # that timer before it replicated either of them. So the timers that the retry sets are suspects
+            # too.
             self._suspect_timers(calls.machine)
 
         failure = self._commit(batch, call, outcome)
@@ -748,6 +781,8 @@ class Evaluator:
     ) -> Failure | None:
         """Add the writes of a call to the next entry, and return None.
 
+        This also counts the call toward the size of ``batch``, and closes the batch if the entry is full.
+
         If the call has failed, or the database has no space for its writes, write nothing and return the
         failure.
 
@@ -759,8 +794,8 @@ class Evaluator:
             assert failure is not None
             batch.add_bytes(len(failure.message) + len(failure.exception))
             return failure
-        # ``batch.room`` is the free quota. The net growth is slower to compute, so first compare the full
-        # size.
+        # ``batch.room`` is the free quota. Writes that replace rows grow the database by less than their
+        # size, but that net growth is slow to compute. So compute it only if the full size does not fit.
         if outcome.size > batch.room and self._needs_space(outcome.writes, batch.room, freed_bytes):
             batch.exceeds_quota = True
             return _NO_SPACE
@@ -792,7 +827,8 @@ class Evaluator:
     def _needs_space(self, writes: Sequence[Write], room: float, freed_bytes: float) -> bool:
         """Return whether the writes would grow the database by more than ``room`` bytes.
 
-        A call that shrinks the state is always allowed, even if its events take more space than it frees.
+        The result is False for a call that shrinks the state, even if the events that it emits take more
+        space than it frees. Otherwise a command that emits an event could not free space in a full database.
 
         Args:
             freed_bytes: What was deleted for this call besides its writes.
@@ -846,7 +882,8 @@ def _stored_outcome(
         batch.add_bytes(size_of(known))
         return known
     outcome, decoded_bytes = sessions.outcome(key=known, sequence=calls.sequences[position])
-    # Nothing is written, but counting the decoded bytes bounds the work of one evaluation.
+    # A stored outcome adds no write to the entry. But the evaluation ends only when the batch is full, so
+    # count the decoded bytes, or many retries could keep it running for long.
     batch.add_bytes(max(decoded_bytes, size_of(outcome)))
     return outcome
 
@@ -893,7 +930,8 @@ def _why_rejected(
 def _call_suspect(request: Request) -> Suspect:
     """Return the ``Suspect`` for the only call of a retried request.
 
-    Equal calls of one user are the same suspect. The ID of the request tells their requests apart.
+    Calls of one user with the same method and arguments share one count of attempts. The suspect also
+    identifies the request, because some failures count against only one request (see ``attempts``).
     """
     calls = request.groups[0]
     # All retries of one request share its session and sequence number, or its idempotency key.

@@ -86,7 +86,8 @@ def _value_fields(stored: bytes) -> dict[str, Any]:
     """
     stamp, data = split_stamp(stored)
     if stamp_prefix(stamp) + data != stored:
-        # The row only starts like a stamp, and an import would not restore those bytes. Treat them as data.
+        # The first bytes of the row look like a stamp, but are not the prefix that an import would write for
+        # that stamp. To preserve them, export the whole row as data without a stamp.
         stamp = 0
         data = stored
     # Try the trip to JSON and back. If that fails or changes the bytes, ``value`` is only for human readers.

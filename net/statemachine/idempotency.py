@@ -188,8 +188,8 @@ class IdempotencyKeys:
     def _make_room_for_outcome(self, user: bytes, usage: _Usage, new_row: bytes) -> int:
         """Drop a user's oldest outcomes until the rest fit into the limit. Return the bytes written.
 
-        Only a bounded number are dropped. If those were too small, the new outcome in ``new_row`` is dropped
-        too.
+        To bound the size of the entry, this drops at most ``_STEP_KEYS`` old outcomes. If that does not free
+        enough space, it also drops the outcome that was just stored in ``new_row``.
         """
         written_bytes = 0
         for _ in range(_STEP_KEYS):

@@ -128,9 +128,18 @@ def _list_fields(
     names: list[str],
     request: rpc.InspectRequest,
 ) -> tuple[Any, _Elements]:
-    """Start the response to a request for all fields, which have the ``names``, or for one of them.
+    """Prepare the response to a request for the fields of a state machine.
 
-    Return the list in ``response`` that receives the page, and the generator of its elements.
+    If the request names no field, the page lists all fields, and this adds an overview of the state machine
+    to ``response``. If it names an ordinary field, the page has only that field. If it names a table, the
+    page lists the table's items.
+
+    Args:
+        names: The names of all stored fields.
+
+    Returns:
+        The protobuf list to which the caller appends the page, which is ``response.fields`` or
+        ``response.items``, and a generator of the elements to append.
     """
     machine = request.machine
     if not request.field:
@@ -145,7 +154,11 @@ def _list_fields(
 
 
 def _check_request(request: rpc.InspectRequest, fields: list[str]) -> None:
-    """Raise ``RpcRejected`` unless a request names a valid part, and at most one of the stored ``fields``."""
+    """Raise ``RpcRejected`` unless a request asks for something that exists.
+
+    ``request.part`` must be FIELDS, TIMERS or EVENTS. Only with FIELDS may the request also name a single
+    field, which must be among the stored ``fields``.
+    """
     is_valid_part = request.part in request.Part.values()
     has_conflicting_field = request.field and request.part != request.FIELDS
     if not is_valid_part or has_conflicting_field:
@@ -190,7 +203,8 @@ def _fill(page: Any, elements: _Elements, limit: int) -> Steps[str]:
         last_token, message = element
         page.append(message)
         page_bytes += message.ByteSize()
-        # ``Pace`` measures work in keys of the store. A byte of a preview costs about as much as a key.
+        # ``Pace`` decides when to yield, and its unit of work is reading one key of the key-value store.
+        # Producing one byte of a message takes about as long, so each byte counts as a key.
         is_step_over = pace.add(keys=message.ByteSize())
         if is_step_over:
             yield
@@ -305,11 +319,15 @@ def _parse_timer_token(token: str) -> tuple[float, bytes]:
 
 
 def _describe_timer(timer: Timer, shift: float) -> rpc.InspectedTimer:
-    """Describe a timer, with its name and arguments shortened. ``shift`` is ``Time.shift``."""
+    """Describe a timer, with its name and arguments shortened.
+
+    Stored due times do not change when an operator sets the cluster's time back, so they are then ahead of
+    Unix time. ``shift`` is that difference in seconds (``Time.shift``).
+    """
     name = shorten(timer.name)
     arguments, are_arguments_cut = preview_json(timer.arguments)
-    # Due times are ahead of Unix time by ``shift``. A delay may be arbitrarily long, so the result is capped
-    # at the last date that can be displayed.
+    # A timer may have an arbitrarily long delay, so its due time is capped below at the last date that can be
+    # displayed.
     due_unix_ms = (timer.due - shift) * 1000
     return rpc.InspectedTimer(
         name=name,

@@ -165,7 +165,10 @@ class EventLog:
         self.first = self.last - len(rows) + 1
 
     def after(self, number: int, size_max: int = _READ_BYTES) -> list[Event]:
-        """Return the next events after ``number``, up to a size limit; none if the next is not retained."""
+        """Return consecutive events from ``number + 1`` on, until they have at least ``size_max`` bytes.
+
+        The result is empty if the event ``number + 1`` has expired or does not exist yet.
+        """
         events: list[Event] = []
         size = 0
         for next_number in range(number + 1, self.last + 1):

@@ -144,13 +144,16 @@ class Lifecycle:
         return response
 
     def _start(self, request: rpc.ManageRequest, user: str, free_bytes: float) -> None:
-        """Start the operation of a request whose ID is not the current one of its state machine.
+        """Start the operation of a request, or let the request take over an equal unfinished operation.
+
+        The caller has found neither a running nor a completed operation with the ID of the request.
 
         Raises ``RpcRejected`` if the request is outdated, or if another operation is in its way.
         """
         if request.has_started:
-            # This operation did start earlier, so another one has replaced it since. The error is a shared
-            # instance, so clear the traceback of its last use.
+            # The client sets ``has_started`` once it has had a response. Its operation is now neither running
+            # nor completed, so another request has replaced it. The error is a shared instance, so clear the
+            # traceback of its last use.
             raise SUPERSEDED.with_traceback(None)
         name = request.machine
         unfinished = self.operations.get(name)
@@ -287,7 +290,8 @@ class Lifecycle:
                 of imported timers are adjusted to it.
         """
         name = request.machine
-        # ``offset`` is the number of rows that precede those of this request in the file.
+        # ``offset`` is the number of rows that precede those of this request in the file. The rows must
+        # arrive in order and only once, so it must equal the number of rows that are already stored.
         if request.offset != self._count_rows(name):
             return  # a repeated request; the response tells the client where to continue
         groups = self._validated_rows(request, time_shift)
@@ -308,7 +312,8 @@ class Lifecycle:
         """Write a row of the state machine ``name``, and add it to the indexes, which an export omits."""
         if group == name + TIMERS:
             timer = msgspec.msgpack.decode(value, type=Timer)
-            # This must precede the write, or it would take the new row for an older timer that is replaced.
+            # ``update_indexes`` treats a stored timer with the same name as replaced, and removes it from the
+            # indexes. So it must run before the row of the new timer is written.
             TimerQueue(self._rows, name).update_indexes({timer.name: timer})
         elif group == name + EVENTS:
             self._index_event(name, msgspec.msgpack.decode(value, type=Event))
@@ -318,8 +323,9 @@ class Lifecycle:
         """Return the rows of an import request by group. Raises ``RpcRejected`` if one is invalid.
 
         Args:
-            time_shift: The seconds by which operators have set the time of this cluster back. The request has
-                the same figure for the exporting cluster.
+            time_shift: The seconds by which stored due times are ahead of Unix time in this cluster
+                (``Time.shift``). The request has the same figure for the exporting cluster. Imported timers
+                are moved by the difference, so that they fire at the same Unix time.
         """
         if len(request.rows) > ROWS_MAX:
             raise _invalid(f"a request can have at most {ROWS_MAX} rows")
@@ -351,7 +357,9 @@ class Lifecycle:
     def advance(self) -> None:
         """Do one entry's share of an operation that needs no client. Call this only if ``has_work`` is true.
 
-        A phase ends in an entry of its own, so that the log shows each phase.
+        An operation has up to two phases: it deletes the rows that its name already has, and then a renaming
+        moves the new rows in. The call that ends a phase does no other work, so that each phase appears in a
+        separate entry and the members can log it.
         """
         name = self._next_with_work()
         assert name is not None
@@ -494,7 +502,8 @@ def _quota_cost(name: str, rows: int, size: int) -> int:
 def _check_members_can_decode(groups: dict[str, GroupWrites]) -> None:
     """Raise ``RpcRejected`` if the members would reject an entry with these writes.
 
-    Such an entry would also fail the calls of other state machines in it.
+    The members accept or reject a log entry as a whole, and one entry holds the writes of many requests. An
+    invalid imported row would therefore also fail unrelated calls.
     """
     # Only the groups matter for this trial, so the other fields are placeholders.
     trial_entry = Writes(position=(0, 0), previous=(0, 0), auth_revision=0, groups=groups)
@@ -528,8 +537,8 @@ def _imported_timer(row: rpc.MachineRow, shift_difference: float) -> bytes:
     """Return the row of a timer that fires at the same Unix time as it would in the exporting cluster.
 
     Args:
-        shift_difference: Stored due times are ahead of Unix time by the seconds by which operators have set
-            a cluster's time back. This is that figure for this cluster, minus that for the exporting one.
+        shift_difference: ``Time.shift`` of this cluster minus that of the exporting one. A cluster's stored
+            due times are ahead of Unix time by its shift, so this difference is added to the due time.
     """
     timer = msgspec.msgpack.decode(row.value, type=Timer)
     if short_key(timer.name.encode()) != row.key:
@@ -539,7 +548,8 @@ def _imported_timer(row: rpc.MachineRow, shift_difference: float) -> bytes:
         raise ValueError("its due time is not finite")
     if shift_difference == 0 and due > 0:
         return row.value
-    # The index of due times cannot sort negative numbers, or -0.0, so those become 0.0.
+    # The index of due times sorts by the bytes of each float, which gives the wrong order if the sign bit is
+    # set. So a negative due time, or -0.0, becomes 0.0.
     return _encode(replace(timer, due=max(0.0, due)))
 
 
@@ -558,7 +568,8 @@ def _check_unchanged_row(row: rpc.MachineRow) -> None:
         if event_key(event.number) != row.key:
             raise ValueError("its key is not its number")
     elif row.group.startswith("."):  # a table
-        # A deployment encodes keys as msgpack to estimate a table's size. That fails beyond 64-bit integers.
+        # To estimate the size of a table, a later deployment encodes its keys as msgpack, which raises for an
+        # integer of more than 64 bits. Do the same here, so that the import rejects such a key.
         encode(decode_key(row.key))
     elif row.group == REWRITES:  # the progress of a background conversion
         msgspec.msgpack.decode(row.value, type=Position)

@@ -67,8 +67,10 @@ def model_as_given(value: Any) -> dict[str, Any]:
             continue
         if _is_single_literal(field.annotation):
             continue  # it may be the discriminator of a union, which the member needs for decoding
-        # Only these factories always return the same. For one such as ``uuid4``, ``field.default`` is a
-        # sentinel that equals nothing, so the value is sent.
+        # A field that the caller has not set is omitted only if it still equals its default, because the
+        # member then fills in the same value. The factories ``list``, ``dict`` and ``set`` always give the
+        # same default. For any other, such as ``uuid4``, ``field.default`` is Pydantic's marker for
+        # "undefined", which equals no value, so the field is sent.
         if field.default_factory in (list, dict, set):
             default = field.default_factory()
         else:
@@ -240,7 +242,8 @@ def _attributes(cls: Any) -> list[_Attribute]:
 
 def _model_attribute(name: str, field: Any) -> _Attribute:
     """Return the description of a field of a model, from Pydantic's ``FieldInfo`` for it."""
-    # msgspec cannot call a default factory that needs the other fields, so such a field counts as required.
+    # Pydantic can pass the other fields to a default factory, but msgspec calls a factory without arguments.
+    # A field with such a factory therefore counts as required.
     if field.is_required() or field.default_factory_takes_validated_data:
         return _Attribute(name, field.annotation)
     is_immutable = field.default is None or isinstance(field.default, int | float | str | bytes | Enum)
@@ -371,7 +374,8 @@ class _WireTypes:
             attributes = [_without_default(attribute, cls) for attribute in attributes]
 
         # A field may refer to this very class. So first create and register the Struct with untyped fields,
-        # and only then derive their types, which may come back here and find it.
+        # and only then derive their types, which may come back here and find it. Assigning the types
+        # afterward works because msgspec reads the annotations only when a decoder is created.
         untyped_fields = [(attribute.name, Any, attribute.as_field()) for attribute in attributes]
         struct = msgspec.defstruct(cls.__name__, untyped_fields, kw_only=True, frozen=True, **options)
         self._structs[cls, tag_field] = struct
@@ -408,6 +412,8 @@ class _WireTypes:
 
 def _wire_class_in_model(kind: type, model: Any) -> Any:
     """Return the wire type of a simple class in a model. Raises ``TypeError`` if it cannot be stored."""
+    # With ``use_enum_values``, Pydantic's validation replaces an enum member by its value. Stored models are
+    # read without validation, so the field would hold the member instead.
     if issubclass(kind, Enum) and _config(model).get("use_enum_values"):
         raise TypeError(f"{model.__name__} would be read back with enum members: remove use_enum_values")
     if not kind.__module__.startswith("pydantic."):
@@ -497,7 +503,8 @@ def _discriminator(models: list[Any]) -> str | None:
 
 def _validated_unless_exempt(cls: Any, values: dict[str, Any], exempt: Container[Any] | None) -> Any:
     """Return a model with these field values. Its validators run unless an equal model is in ``exempt``."""
-    # The exempt models come from the stored state, where they have all their fields.
+    # An exempt model was read from the state, so its encoding has every field. If ``values`` lacks one, it
+    # cannot be such a model, and ``_constructed`` could not build it for the comparison.
     if exempt is not None and len(values) == len(cls.__pydantic_fields__):
         unvalidated = _constructed(cls, values)
         if unvalidated in exempt:

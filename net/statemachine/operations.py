@@ -124,6 +124,7 @@ def logged_changes(payload: bytes) -> Iterator[tuple[str, dict[str, object]]]:
         elif operation.kind == "rename":
             yield "renaming a state machine", {**fields, "former-name": operation.other}
     for name in writes.delete:
-        # If the entry also puts the row, a new operation has followed, which was logged above.
+        # An entry can both delete and put the row of a name: one operation has ended, and the next has
+        # started. In that case, only the start is logged, by the loop above.
         if name not in writes.put:
             yield "finished deleting, importing or renaming a state machine", {"machine": name.decode()}

@@ -99,16 +99,18 @@ def rows_of(machine: str, schema: Schema, target: str) -> tuple[str, bytes | Non
 def converted_events(
     groups: Mapping[str, Group], machine: str, events: list[Event]
 ) -> list[tuple[Event, str]]:
-    """Return the first of ``events`` that can be delivered to a subscriber now, each with an error or "".
+    """Return the longest prefix of ``events`` that a subscriber can receive now, each with an error or "".
 
-    A subscriber must receive events in the form of the active class. So the result ends before the first
-    event that the rewrite has yet to convert. But once the rewrite has tried all events, an old one is there
-    to stay, and is returned with an error.
+    A subscriber must receive events in the form of the active class. So the result normally ends before the
+    first event that the rewrite has yet to convert, and the subscriber waits. If the rewrite has already
+    failed to convert that event, waiting would not help, so the event is returned with an error.
     """
     schemas = groups.get(SCHEMAS) or Group()
     schema_row = schemas.get(machine.encode())
     unfinished = _EventSteps(version=0, steps=()) if schema_row is None else _event_steps(schema_row)
     position = position_of(groups, machine, EVENTS)
+    # ``next_key`` is None when a pass over all events has ended. ``is_retry`` is set in the later passes,
+    # which only retry the failures of the first, and also when the leader has given up the rewrite.
     has_tried_all_events = position.is_retry or position.next_key is None
     deliverable = []
     for event in events:
@@ -154,7 +156,8 @@ class Rewriter:
         self._last_suspect: Suspect | None = None  # of the previous batch
         #: When each target is due. A new leader may have a corrected conversion, so it retries immediately.
         self._due: dict[str, float] = {}
-        # "/events" sorts first, which is right because subscribers wait for the events.
+        # Among targets that are due at the same time, the first in ``_due`` runs first. Subscribers wait for
+        # the events to be converted, and sorting puts "/events" before all other targets.
         for target, stored in sorted(definition.active.stored.items()):
             # A stored field that this class lacks is left for a later class that has it again.
             is_hidden = is_field(target) and target not in definition.schema.fields
@@ -169,15 +172,19 @@ class Rewriter:
         return max(earliest, self.paused_until)
 
     def next_batch(self, scope: Scope, attempts: Attempts) -> tuple[Rewrite, Suspect | None]:
-        """Return the batch that is due, and its suspect if it may have stopped an earlier leader."""
+        """Return the batch that is due next, and the ``Suspect`` under which its attempts are counted.
+
+        The second value is None if the batch cannot have stopped an earlier leader, and so may simply run.
+        """
         target = min(self._due, key=lambda target: self._due[target])
         position = self._start_of_next_batch(target)
         suspected = self._as_suspect(scope.definition, target, position)
         is_new_to_this_leader = suspected != self._last_suspect
         if suspected is not None and is_new_to_this_leader and attempts.has(suspected):
-            # An earlier leader has attempted a batch at this position, without an outcome. Use the largest
-            # size, so that this batch includes the harmful value, if there is one. A smaller batch could
-            # succeed before that value, and the count of attempts would start again at the next position.
+            # An earlier leader has attempted a batch at this position and left no outcome, so one of the next
+            # values may crash or block the member. Attempts are counted by the position at which a batch
+            # starts. A small batch could end before that value and succeed, and the count would start again
+            # at the next position. So use the largest size.
             self._batch_values = VALUES_MAX
         self._last_suspect = suspected
         return Rewrite(scope, target=target, position=position, values_max=self._batch_values), suspected
@@ -187,18 +194,22 @@ class Rewriter:
         position = position_of(self._rows, self._name, target)
         if position.next_key is not None:
             return position
-        # A finished pass stays stored only if values have failed. The next one starts at the first of those.
+        # The position of a finished pass stays stored only if some values could not be converted. All rows
+        # before the first of those are current, so the new pass starts there.
         failed_key, rows_before = position.first_failed
         return Position(next_key=failed_key, visited=rows_before, error=position.error, is_retry=True)
 
     def _as_suspect(self, definition: Definition, target: str, position: Position) -> Suspect | None:
         """Return the ``Suspect`` that identifies a batch; None if it cannot have stopped a leader."""
         if self._suspect_batches_left <= 0:
-            return None  # only a leader's first batches can repeat what an earlier leader has run
+            # An earlier leader can have run only a few batches whose entries were lost. This leader has
+            # already got past that many.
+            return None
         if not definition.conversions:
             return None  # the batch only adds defaults, and runs no conversion of the user
         # The code of the conversions is part of the identity, so a release that corrects them gets new
-        # attempts. Until then, a rejection must not expire, just as for an upgrade.
+        # attempts. The same code would do the same harm again, so ``is_upgrade`` keeps a rejection from
+        # expiring.
         code = [code_identity(function) for function in definition.conversions.values()]
         return suspect(self._name, "rewrite", target, position.next_key, code, is_upgrade=True)
 
@@ -209,7 +220,8 @@ class Rewriter:
         """
         del self._due[batch.target]
         error = f"the next batch of {batch.target.lstrip('/')} {GIVEN_UP}: correct the conversions"
-        # ``is_retry`` tells subscribers not to wait for this rewrite any longer.
+        # Subscribers wait for an old event to be converted unless ``is_retry`` is set (``converted_events``).
+        # Set it, so that they get an error instead of waiting for a rewrite that has stopped.
         position = replace(batch.position, error=error, is_retry=True)
         self._rows.write(self._name + REWRITES, batch.target.encode(), encode(position))
         return error
@@ -228,7 +240,8 @@ class Rewriter:
         target = batch.target
         self._suspect_batches_left -= 1
         self._adapt_batch_size(seconds)
-        # ``now`` precedes the batch, so this pauses for as long again. Calls get at least half of the time.
+        # ``now`` is the time before the batch ran. Adding twice its duration leaves a pause as long as the
+        # batch itself, so that the calls of clients get at least half of the time.
         self.paused_until = now + max(2 * seconds, _SECONDS)
 
         encoded_position = outcome.result
@@ -289,8 +302,9 @@ class Rewrite(Transaction):
     def skip(self, reason: str) -> Outcome:
         """Return the outcome of this batch as if the conversion of its only value had raised ``reason``.
 
-        The leader calls this after the real conversion was interrupted, so that the rewrite moves past that
-        value. It runs no user code.
+        When a conversion hangs, the leader interrupts it and continues with batches of one value each. If
+        such a batch fails too, the leader calls this, so that the rewrite moves past that value. This runs no
+        user code.
         """
 
         def fail_to_convert(data: bytes) -> bytes | None:
@@ -437,6 +451,7 @@ class TimerCall(Transaction):
     def _read_arguments(self, function: Function) -> msgspec.Struct:
         """Decode the stored arguments of the timer. Convert them first if an earlier class wrote them."""
         assert self.timer is not None
+        # The active schema has an entry for the timers only while some of them may still need a conversion.
         is_rewrite_of_timers_unfinished = TIMERS in self.scope.definition.active.stored
         if is_rewrite_of_timers_unfinished:
             self.arguments = _converted_arguments(self.scope.definition, self.timer)

@@ -91,9 +91,11 @@ class Schema(msgspec.Struct, frozen=True, array_like=True, eq=False):
         return not self == other
 
     def is_complete(self) -> bool:
-        """Return whether ``stored`` fits the fields, as it does after every activation.
+        """Return whether this schema is valid as an active schema, as it is after every activation.
 
-        An imported schema comes from a file, so this cannot be taken for granted.
+        Each field must have an entry of the same kind in ``stored``, all entries must be valid, and no shape
+        may be nested too deeply. An imported schema comes from a file, so none of this can be taken for
+        granted.
         """
         if self._depth() > _DEPTH_MAX:
             return False  # comparing it with a class would exceed the recursion limit on every member
@@ -173,12 +175,16 @@ class Plan:
         for name, stored in self.before.items():
             try:
                 if name in schema.fields:
-                    # Only a conversion that is new in this deployment can excuse a difference in type.
+                    # The merger accepts any change of a type that has a conversion. A conversion up to the
+                    # active version applies only to older values, so it does not cover the present change and
+                    # is left out.
                     declared = schema.fields[name].with_conversions_after(active.version)
                     self.after[name] = self._carry_over(name, stored, declared)
                 else:
-                    # The new class lacks the field, which stays stored unless it seems to have been renamed.
-                    # That is out of the question if the active class already lacks it.
+                    # The new class lacks the field. It stays stored as a hidden field, unless
+                    # ``check_can_hide`` raises because the version has changed or an added field may be its
+                    # new name. If the active class already lacks it, the fields that are added now are not
+                    # new names for it.
                     possible_new_names = added if name in active.fields else []
                     self._merger.check_can_hide(name, possible_new_names)
                     self.after[name] = stored
@@ -192,7 +198,9 @@ class Plan:
         """
         taken = set()
         for name, stored in (*self.before.items(), *self.after.items()):
-            if name != field:  # an unreadable field that keeps its name may reuse its own rows
+            # If ``field`` itself is among the stored fields, its new type cannot read its values. The
+            # activation deletes those rows, so their name is free.
+            if name != field:
                 taken.add(stored.row)
         row = field
         number = 1
@@ -209,9 +217,8 @@ class Plan:
         if {stored.shape.kind, new.kind} == {"dict", TABLE}:
             return self._plan_move(name, stored, new)
 
-        self._merger.has_new_attribute = (
-            False  # ``merge`` sets this, and may have done so for the previous field
-        )
+        # ``merge`` sets this flag but never clears it, so it may still be set from the previous field.
+        self._merger.has_new_attribute = False
         shape = self._merger.merge(name, stored.shape, new)
         # Old values need a step if they must be converted, or must get the default of a new attribute.
         needs_step = self._merger.has_new_attribute or shape.conversion_versions()
@@ -256,7 +263,9 @@ class Merger:
     def check_can_hide(self, path: str, possible_new_names: list[str]) -> None:
         """Raise ``Mismatch`` unless the class may lack the stored field or attribute ``path``.
 
-        That is meant for a rollback, so the class must have the stored version and must add nothing instead.
+        Lacking one is allowed so that a release which has added it can be rolled back. A class with a new
+        version is not a rollback. Nor is a class that adds another name at the same time: it has probably
+        renamed ``path``, and would start without the stored data.
 
         Args:
             possible_new_names: The names that the class has added next to ``path``, which suggest a rename.
@@ -278,7 +287,9 @@ class Merger:
             Mismatch: Such values cannot be read.
         """
         if old.kind == UNION and not new.conversions:
-            # Each stored alternative must be readable, and may add hidden attributes to the result.
+            # A stored value may have any alternative of the old union, so ``new`` must be able to read each
+            # of them. Each merge continues from the previous result, which collects the hidden attributes of
+            # all.
             merged = new
             for alternative in old.parts.values():
                 merged = self.merge(path, alternative, merged, can_hide=can_hide)
@@ -302,8 +313,11 @@ class Merger:
     def _merge_parts(self, path: str, old: Shape, new: Shape, can_hide: bool) -> Shape:
         """Apply ``merge`` to the attributes or elements of two shapes of one kind. Raises ``Mismatch``."""
         if new.kind.startswith(("set", "frozenset")):
-            can_hide = False  # an element has no position by which its hidden attributes could be found
-        # In a record that is stored as an array, the remaining attributes would change their positions.
+            # When a value is written back, each record regains its hidden attributes by its key or index in
+            # the stored value. The elements of a set have neither.
+            can_hide = False
+        # Only an attribute of a record can be hidden, and not if the record is stored as an array: without
+        # that attribute, the following ones would change their positions.
         can_hide_here = can_hide and new.is_record and not new.is_array
 
         added = [name for name in new.parts if name not in old.parts]
@@ -316,22 +330,31 @@ class Merger:
             part_path = f"{path}.{name}"
             if name in new.parts:
                 parts[name] = self.merge(part_path, old_part, new.parts[name], can_hide=can_hide)
-            elif can_hide_here and old_part.is_optional:  # the values that the new class creates may lack it
+            elif can_hide_here and old_part.is_optional:
+                # The new class creates records without this attribute. A later class that has it again can
+                # read those only because the attribute is optional.
                 parts[name] = self._hide(part_path, old_part, added)
             else:
                 raise Mismatch(f"{part_path} is stored, but the class does not have it")
         return replace(new, parts=parts)
 
     def _hide(self, path: str, attribute: Shape, added: list[str]) -> Shape:
-        """Return the shape of a stored attribute that the new class lacks. May raise ``Mismatch``.
+        """Return the shape of a stored attribute that the new class lacks, marked as hidden.
+
+        A class may lack an attribute only as in a rollback. This raises ``Mismatch`` if the class has a new
+        version, or if it adds another attribute to the record at the same time, which suggests a rename.
 
         Args:
             added: The attributes that the new class has added to the same record.
         """
-        # An attribute that the active class already lacks is not being renamed now.
+        # If the attribute is already hidden, an earlier deployment has removed it. The attributes that this
+        # deployment adds are then not new names for it.
         possible_new_names = [] if attribute.is_hidden else added
         self.check_can_hide(path, possible_new_names)
-        without_conversions = attribute.with_conversions_after(VERSION_MAX + 1)  # no version is that high
+        # The stored shape still lists the conversions of earlier deployments. The result may become the shape
+        # of a new step, which would run them a second time. So keep only the conversions after a version that
+        # cannot exist, which removes them all.
+        without_conversions = attribute.with_conversions_after(VERSION_MAX + 1)
         return replace(without_conversions, is_hidden=True)
 
     def _merge_alternative(self, path: str, old: Shape, union: Shape, can_hide: bool) -> Shape:
@@ -342,7 +365,8 @@ class Merger:
         """
         # Those of the same kind come first: they fit best, and give the most helpful error.
         same_kind = [name for name, alternative in union.parts.items() if alternative.kind == old.kind]
-        # Another kind can read the value if it is wider or has a conversion. Neither applies to None.
+        # An alternative of another kind can read the value if it has a conversion, or if it is a float and
+        # the value an int. Neither applies to a stored None.
         other_kinds = []
         if old.kind != "none":
             other_kinds = [name for name in union.parts if name not in same_kind]

@@ -170,7 +170,7 @@ class Sessions:
                 self._close_oldest(user)
 
     def known(self, user_name: str, calls: Calls) -> dict[int, bytes | Failure]:
-        """Return the calls of a group that must not run, by their position in ``calls``.
+        """Find the calls that must not run, and return a value for each by its position in ``calls``.
 
         For a retry of a call that has run, the value is the key of the row with its outcome; pass that to
         ``outcome``. For a call that the session rejects, the value is the failure.
@@ -202,7 +202,8 @@ class Sessions:
         The caller counts those bytes toward the size of the entry, which bounds the work that retries cause.
         """
         data = self._rows[SESSIONS][key]
-        # The retry of a batch reads one row many times, but only the first time decodes it.
+        # When a client retries many commands together, their outcomes are often in the same row. The cache
+        # avoids decoding that row again for each of them.
         if data is self._cached_row:
             return self._cached_outcomes[sequence], 0
         row = self._load(key)
@@ -217,10 +218,13 @@ class Sessions:
     def record(
         self, user_name: str, calls: Calls, sequences: list[int], outcomes: list[bytes | Failure], now: float
     ) -> int:
-        """Store the outcomes of those of ``calls`` that have run, in one row. Return the bytes written.
+        """Store the outcomes of calls that have just run in one new row, and return its size in bytes.
+
+        This also marks the session as used, raises its floor, and deletes the results that the client no
+        longer needs. If the user then exceeds a limit, the user's oldest sessions or outcomes are dropped.
 
         Args:
-            calls: The group that the calls belong to, which names the session.
+            calls: The part of the request that contains these calls. It names the session.
             sequences: The sequence number of the call for each of the ``outcomes``.
         """
         user = self._users[user_name]
