@@ -105,7 +105,7 @@ class PointSeeds:
 
         Args:
             points: Usually one point. If there are two, the second is in the recovery from the crash at the
-                first. It is empty for a fault that starts a little after a point.
+                first. There are none if the fault starts a few ms after a point instead of at it.
         """
         # The seed decides which unsynced writes a power cut loses, so each seed tests something new.
         if kind in POWER_CUTS:
@@ -263,9 +263,10 @@ def _ends_first(items: list[T], rng: random.Random) -> list[T]:
 
 
 def _rare_and_late_first(group: list[tuple[CrashPoint, ...]]) -> tuple[int, float]:
-    """Return the sort key for the sequences of one code location, which ``_ends_first`` has ordered.
+    """Return a sort key that puts rare code locations first, and among equally rare ones, late ones.
 
-    Among equally rare locations, late ones win: a program then has more to lose than while it starts.
+    Late locations come first because a program has more to lose then than while it starts. ``group`` holds
+    all planned runs that crash at one location, each as the sequence of its crash points.
     """
     last_sequence = group[0]  # ``_ends_first`` has moved the latest one to the front
     crash_time = last_sequence[0].io.at

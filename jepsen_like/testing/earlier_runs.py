@@ -79,8 +79,9 @@ def _find_evidence(
         passes_in_isolation = _replay_in_new_interpreter(pytest_command, failure.plan)
         if passes_in_isolation is not None:
             return "the same plan passes in a new interpreter" if passes_in_isolation else None
-    # No new interpreter can run the test. If even a run without faults fails, repeat the first run here: if
-    # that has passed and now fails, something has changed since then.
+    # The test cannot be run in a new interpreter, so look for evidence in this one. If the failing run has no
+    # faults, repeat the first run, which had none either. If that passed then and fails now, some state has
+    # changed in between.
     if has_first_run_passed and not failure.plan.schedule:
         first_plan = TestPlan(seed=0)
         if play(first_plan).error:

@@ -186,7 +186,8 @@ def _attributes(error: BaseException) -> Iterator[tuple[str, object]]:
             if not is_slot or name in ("obj", "exceptions"):
                 continue
             value = getattr(error, name, None)
-            # An unset built-in slot reads as None. If it were set to that, an OSError would print "None".
+            # A slot of a built-in class reads as None while it is unset. Leave it unset in the copy too: an
+            # OSError whose ``filename`` has been set to None prints "None" in its message.
             if value is None and kind.__module__ == "builtins":
                 continue
             yield name, value
@@ -353,7 +354,8 @@ def rebuild_class(described: ClassDescription) -> Any:
 
 def _find_class(described: ClassDescription) -> Any:
     """Return this process's exception class with the described name. None if it is missing or ambiguous."""
-    # Search all classes, because one need not be in the module that it names. pytest's ``Failed`` is not.
+    # Search all exception classes, because a class may be missing from the module that its ``__module__``
+    # names. For example, pytest's ``Failed`` claims to be in ``builtins``.
     matches = []
     for kind in exception_classes():
         has_same_name = kind.__module__ == described.module and kind.__qualname__ == described.name
@@ -447,8 +449,9 @@ def _rebuild_traceback(frames: list[_Frame]) -> TracebackType | None:
     # Each entry points to the next inner one, so build the chain from the inside.
     for described in reversed(frames):
         frame = _rebuild_frame(described)
-        # Python underlines the source of this instruction when it prints the entry. With -1, it underlines
-        # nothing.
+        # When Python prints an entry, it underlines the source of the entry's instruction. The rebuilt
+        # frame's last instruction, ``f_lasti``, has the position of the original expression. If that position
+        # is unknown, -1 makes Python underline nothing.
         instruction = -1 if described.span is None else frame.f_lasti
         trace = TracebackType(trace, frame, instruction, described.line)
     return trace
@@ -457,13 +460,14 @@ def _rebuild_traceback(frames: list[_Frame]) -> TracebackType | None:
 def _rebuild_frame(described: _Frame) -> FrameType:
     """Return a frame with the original's function name, variables and position in the source.
 
-    Python cannot construct a frame. So this compiles a stub generator, runs it to its ``yield``, and takes
-    its frame.
+    Python has no constructor for frames. So this compiles a stub: a generator named ``function``, which takes
+    the original's variables as parameters and yields at the original's position. It runs the stub to that
+    ``yield``, and takes its frame.
     """
     namespace = dict(described.module_globals)
     exec(compile(_stub_module(described), described.file, "exec"), namespace)
     stub = namespace.pop("function")
-    # Set the name only now, because one such as ``<lambda>`` is not an identifier.
+    # Rename the stub after compiling it, because an original name such as ``<lambda>`` is not an identifier.
     stub.__code__ = stub.__code__.replace(co_name=described.function, co_qualname=described.function)
     generator = stub(**described.arguments, **described.variables)
     next(generator)

@@ -52,7 +52,8 @@ class Fixtures:
         if self._active:
             self._tear_down()
             # During a run, the simulator replaces functions such as ``time.time``. If the test used
-            # ``monkeypatch`` on one, the teardown has just put the simulator's replacement back.
+            # ``monkeypatch`` on one, that fixture has saved the simulator's replacement as the original, and
+            # its teardown has just installed it again. Restore the real function.
             patches.remove_leftovers()
         if self._tmp_path is not None:
             directory = self._tmp_path.cached_result[0]  # the fixture's value

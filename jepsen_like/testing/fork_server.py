@@ -85,6 +85,7 @@ class ForkServer:
     def __init__(self, command: Sequence[str], directory: Path, environment: Mapping[str, str]) -> None:
         self._command = command
         self._working_directory = directory
+        # Leave out the variables that would make coverage.py measure the server and write a data file.
         self._environment = {
             name: value for name, value in environment.items() if not name.startswith(_COVERAGE_VARIABLES)
         }
@@ -186,11 +187,13 @@ def _server_options(descriptor: int, directory: str) -> list[str]:
     """
     return [
         f"--tercet-fork-server={descriptor}:{directory}",
-        # The user's process divides the search into shards. The server needs the test only once.
+        # With several shards, pytest collects a copy of the test for each share of the search. The search
+        # stays in the user's process, so the server needs only one copy.
         "--tercet-shards=1",
         # Each child redirects its own output, which pytest's capture would intercept.
         "--capture=no",
-        # pytest would clear the directories of the user's session.
+        # Give the server its own temporary and cache directories. If it shared those of the user's session,
+        # pytest would clear them.
         f"--basetemp={directory}/tmp",
         f"--override-ini=cache_dir={directory}/cache",
     ]
@@ -393,7 +396,8 @@ def _kill_descendants(pid: int, older_children: set[int]) -> None:
     # The child has already been reaped, unless the wait for it was interrupted.
     with suppress(ChildProcessError):
         os.waitpid(pid, 0)
-    # The server adopts the children of each process that it kills, so repeat until none is left.
+    # ``_adopt_orphans`` has made Linux turn every orphaned descendant into a child of the server. Killing one
+    # orphans its own children in turn, so repeat until none is left.
     while orphans := _children() - older_children:
         for orphan in orphans:
             os.kill(orphan, signal.SIGKILL)
@@ -422,7 +426,8 @@ def _child_main(handle: Handler, request: bytes, files: _Files) -> NoReturn:
     except BaseException:
         traceback.print_exc()
     finally:
-        # ``os._exit`` flushes nothing. No error may skip it, or the child would go on as a second server.
+        # ``os._exit`` does not flush the streams, so do that first. Suppress every error, because a child
+        # that did not reach ``os._exit`` would return into the server's code and act as a second server.
         with suppress(BaseException):
             sys.stdout.flush()
             sys.stderr.flush()

@@ -211,8 +211,8 @@ class History:
         """
         if not self._calls:
             raise ValueError("the history is empty: make the calls with `await history.record(...)`")
-        # Such a history is trivially linearizable, so a pass would mean nothing. A search discards the run
-        # when it sees this ``ValueError``.
+        # A history without a successful call is trivially linearizable, so a pass would mean nothing.
+        # ``NothingToCheck`` is a ``ValueError`` that makes a search discard the run instead of reporting it.
         if not any(call.outcome == "ok" for call in self._calls):
             raise NothingToCheck(
                 f"none of the {len(self)} recorded calls has succeeded, so there is nothing to check: "
@@ -433,7 +433,7 @@ def _has_valid_arguments(model: str, call: _Call) -> bool:
     if call.kwargs:
         return False
     if model == "kv":
-        return len(call.args) >= 1  # the key
+        return len(call.args) >= 1  # only the key is required here; the model validates the value
     if call.name in _REGISTER_ARGUMENTS:
         return len(call.args) == _REGISTER_ARGUMENTS[call.name]
     return True  # the model itself validates other operations
@@ -453,7 +453,8 @@ class _RegisterValues:
         except TypeError:
             if value not in self._unhashable:
                 self._unhashable.append(value)
-            # A ``Term`` is a symbol, so it cannot equal a string that the test has written.
+            # Wrap the label in a ``Term``, which never equals a plain string. It then cannot be confused with
+            # a string that the test has written to the register.
             return Term(f"<value {self._unhashable.index(value)}>")
         # This keeps True and 1 apart, which Python considers equal.
         return register_state(value)
@@ -507,7 +508,7 @@ class _ClassModel:
 
         Args:
             factory: The user's class, or a function that returns an instance.
-            budget: The limits of the search, which count memory in cached states.
+            budget: The limits of the search. It measures memory as a number of cached states.
         """
         self.name = getattr(factory, "__name__", repr(factory))
         #: The last exception that a method raised, as text, or "".
@@ -524,13 +525,14 @@ class _ClassModel:
         self._copy_arguments: list[Callable[[], Any]] = []
         #: The indexes of the calls that ``_detect_randomness`` has examined.
         self._checked_for_randomness: set[int] = set()
-        #: Is charged for the memory of each new instance.
+        #: ``_intern`` charges the memory of each new instance to this budget.
         self._budget = budget
         #: Interns the instances, so that equal ones share their memory.
         self._instances: dict[_Instance, _Instance] = {}
         #: Given an ``_Instance``, returns a function that makes copies of its object.
         self._copier = lru_cache(maxsize=_CACHED_COPIERS)(lambda state: copier(state.value))
-        #: Given an ``_Instance``, returns the key of a copy, which differs if copying reorders a set.
+        #: Given an ``_Instance``, returns the comparison key (see ``_key_of``) of a copy of its object. That
+        #: can differ from the instance's own key, because copying may reorder the items of a set.
         self._key_of_copy = lru_cache(maxsize=_CACHED_COPIERS)(lambda state: _key_of(self._copier(state)()))
 
     def operation(self, call: _Call) -> Operation:
@@ -572,7 +574,9 @@ class _ClassModel:
             # ``explore`` runs the call once for each combination of its choices.
             for after in explore(partial(self._apply, before, operation)):
                 outcome_count += 1
-                if outcome_count > 1:  # a method of the model has called ``History.choose``
+                # Several outcomes are possible only if this call or an earlier one has used
+                # ``History.choose``.
+                if outcome_count > 1:
                     self._require_choices_allowed(operation, outcome_count)
                 if after is not IMPOSSIBLE:
                     possible.add(after)
@@ -580,8 +584,9 @@ class _ClassModel:
 
     def _require_choices_allowed(self, operation: Operation, outcome_count: int) -> None:
         """Raise an error unless the model may use ``History.choose`` to give a call this many outcomes."""
-        # The search assumes that a query of a state machine changes nothing, and never reconsiders it. A
-        # choice in a query would break that assumption.
+        # The search assumes that a query of a state machine leaves the state unchanged, and never reconsiders
+        # where it has placed one. With choices, a state is a set of possible instances, and a query changes
+        # that set by ruling out those that do not produce its result.
         if isinstance(self._initial, StateMachine):
             raise ValueError(f"{self.name} is a StateMachine, but only a plain class may use History.choose")
         if outcome_count > _CHOICES_MAX:
@@ -607,6 +612,7 @@ class _ClassModel:
             if event == "c_call" and _is_nondeterministic(function):
                 self.limitation = limitation
 
+        # An outcome is the call's result and, for a ``StateMachine``, its attributes after the call.
         def run_on_copy() -> object:
             instance = make_copy()
             result = self._run(instance, index)
@@ -628,7 +634,7 @@ class _ClassModel:
         """Run an operation on a copy of an instance.
 
         The search tries many orders from one instance, so ``state`` itself must not change. This also sets
-        ``error`` and ``limitation`` if it sees a reason to.
+        ``error`` if the model raises, and ``limitation`` if the call is random or uses the time.
 
         Returns:
             The instance after the call, or IMPOSSIBLE if the call does not produce the recorded result.
@@ -652,7 +658,8 @@ class _ClassModel:
             # A call with an unknown outcome ("info") may have failed like this. One that returned has not.
             return state if operation.outcome == "info" else IMPOSSIBLE
         if operation.outcome == "ok" and result != call.result:
-            # The results of a state machine travel as JSON, which turns an undeclared tuple into a list.
+            # A cluster sends a state machine's results as JSON, so a tuple arrives as a list unless the
+            # method's return type declares it. The model's result has not been sent, so compare both as JSON.
             is_same_json = isinstance(instance, StateMachine) and _as_json(result) == _as_json(call.result)
             if not is_same_json:
                 return IMPOSSIBLE
@@ -668,8 +675,8 @@ class _ClassModel:
             before: The state of which ``instance`` was a copy before the call.
         """
         after = _Instance(instance)
-        # Check whether the call has changed nothing. Copying alone can reorder a set and so change the key,
-        # so also compare with the key of an untouched copy.
+        # Instances are compared by their keys, which depend on the order of items. Copying alone can reorder
+        # a set, so the call has also changed nothing if the key equals that of an untouched copy.
         if after == before or after.key == self._key_of_copy(before):
             return before
         if after not in self._instances:

@@ -32,9 +32,10 @@ class Calls:
 
 @contextmanager
 def observe_calls() -> Iterator[Calls]:
-    """Collect what the body, which is one run of a test, does with Hypothesis.
+    """Yield a ``Calls`` that collects the notes of one run (the body), and whether it has drawn data.
 
-    An *example* is one set of generated values. Hypothesis keeps its state in a ``BuildContext``.
+    An *example* is one set of generated values. Hypothesis keeps the state of the current example in a
+    ``BuildContext``.
     """
     calls = Calls()
     with ExitStack() as stack:
@@ -82,8 +83,8 @@ def leave_example() -> None:
 def draw_integer(low: int, high: int) -> int:
     """Draw an integer for the current example without a strategy.
 
-    Hypothesis copies values between draws of the same strategy, to test equal inputs. Five of six generated
-    schedules would then be near repeats of an earlier one.
+    Hypothesis often copies a value from one draw of a strategy to another, to test equal inputs. If fault
+    schedules were drawn through a strategy, five of six would therefore nearly repeat an earlier one.
     """
     context = _current_build_context.value
     assert context is not None
@@ -96,7 +97,8 @@ def is_rejection(error: BaseException) -> bool:
     The errors of tasks arrive in exception groups. A group is a rejection only if all of its members are.
 
     Raises:
-        StopTest: Hypothesis ended the example in a draw. It must receive this exception unwrapped.
+        StopTest: ``error`` is or contains this exception, with which Hypothesis aborts an example during a
+            draw. Hypothesis must receive it without an exception group around it.
     """
     if isinstance(error, StopTest):
         raise error
@@ -114,5 +116,6 @@ def target_coverage(marks: Iterable[str]) -> None:
         marks: The names of the notable places in the members' code that the run has reached.
     """
     if currently_in_test_context():
-        with suppress(InvalidArgument):  # the label has been used
+        # ``target`` raises ``InvalidArgument`` if an earlier run of this example has used the same label.
+        with suppress(InvalidArgument):
             target(len(set(marks)), label="coverage marks")

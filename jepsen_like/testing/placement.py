@@ -277,7 +277,11 @@ class _RoleTracker:
         self._replies_left[write.io.host] = _REPLIES_PER_WRITE
 
     def add_send(self, send: _Operation) -> list[tuple[str, _Operation]]:
-        """Record a send, and return the pairs of a role and an operation that it reveals."""
+        """Record a send, and return each operation that gets a role from it, as a pair (role, operation).
+
+        The send itself may get the roles "datagram", "broadcast" and "reply". The host's previous receive may
+        get the role "wait".
+        """
         io = send.io
         roles = []
         # Only now is the wait since the last receive known, so that receive gets its role here.
@@ -304,7 +308,10 @@ def _continues_broadcast(previous_send: HostIo, send: HostIo) -> bool:
 
 
 def _index_operations(baseline: SimulationResult) -> dict[str, dict[str, list[_Operation]]]:
-    """Return the operations from before the test waits for healing, by role and then by host."""
+    """Return the baseline's operations at which faults can start, by role and then by host.
+
+    No fault starts once the test has called ``wait_until_healed``, so later operations are left out.
+    """
     activity = [io for io in baseline.activity if io.at <= baseline.active_seconds]
     by_role: dict[str, dict[str, list[_Operation]]] = {}
     for role, operation in _classify(activity):
@@ -368,9 +375,10 @@ class FaultPlacer:
         # Only UDP can deliver a message twice.
         if "datagram" not in self._operations:
             useless.add("duplicate-message")
-        # Hardly any program survives a failed fsync that a power cut follows. So random schedules fail file
-        # calls only if the user has named one of these kinds. Otherwise, the search fails calls only one at a
-        # time, in runs without other faults.
+        # A random schedule combines faults, so it could fail an fsync and then cut the power, which hardly
+        # any program survives. It therefore makes file calls fail only if the user has requested
+        # "disk-errors" or "disk-full". The search still tests failed calls without that, one at a time and in
+        # runs without other faults.
         has_requested_disk_errors = "disk-errors" in kinds or "disk-full" in kinds
         if not self._writers or not has_requested_disk_errors:
             useless.update(CALL_FAULTS)
@@ -409,7 +417,10 @@ class FaultPlacer:
         return choices
 
     def _operations_for(self, option: _Option) -> list[list[_Operation]]:
-        """Return the operations at which the option's fault can start: a list for each host that has any."""
+        """Return the operations at which the option's fault can start: a list for each host that has any.
+
+        For the role "broadcast", hosts that rarely broadcast are left out.
+        """
         by_host = []
         for operations in self._operations.get(option.role, {}).values():
             eligible = [operation for operation in operations if self._can_start(option.kind, operation.io)]
@@ -431,6 +442,7 @@ class FaultPlacer:
         if kind in _DELAYS:
             return True
         if kind == "kill-process":
+            # This kind kills one program and spares the others, so the host must run several.
             return io.host in self._shared_hosts
         if KINDS[kind].targets == "pair":
             return io.host in self._hosts and io.peer in self._hosts
@@ -485,7 +497,8 @@ class FaultPlacer:
             return schedule
         fault = self._dns_fault(rng, rng.choice(self._dns_kinds))
         if schedule and rng.random() < _P_DNS_WITH_OTHER_FAULT:
-            # Copy the start of another fault, to affect the lookups of the programs that then reconnect.
+            # Programs look up names when they reconnect after a fault. So start the DNS fault together with
+            # another one: keep that fault's time and trigger, and replace what it does.
             other_fault = rng.choice(schedule)
             fault = replace(
                 other_fault,
@@ -502,9 +515,10 @@ class FaultPlacer:
         fault = generate_fault(
             rng, kind, self._hosts, self._window_ms, leader=self._has_members, open_ended=True
         )
-        # A DNS fault without targets affects all hosts.
+        # Many programs look up names only when they start. So sometimes move a fault that affects all hosts,
+        # which is one without targets, to the start of the test.
         if not fault.targets and rng.random() < _P_DNS_AT_START:
-            return replace(fault, at=0)  # many programs look up names only when they start
+            return replace(fault, at=0)
         return fault
 
     def _uniform_fault(self, rng: random.Random) -> Fault:
@@ -523,7 +537,9 @@ class FaultPlacer:
         # the window but end after it.
         fault = generate_fault(rng, kind, hosts, self._window_ms, leader=self._has_members, open_ended=True)
         if Trait.ARMED in KINDS[kind].traits and not self._has_members:
-            # The fault waits for ``amount`` operations, and a program makes far fewer than a member.
+            # An armed fault takes effect only after ``amount`` operations. The generated amount suits a
+            # cluster member, but a test's program makes far fewer operations and might never reach it. So
+            # lower it.
             count_max = _logarithmic(rng, low=1, high=_ARMED_COUNT_MAX)
             return replace(fault, amount=min(fault.amount, count_max))
         return fault
@@ -554,6 +570,7 @@ class FaultPlacer:
             # This kind needs no trigger, because it waits for ``amount`` operations by itself.
             return _PlacedFault(replace(fault, amount=rng.randint(1, _COUNT_MAX)), at)
         if choice.kind in CALL_FAULTS:
+            # This kind makes one file call fail, so it must start just before that call, whatever ``at`` is.
             return _PlacedFault(_just_before(fault, operation), operation.io.at)
         return _PlacedFault(_with_trigger(rng, fault, operation, is_numbered=is_numbered), at)
 
@@ -569,7 +586,8 @@ class FaultPlacer:
 
     def _longest_range_ms(self) -> tuple[int, int]:
         """Return the range of the longest durations and delays for this test."""
-        # A cluster gets faults as long as in Tercet's own randomized tests, the campaigns.
+        # In a test with a Tercet cluster, use the shorter range, which matches the faults of Tercet's own
+        # randomized tests (the campaigns).
         if self._has_members:
             return _MEDIUM_MS
         low, high = _LONG_MS
@@ -578,7 +596,10 @@ class FaultPlacer:
         return low, high
 
     def _targets(self, rng: random.Random, kind: str, io: HostIo) -> tuple[str, ...]:
-        """Return the targets of a fault that starts at an operation. Any targets include its host."""
+        """Return the targets of a fault that starts at the operation ``io``.
+
+        They include the host of that operation, unless this kind of fault takes no targets.
+        """
         match KINDS[kind].targets:
             case "pair":
                 return io.host, io.peer
@@ -625,6 +646,8 @@ def _time_during(rng: random.Random, placed: _PlacedFault) -> float:
 def _with_trigger(rng: random.Random, fault: Fault, operation: _Operation, *, is_numbered: bool) -> Fault:
     """Return the fault changed to start at an operation, or shortly after it.
 
+    The result usually has a trigger, which waits for the operation. Sometimes it has only a start time.
+
     Args:
         is_numbered: Identify the operation by its number since the start of the test. Otherwise the fault
             starts at one of the first few similar operations after ``fault.at``.
@@ -638,7 +661,8 @@ def _with_trigger(rng: random.Random, fault: Fault, operation: _Operation, *, is
     if lag_ms == 0 and Trait.ON_SEND not in kind.traits and rng.random() < _P_LAG:
         lag_ms = _logarithmic(rng, low=1, high=_LAG_MS_MAX)  # start between two operations
         if rng.random() < _P_UNTRIGGERED:
-            # Only a fault without a trigger also starts while the test waits for healing.
+            # ``wait_until_healed`` discards the triggers that have not fired, but lets a fault with only a
+            # start time happen. So leave some faults without a trigger.
             return replace(fault, at=fault.at + lag_ms)
 
     fault = _with_awaited_operation(rng, fault, operation, is_numbered=is_numbered)
@@ -651,7 +675,11 @@ def _with_trigger(rng: random.Random, fault: Fault, operation: _Operation, *, is
 def _with_awaited_operation(
     rng: random.Random, fault: Fault, operation: _Operation, *, is_numbered: bool
 ) -> Fault:
-    """Return the fault with a trigger that waits for the operation. See ``_with_trigger`` for the flag."""
+    """Return the fault with a trigger that waits for the operation, or for a similar one.
+
+    If ``is_numbered``, the trigger counts from the start of the test up to this operation's number. If not,
+    it waits for one of the first few operations of the same event and host after ``fault.at``.
+    """
     io = operation.io
     # A fault on a link counts only the messages on that link. "" counts those of all peers.
     peer = io.peer if KINDS[fault.kind].targets == "pair" else ""
@@ -686,7 +714,9 @@ def _with_length(rng: random.Random, fault: Fault, long_ms: tuple[int, int], *, 
     _, duration_max = kind.durations
     duration = length_ms if duration_max > 0 else 0
     if is_broadcast and rng.random() < _P_ONLY_BROADCAST:
-        duration = _BROADCAST_MS  # the sender's later messages may overtake the broadcast
+        # End the fault with the broadcast. If the fault delays messages, the sender's later ones are then not
+        # delayed, and may overtake the rest of the broadcast.
+        duration = _BROADCAST_MS
 
     # If the amount is a delay, it is the length that was just drawn. The amount of "terminate" is in ms too,
     # but it is a grace period: a few ms would amount to a kill, and fail correct shutdown code.

@@ -74,7 +74,8 @@ def choose_preemption(rng: random.Random, kinds: Collection[str], *, may_delay: 
 
     Args:
         kinds: The kinds of fault that the run may have.
-        may_delay: Whether every preemption may take virtual time. False if the test allows no faults.
+        may_delay: Whether the run may get the mode ``DELAYS``, in which each preempted thread loses some
+            virtual time. False if the test allows no faults.
     """
     # Every run preempts at the calls of locks, queues, files and sockets.
     mode = Preempt.CALLS

@@ -251,7 +251,9 @@ class Runner:
         """
         arguments = self._fresh_arguments()
         result = self._run(arguments, plan, trace, records_calls, on_command=self._switch_to_fork_server)
-        # The callback has raised ``_StartsCommand``, but the test or one of its programs has caught it.
+        # ``self.fork_server`` was None before the run, and only ``_switch_to_fork_server`` changes that. If
+        # it is set now, that callback has raised ``_StartsCommand``, but the test or one of its programs has
+        # caught the exception. Raise it again.
         if self.fork_server is not None:
             raise _StartsCommand
         return result
@@ -391,7 +393,8 @@ class Runner:
 
     def serve(self, connection: Connection) -> None:
         """Make the runs that the user's process requests, until it closes the connection."""
-        # No run has happened yet, so the user's process has these classes too.
+        # This process has loaded the same test as the user's process, and has made no run yet. So the user's
+        # process probably has all exception classes that exist now, and can use them to rebuild errors.
         self._shared_classes = exception_classes()
         # Let the commands of all runs share one cache of imported modules.
         Commands.lasting_cache = self._import_cache
@@ -404,10 +407,10 @@ class Runner:
         """Make a run in a forked child. Return the response, and the state that the server inherits."""
         # This process exits after one run, so the simulator may skip its cleanup.
         Kernel.is_disposable = True
-        # With ``@given``, the server was started from inside a Hypothesis example of its own. Drop that,
-        # because the request brings the generated arguments.
+        # If the test has ``@given``, Hypothesis has called it in the server too, and still regards that
+        # example as in progress. Forget it, because this run takes its generated arguments from the request.
         leave_example()
-        # Do not preempt at the lines at which that has hung an earlier run.
+        # The request lists the lines at which preempting a thread has hung an earlier run. Avoid them.
         Preemptor.unsafe_sites.update(request.unsafe_sites)
         outcome = self._run_for_request(request)
         # The server keeps the result of the set-up and the new imports, so that later children have them.
@@ -489,7 +492,11 @@ def _death_of_child(response: Response, plan: TestPlan) -> ForkServerFailed:
 
 
 def _copy_containers(value: Any) -> Any:
-    """Copy nested built-in containers. Other objects may have an identity, or draw from Hypothesis."""
+    """Copy nested built-in containers, but share all other objects in them with the original.
+
+    Copying another object is not safe: its identity may matter to the test, or it may be the object of
+    ``st.data()``, which draws from Hypothesis.
+    """
     kind = type(value)
     if kind is dict:
         return {key: _copy_containers(item) for key, item in value.items()}

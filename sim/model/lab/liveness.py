@@ -47,7 +47,9 @@ def check_liveness(world: LabWorld) -> None:
         # The first part has only elections, so all that remains is that the leader keeps its role.
         phase.check_stable_leader()
         return
-    if LabAction.READ in acts:  # before any write commits an entry of the new term
+    # ReadIndex needs a committed entry of the leader's term. Test gets before any write, because a write
+    # would supply that entry and hide a leader that does not append a no-op entry by itself.
+    if LabAction.READ in acts:
         phase.read_without_writes()
     phase.wait(
         rule="replication", failure="do not all commit the leader's last entry", is_done=phase.is_replicated
@@ -132,7 +134,8 @@ class _Phase:
         self._has_membership_changes = LabAction.RECONFIGURE in world.acts
         self._running: tuple[int, ...] = ()  # the servers that must reach each goal
         self._configuration = self._members()  # the one that ``_running`` was chosen for
-        # The schedule's FINALE action names the servers that keep running, as a bit mask in its ``node``.
+        # The schedule's last action, FINALE, names the servers that are planned to keep running. Its field
+        # ``node`` holds their IDs as a bit mask.
         finale = world.choices.liveness_phase(world.now)
         survivors = self._survivors(members_of(finale.node))
         # The trace shows the servers that really keep running, which may differ from the planned ones.
@@ -146,7 +149,9 @@ class _Phase:
             return self._members()
         all_servers = self._world.ids
         survivors = tuple([server for server in planned if server in all_servers])
-        if 2 * len(survivors) <= len(all_servers):  # no majority, because the shrinker has removed a server
+        # A schedule normally names a majority. But the shrinker, which simplifies a failing run, may have
+        # removed a server from the cluster, so that too few of the planned ones remain.
+        if 2 * len(survivors) <= len(all_servers):
             return all_servers
         return survivors
 
@@ -198,6 +203,9 @@ class _Phase:
             rule: The rule that is violated if one term lasts too long. Too many terms violate "liveness".
             failure: Completes the violation's text: "{n1, n2} are connected, but ...".
             send_request: Sends a request to the given leader. It is called at growing intervals.
+
+        Raises:
+            RuleViolation: The goal is not reached within ``_TERM_TICKS`` of one term, or in ``_MAX_TERMS``.
         """
         world = self._world
         start_us = world.now
@@ -229,8 +237,10 @@ class _Phase:
         members = self._members()
         leader = self._leader()
         if leader and leader not in members and leader not in self._world.servers[leader].members:
-            # The leader has been removed, and has not added itself again. Stopping it immediately would hide
-            # whether it steps down by itself.
+            # ``members`` is the committed configuration, whereas ``servers[leader].members`` is the latest
+            # one in the leader's log, which may be uncommitted. If the leader is in neither, it has been
+            # removed and has not added itself again, so it must step down. Check that before ``_run_only``
+            # stops it.
             self._check_steps_down(leader, members)
         # That check lets time pass, so read the configuration again.
         self._configuration = self._members()
@@ -263,13 +273,17 @@ class _Phase:
         )
 
     def _has_leader(self) -> bool:
-        """Return whether all running servers follow one of them."""
+        """Return whether a leader has the highest term, and all running servers follow it.
+
+        In a part with membership changes, the followers are not checked.
+        """
         leader = self._leader()
         if not leader:
             return False
         servers = self._world.servers
         term = self._term()
-        if self._has_membership_changes:  # a leader sends nothing to a server whose removal is in progress
+        # A leader sends nothing to a server whose removal is in progress, so that server may never follow it.
+        if self._has_membership_changes:
             return servers[leader].state.current_term == term
         states = [servers[server].state for server in self._running]
         return all(state.leader_id == leader and state.current_term == term for state in states)
@@ -292,22 +306,25 @@ class _Phase:
         )
 
     def is_replicated(self) -> bool:
-        """Return whether all servers have committed the entries of the leader's term."""
+        """Return whether all running servers have committed as much of the leader's log as they can."""
         leader = self._leader()
         if not leader:
             return False
         servers = self._world.servers
         state = servers[leader].state
         if state.log.last_term != state.current_term:
-            return True  # a leader cannot commit entries of earlier terms alone
+            # A leader commits entries of earlier terms only together with an entry of its own term. This one
+            # has no such entry, so there is nothing to wait for.
+            return True
         return all(servers[server].state.commit_index >= state.log.last_index for server in self._running)
 
     def _call(self, client: int, operation: str, key: str, *, retries: bool = True) -> None:
         """Complete a client's pending call, or the given one if it has none.
 
         Args:
-            retries: If False, the client retries only if the first attempt may have been in vain: the leader
-                had not yet committed an entry of its term, or a later term has begun.
+            retries: If True, the client repeats its request until it gets a response. If False, it does so
+                only if a correct server may have dropped the first request: the leader had not yet committed
+                an entry of its term, or a later term has begun.
         """
         world = self._world
         self.wait(rule="liveness", failure="elect no leader", is_done=lambda: bool(self._leader()))
@@ -352,24 +369,31 @@ class _Phase:
             raise RuleViolation("read in log", f"leader n{leader} appends another no-op entry to serve a get")
 
     def serve_clients(self) -> None:
-        """Complete all pending calls, and append to each key, whose value then reveals lost writes."""
+        """Complete all pending calls, and then check that new appends and a get succeed.
+
+        An append returns the whole value of its key, so one append to each key reveals any lost write.
+        """
         # A client with a pending call retries that call, so the operation given here is not used.
         for client in sorted(self._world.clients.pending):
             self._call(client=client, operation="get", key=KEYS[0])
         self._call(client=1, operation="append", key=KEYS[0])
-        # No message is lost now. A retry would hide a server that responds only when the next request comes.
+        # The network loses no messages in this phase, so one attempt must suffice. With retries, the lab
+        # would not notice a server that responds to a request only when the next one arrives.
         self._call(client=2, operation="append", key=KEYS[1], retries=False)
         self._call(client=CLIENTS, operation="get", key=KEYS[0], retries=False)
 
     def reconfigure(self) -> None:
         """Check that a server can be added or removed."""
-        self.commit_new_command()  # resolves a change that is in progress
+        # A change from the fault phase may still be uncommitted. Once a new command is committed, that change
+        # has been either committed too or overwritten.
+        self.commit_new_command()
         members = self._members()
         server = self._server_to_change(members)
         change = _Change(self._world, members, server)
         if change.is_addition:
             self._run_only((*members, server))
-        # ``_running`` lists the servers that must reach each goal, which a new server need not do yet.
+        # ``_run_only`` has put the new server into ``_running``, the servers that must reach each goal. Take
+        # it out again: it keeps running, but is not a member until the change is committed.
         self._running = members
         verb = "add" if change.is_addition else "remove"
         self.wait(
@@ -380,7 +404,11 @@ class _Phase:
         )
 
     def _server_to_change(self, members: tuple[int, ...]) -> int:
-        """Return the server to add or remove. Every third seed adds one. Odd seeds remove the leader."""
+        """Return the server to add or remove. The seed decides, so that the runs cover each kind of change.
+
+        Every third seed adds a non-member, if there is one. Of the other runs, those with odd seeds remove
+        the leader, and the rest remove the first member.
+        """
         seed = self._world.settings.seed
         non_members = [server for server in self._world.ids if server not in members]
         # The smallest cluster cannot lose a member, so it grows regardless of the seed.
@@ -419,7 +447,8 @@ class _Phase:
         def is_known_to_all() -> bool:
             return all(world.servers[server].state.commit_index >= goal for server in self._running)
 
-        # A new leader without a no-op entry needs another command before it can commit.
+        # If the leader changes now, the new one can advance its commit index only with an entry of its own
+        # term. A solution need not append a no-op entry for that, so keep giving each new leader a command.
         failure = f"do not all learn that entry {goal} is committed"
         self.wait(
             rule="replication", failure=failure, is_done=is_known_to_all, send_request=propose_once_per_term

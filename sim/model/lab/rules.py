@@ -88,13 +88,16 @@ class Rules:
         self._elections = ElectionRules(strict=strict, crashes=crashes)
         self._followers = FollowerRules()
         self._strict = strict
-        self._strict_replication = strict and replicates  # and this part of the lab has a log
+        # The strict rules about logs apply only in the parts of the lab that have replication.
+        self._strict_replication = strict and replicates
         self._crashes = crashes
-        self._acknowledged: dict[tuple[int, int], int] = {}  # the highest index, by follower and term
+        # By follower and term, the highest index that the follower has acknowledged to the leader.
+        self._acknowledged: dict[tuple[int, int], int] = {}
         # The acknowledgments of the current step, which move to ``_acknowledged`` at its end.
         self._acknowledging: dict[tuple[int, int], int] = {}
         self._valid_snapshots: set[Snapshot] = set()  # already compared with the committed log
-        # By term, the heartbeats at which its leader could have committed its first entry, but has not.
+        # By term, the number of heartbeats at which the leader could have committed the first entry of that
+        # term, but did not.
         self._missed_commits = Counter[int]()
 
     # --- messages -------------------------------------------------------------------------------------------
@@ -125,7 +128,8 @@ class Rules:
         index = reply.match_index
         if index <= self._acknowledged.get((sender.me, reply.term), -1):
             return  # checked for an earlier reply
-        # The handler is still running, so only the student's own attributes are current.
+        # The lab updates ``sender.state`` and ``sender.in_memory`` only after the handler, which is still
+        # running. So read the log from the student's own object.
         server = sender.server
         last_index = server.snapshot.last_index + len(server.log)
         if index > last_index:
@@ -141,13 +145,18 @@ class Rules:
             if unsaved:
                 text = f"n{sender.me} accepts a leader's request, but has not saved {unsaved}"
                 raise RuleViolation("promise before disk", text)
-        # The acknowledgment binds the follower only from the next step on. This step may have removed
-        # conflicting entries first, which is checked after the handler.
+        # A follower must not remove an entry that it has acknowledged in its current term, which
+        # ``_check_truncation`` checks after the handler. But this step may have correctly replaced
+        # conflicting entries before it replied. So the new index stays out of ``_acknowledged`` until the
+        # step ends.
         self._acknowledging[sender.me, reply.term] = index
 
     def received(self, node: Incarnation, before: RaftState, timer_reset: bool) -> None:
         """Check the reaction to a message, at the end of its step."""
-        # The log changes of this step have been checked, so its acknowledgments now bind the follower.
+        # A follower must not remove an entry that it has acknowledged in its current term, and
+        # ``_acknowledged`` records those entries. This step's acknowledgments are added only now, after its
+        # log changes have been checked, because a follower may replace an entry and then acknowledge the new
+        # one.
         if self._acknowledging:
             self._acknowledged.update(self._acknowledging)
             self._acknowledging.clear()
@@ -182,7 +191,8 @@ class Rules:
         # The remaining checks are for the heartbeats of a leader.
         if node.state.role != _LEADER:
             return
-        # In the liveness phase, an election would hide that a leader neglects a member.
+        # A member that gets no heartbeats starts an election, after which the cluster may work again. The
+        # liveness phase would then miss the leader's mistake, so it is reported here.
         for member in node.members:
             # This counts the heartbeat timeouts since the leader's last message to that member.
             if node.missed_heartbeats[member] > MAX_SILENCE:
@@ -194,6 +204,7 @@ class Rules:
     def _check_first_commit(self, node: Incarnation) -> None:
         """Check that a leader commits the first entry of its term soon after a majority has stored it.
 
+        This runs at each heartbeat of the leader, and counts the heartbeats at which the commit was possible.
         Later entries are not checked, because a correct leader may advance by only one entry per reply.
         """
         state = node.state
@@ -291,8 +302,8 @@ class Rules:
     def _check_change(self, node: Incarnation, index: int, members: tuple[int, ...]) -> None:
         """Check a configuration that a leader has appended at ``index`` (thesis 4.1).
 
-        It may differ from the previous one by one server. The previous one must be committed, and so must an
-        entry of the leader's term.
+        The new configuration may differ from the previous one by at most one server. Before it appends a
+        change, the leader must have committed both the previous configuration and an entry of its own term.
         """
         snapshot = node.in_memory.snapshot
         state = node.state
@@ -315,11 +326,16 @@ class Rules:
             raise RuleViolation("early change", f"{text} before it has committed an entry of its term")
 
     def _check_commit(self, node: Incarnation, before: RaftState, persistent_before: Persistent) -> None:
-        """Check a step in which a server is the first to commit the entry at its new commit index."""
+        """Check a step in which a server is the first to commit the entry at its new commit index.
+
+        A majority must store the entry. In a strict run, a leader must also have received the acknowledgments
+        of that majority, and the entry must be from its own term unless all members store it.
+        """
         after = node.state
         index = after.commit_index
         term = after.log.term_at(index)
-        # One handler may commit under one configuration, and append the next. A majority of either counts.
+        # One handler may commit an entry under the old configuration, and then append a new configuration.
+        # The lab cannot see the order within a step, so it accepts a majority of either one.
         old_members = members_in(persistent_before.log, persistent_before.snapshot)
         servers = sorted({*node.members, *old_members})
         holders = [server for server in servers if self._disks(server).holds(index, term)]
@@ -328,7 +344,8 @@ class Rules:
             self._check_commit_without_leader(node, holders)
             return
         self._require_quorum(node, holders, old_members, claim="is")
-        # An entry of an earlier term is safe to commit only if every server stores it (section 5.4.2).
+        # A later leader can overwrite an entry of an earlier term even if a majority stores it (section
+        # 5.4.2). Counting its replicas is safe only if every member stores it.
         if self._strict and term != before.current_term and not set(node.members) <= set(holders):
             text = f"{_commits(node)} by counting replicas in term {after.current_term}"
             raise RuleViolation("earlier term", text)
@@ -420,7 +437,8 @@ def _check_compaction(node: Incarnation, persistent_before: Persistent) -> None:
     """Check that a server with a new snapshot has shortened its log correctly, and saved both together."""
     index = node.in_memory.snapshot.last_index
     text = f"n{node.me} has a snapshot at index {index}"
-    # A crash between the save of the log and that of the snapshot would have lost the removed entries.
+    # If the server saves the shortened log before the new snapshot, a crash between the two saves loses the
+    # removed entries.
     if node.has_saved_without_prefix:
         raise RuleViolation("compaction", f"{text}, but saved the shortened log with the old snapshot")
 
@@ -428,12 +446,14 @@ def _check_compaction(node: Incarnation, persistent_before: Persistent) -> None:
     old_log = persistent_before.log
     covered_count = index - persistent_before.snapshot.last_index  # of the entries in the old log
     if 0 < covered_count <= len(old_log):
-        # Compare by identity, because the next entry may have the same term and command.
+        # The new log must start after the last entry that the snapshot covers. Two consecutive entries can
+        # have equal terms and commands, so compare with ``is``.
         last_covered = old_log[covered_count - 1]
         if new_log and new_log[0] is last_covered:  # an off-by-one error
             raise RuleViolation("compaction", f"{text}, but its log still starts with that entry")
 
-    # Only a leader's request can justify the removal of entries that the snapshot does not cover.
+    # Only a leader's request can justify the removal of entries that the snapshot does not cover. So if this
+    # step has handled no message (``received`` is None), the log must still have all of them.
     uncovered = old_log[covered_count:]
     if node.received is None and new_log[: len(uncovered)] != uncovered:
         text += f", and its log should keep the {len(uncovered)} entries after it, but has {len(new_log)}"

@@ -210,8 +210,8 @@ class SharedState:
 
     def __init__(self, server_class: ServerClass) -> None:
         self._namespaces = _student_namespaces(server_class)  # the globals of the student's modules
-        # The student's helper classes can hold shared state too.
-        self._modules = {namespace.get("__name__") for namespace in self._namespaces}  # their names
+        self._modules = {namespace.get("__name__") for namespace in self._namespaces}  # the modules' names
+        # Besides the server's own classes, any other class that these modules define can hold shared state.
         classes = _student_classes(server_class)
         for namespace in self._namespaces:
             classes += [value for value in namespace.values() if self._is_own_class(value)]
@@ -360,8 +360,10 @@ class LineFinder:
         self._namespaces = {id(namespace) for namespace in _student_namespaces(server_class)}
         self._is_broken = is_broken
         self._stops_at_first = first
-        self._was_broken = False  # at the previous trace event
-        self._previous_line: tuple[CodeType, int] | None = None  # the student's line that has run since then
+        # The result of ``is_broken`` at the previous call of the trace function.
+        self._was_broken = False
+        # The code object and the number of the student's line that has run since that call.
+        self._previous_line: tuple[CodeType, int] | None = None
 
     @contextmanager
     def tracing(self) -> Iterator[None]:

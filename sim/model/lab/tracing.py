@@ -62,7 +62,8 @@ class LabRecorder(ScheduleRecorder):
         after = server.state
         snapshot = server.in_memory.snapshot
         has_new_snapshot = snapshot.last_index > persistent_before.snapshot.last_index
-        # A server's own snapshot covers only applied entries, so any other one comes from the leader.
+        # A snapshot that a server takes itself covers only entries that it has applied. So a new snapshot
+        # that goes beyond those must have come from the leader.
         has_installed = has_new_snapshot and snapshot.last_index > server.applied
 
         effects = self._effects(event, server, before, persistent_before, entries)

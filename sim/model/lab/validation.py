@@ -89,7 +89,8 @@ def _own_message(message: Any) -> Any:
         raise TypeError(f"{type(message).__name__} must not be a subclass of one of the lab's messages")
     # A NamedTuple has ``_fields``.
     is_record = hasattr(message, "_fields") or dataclasses.is_dataclass(message)
-    # Also reject a class that is sent instead of an instance, and the lab's records that are no messages.
+    # The test above also accepts such a class itself instead of an instance, and the lab's ``Entry`` and
+    # ``Snapshot``. None of these is a message.
     if not is_record or isinstance(message, type | Entry | Snapshot):
         raise TypeError(
             "a message must be one of the lab's messages, or your own NamedTuple or dataclass, "
@@ -177,7 +178,7 @@ def check_attributes(server: Server, servers: tuple[int, ...], *, deep: bool) ->
 def check_returned(name: str, value: object) -> None:
     """Check that the handler ``name`` does not expect the lab to use its return value."""
     if inspect.iscoroutine(value) or inspect.isgenerator(value):
-        # Otherwise, Python would also warn about a coroutine that was never awaited.
+        # Close it, so that Python does not add a warning about a coroutine that was never awaited.
         value.close()
         raise TypeError(f"{name} must be a plain method, without async or yield")
     # A NamedTuple or a dataclass is probably a reply that the student meant to send.

@@ -122,7 +122,7 @@ class LabWorld(World):
         limit = self.settings.snapshot_every
         if server % 2 == 1:
             return limit
-        # ``min`` keeps 0 as "no limit", and keeps the lower bound of 2 from exceeding a smaller limit.
+        # The result is at least 2, unless the run's limit is lower. In particular, 0 (no limit) stays 0.
         about_half = max(2, limit // 2 - 1)
         return min(limit, about_half)
 
@@ -145,7 +145,8 @@ class LabWorld(World):
         self.servers[me] = server
         self.current = server
         node.state = server.state
-        # The entries that the previous incarnation was applying must not delay those of this one.
+        # A server applies new entries only after ``apply_end``, the time at which it finishes the earlier
+        # ones. A crash ends that work, so reset the time.
         node.apply_end = self.now
         self.invariants.restarted(me, server.state)
         # Record the state that was loaded from disk, before the student's ``on_start`` can change it.
@@ -308,7 +309,9 @@ class LabWorld(World):
         node = self.nodes[leader]
         # In the parts of the lab that require ReadIndex, gets have their own handler and bypass the log.
         if request.operation == "get" and LabAction.READ in self.acts:
-            next_step = self.steps + 1  # the one that is about to handle the get
+            # The rules need the number of the step that is about to handle the get. Only replies to messages
+            # from that step or a later one may confirm the leader's role for this get.
+            next_step = self.steps + 1
             self.rules.clients.reading(self.servers[leader], request, next_step)
             self._run(node, raft.ReadIndex(self.steps), Incarnation.call, "on_read", request)
         else:
@@ -328,7 +331,8 @@ class LabWorld(World):
             self._trace.response(request, None if call.loses_responses else result)
         self.rules.clients.responding(sender, request, result)
         if self.settings.strict:
-            # The remaining checks need the server's state after the handler, so ``_run`` makes them later.
+            # The handler is still running. The checks of the response's result and of ReadIndex need the
+            # server's state after the handler, so ``_run`` makes them at the end of the step.
             self._responses.append((request, result))
         if not call.loses_responses:
             self.clients.finish(call, result)
@@ -412,7 +416,8 @@ class LabWorld(World):
     def _replay(self, action: Replay) -> None:
         """Deliver an old message. To its receiver, this is a message or a duplicate with a long delay."""
         messages = self.history.get((action.sender, action.receiver), [])
-        # The messages are sorted by time. Find the last one that was sent by the time ``sent_by``.
+        # The messages are sorted by time. Find the last one that was sent by the time ``sent_by``, and then
+        # go back by ``skip`` messages.
         last_position = bisect_right(messages, action.sent_by, key=lambda message: message.sent_at) - 1
         position = last_position - action.skip
         if position >= 0:
@@ -425,11 +430,14 @@ class LabWorld(World):
         request. Nor does it reach the state of figure 8, in which a majority has only its old entries.
         """
         if action.leader not in self.leaders() or action.follower not in self.ids:
-            return  # the shrinker has changed the run
+            # The shrinker simplifies a failing run by removing actions and servers. In the simpler run, this
+            # server may not lead, or the follower may not exist.
+            return
         request = self._leader_request(action.leader, action.prev_log_index, action.max_entries)
         if request is not None:
-            # No step of the leader has sent this message, so the reply must not count as a confirmation of
-            # its leadership for a read. Step 0 precedes all reads.
+            # An envelope names the step that sent it, and a reply confirms a leader for a get only if that
+            # step is not earlier than the get. The leader has not sent this request itself, so the reply must
+            # confirm nothing. Step 0 ensures that, because it precedes all gets.
             self._deliver(action, Envelope(action.leader, action.follower, request, step=0, echo=0))
 
     def _leader_request(
@@ -459,12 +467,13 @@ class LabWorld(World):
         )
 
     def _deliver(self, action: Action, envelope: Envelope) -> None:
-        """Deliver a message now. A link that is cut works for this one message, and the trace shows that."""
+        """Deliver a message now, even if its link is cut. Record its cause, ``action``, in the trace."""
         node = self.nodes[envelope.to]
         # The message is lost if its receiver is down or paused.
         if node.state is None or node.paused_until > self.now:
             return
-        # The trace must show the link as cut before this message, and again after it.
+        # Heal the link for this one message, and cut it again afterward. Update the trace before and after,
+        # so that it shows both changes.
         self._trace_link_states()
         link = _link_number(envelope.sender, envelope.to)
         original_cut_until = self.links.cut_until[link]  # the time until which the link is cut

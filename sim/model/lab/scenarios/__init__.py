@@ -124,9 +124,11 @@ _EARLIER_POSITION = 6  # the seed of a cycle that runs a scenario of an earlier 
 
 
 def fixed_scenario_for(part: str, seed: int) -> FixedScenario | None:
-    """Return the scenario of a seed's second run, or None if the seed has only one run.
+    """Return the scenario of an additional run for this seed, or None if there is no such run.
 
-    Each script runs once per 100 seeds, and needs a first configuration of three servers.
+    Every seed has one run, for which ``scenario_for`` chooses the scenario. A *fixed* scenario reaches its
+    state every time, so it needs few runs: one in every 100 seeds. The caller must give that run a first
+    configuration of three servers.
     """
     scenarios = _FIXED_SCENARIOS.get(part, [])
     # From the seed ``_FIXED_START`` on, consecutive seeds get one scenario each, until none is left.
@@ -174,7 +176,8 @@ def play(world: LabWorld, scenario: Scenario) -> None:
         # A script gives up if the servers do not reach the state that it needs. The run continues normally.
         with suppress(Abandoned):
             scenario.script(script)
-        # The script's actions have odd times, so the fault phase ends at the next even one, after them all.
+        # A script takes its actions at odd microseconds. End the fault phase at the next even microsecond, so
+        # that a replay of this run includes the last action.
         next_even_time = (world.now // 2 + 1) * 2
         world.run_until(next_even_time)
         # The FINALE action starts the liveness phase, and names the servers that keep running in it.

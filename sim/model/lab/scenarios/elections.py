@@ -42,7 +42,8 @@ def late_votes(script: Script) -> None:
     """Some votes arrive after their candidate has started the next election. Then one new vote arrives."""
     candidate, *voters = script.servers
     script.request_votes(candidate, voters)
-    # One voter or all of them can reply, and their votes may be delayed beyond the next election's start.
+    # The first election's requests are still in flight. Either one voter or all of them will be able to
+    # reply. In half of the runs, their votes are delayed until after the next election has started.
     script.slow([candidate], delays=script.rng.choice((0, 3 * LONG_DELAY)))
     replying_count = script.rng.choice((1, len(voters)))
     script.connect([candidate, *voters[:replying_count]])
@@ -53,7 +54,8 @@ def late_votes(script: Script) -> None:
     script.request_votes(candidate, voters, held_delays=2 * LONG_DELAY)
     third_voter_if_any = voters[2:3]
     script.connect([candidate, *third_voter_if_any])
-    # This is long enough for the late votes and the new one. Only the new one may count.
+    # Wait until the delayed votes of the first election and the new vote have arrived. The candidate may
+    # count only the new one.
     script.wait(delays=4 * LONG_DELAY)
 
 
@@ -149,9 +151,10 @@ def stale_votes(script: Script) -> None:
     script.wait(delays=2)
     script.replay(to=first, kinds=[VoteReply])
     script.elect(second, voters=rest)
-    # In a later term, it gets another server's vote, and the old votes again.
+    # In a later term, ``first`` gets another server's vote, and then the old vote again.
     script.campaign(first, voters=[rest[0]])
     script.wait(delays=2)
     script.replay(to=first, kinds=[VoteReply])
-    # If it has counted those, it may now be one of two leaders.
+    # If ``first`` has counted the old vote, it has three of five votes and wrongly leads. ``second`` may now
+    # win the same term with the two servers that have not voted in it.
     script.elect(second, voters=[voter, rest[1]])

@@ -45,7 +45,7 @@ __all__ = [
 
 
 def changed_majority(script: Script) -> None:
-    """A change reaches few servers, and the cluster continues on either side of it."""
+    """A change reaches only some servers, and the next leader may or may not have it. This is repeated."""
     rng = script.rng
     world = script.world
     leader = script.servers[0]
@@ -120,7 +120,8 @@ def _miss_entries(script: Script, *, is_overwritten: bool, by_snapshot: bool) ->
             script.reconfigure(new, server=changed)
         _catch_up_from_snapshot(script, leader=new, follower=old)
     else:
-        # Even a single entry truncates the old leader's log.
+        # The new leader's first entry after ``last_common`` conflicts with the old leader's log. So even that
+        # one entry makes the old leader remove its change.
         _deliver_missing_entries(script, leader=new, follower=old, after_index=last_common, may_send_one=True)
     _exercise_configuration(script, server=old, changed=changed)
 
@@ -130,9 +131,11 @@ def _choose_changed_server(script: Script, leader: int, rest: list[int], *, may_
 
     Args:
         rest: The members other than the leader and its successor.
+        may_remove_leader: Whether the result may be ``leader`` itself.
     """
     candidates = [script.servers[-1]]  # not a member, unless all servers are
     if len(rest) > 1:  # the cluster is large enough for a removal
+        # Add two members either way, so that they are chosen in two of three runs.
         candidates.append(rest[0])
         candidates.append(leader if may_remove_leader else rest[0])
     return script.rng.choice(candidates)
@@ -164,7 +167,9 @@ def _deliver_missing_entries(
 def _append_lost_change(script: Script, leader: int, changed: int, *, by_snapshot: bool) -> None:
     """Let an isolated leader append a change after a random number of commands.
 
-    The change is then at the first index that will conflict, later, or beyond the end of the next snapshot.
+    The next leader will overwrite all these entries. The number of commands decides whether the change is the
+    first entry that is overwritten, or a later one. ``by_snapshot`` means that a snapshot will replace the
+    log; the change then usually lies beyond the last index of that snapshot.
     """
     if by_snapshot:
         # The next leader takes a snapshot after about ``snapshot_every`` entries. The rest is a margin.
@@ -207,7 +212,8 @@ def restart_after_change(script: Script) -> None:
         changed = rng.choice(script.servers[2:])  # any server but those two
     else:
         changed = script.servers[-1]  # not a member, so the change adds it
-    # The leader must ignore the first request, because it has not committed an entry of its term yet.
+    # A leader may start a change only after it has committed an entry of its term. It has not done so yet, so
+    # it must ignore this request. The second request below takes effect.
     script.reconfigure(leader, server=changed)
     script.write(leader)
     script.replicate_and_apply(leader, followers=script.peers(leader))
@@ -215,7 +221,8 @@ def restart_after_change(script: Script) -> None:
     # The change either stays in the logs, or a snapshot of the leader covers it.
     replicate_or_compact = rng.choice((script.replicate, script.compact))
     replicate_or_compact(leader, script.peers(leader))
-    script.replay(to=leader, kinds=[AppendReply])  # also those of a removed server
+    # The leader must cope with old replies, including those of a server that it has just removed.
+    script.replay(to=leader, kinds=[AppendReply])
     server = rng.choice((leader, follower))
     script.restart(server)
     _exercise_configuration(script, server=server, changed=changed)
@@ -229,12 +236,17 @@ def unknown_member(script: Script) -> None:
     script.isolate_all()
     script.reconfigure(leader, server=joined)
     script.replicate_and_apply(leader, followers=[peer for peer in script.peers(leader) if peer != behind])
-    script.restart(*script.servers)  # no server trusts the leader any longer
+    # A server that is in contact with a leader may ignore candidates. A restart ends that contact.
+    script.restart(*script.servers)
     script.elect_and_commit(joined, followers=script.peers(joined))
 
 
 def minority_becomes_majority(script: Script) -> None:
-    """A minority confirms a get at a replaced leader. Two removals then make that minority a majority."""
+    """A minority confirms a get at a replaced leader. Two removals then make that minority a majority.
+
+    The replaced leader must not serve the get when it learns of the smaller configuration, because its store
+    may lack a write that its successor has completed.
+    """
     old, loyal, new, *rest = script.servers
     script.elect_and_commit(old, followers=[loyal, new, *rest])
     # A new leader completes a write. Only ``loyal`` then confirms a get at the old leader.
@@ -254,7 +266,8 @@ def minority_becomes_majority(script: Script) -> None:
 def leader_removes_itself(script: Script) -> None:
     """A leader removes itself, and must no longer count itself toward a majority.
 
-    It reaches one member too few for a read and for a commit. It then restarts and campaigns.
+    It then reaches only half of the remaining members, which is one too few to confirm a get or to commit an
+    entry. Finally, it restarts and campaigns.
     """
     leader = script.servers[0]
     script.elect_and_commit(leader, followers=script.peers(leader))
@@ -288,9 +301,10 @@ def duplicate_change(script: Script) -> None:
 
 
 def rejected_change(script: Script, *, is_stale: bool) -> None:
-    """A follower rejects a request with a change, for its term or for a gap. It then campaigns.
+    """A follower rejects a request that contains a change, and must not adopt it. It then campaigns.
 
-    If ``is_stale``, the request is from an earlier term. Otherwise, the follower lacks the entry before it.
+    If ``is_stale``, the follower rejects the request because it is from an earlier term. Otherwise, it
+    rejects the request because it lacks the entry before the change.
     """
     leader, follower, removed, added, _ = script.servers
     script.elect_and_commit(leader, followers=script.peers(leader))
@@ -301,7 +315,7 @@ def rejected_change(script: Script, *, is_stale: bool) -> None:
         script.elect(removed, voters=[follower, added])
     else:
         script.write(leader)
-    # The isolated leader appends a second change. The follower must not use it, because it rejects it.
+    # The isolated leader appends a second change, which the follower will reject.
     script.reconfigure(leader, server=removed)
     script.expire_timer(leader)
     # The follower receives only the leader's last entry, which is the change.
@@ -328,7 +342,8 @@ def snapshot_before_change(script: Script, *, is_stale: bool) -> None:
     # With another leader, the old InstallSnapshot is also from an earlier term.
     if is_stale:
         _isolate_and_drain(script)
-        script.restart(*script.servers)  # no server trusts the leader any longer
+        # A server that is in contact with a leader may ignore candidates. A restart ends that contact.
+        script.restart(*script.servers)
         script.elect_and_commit(other, followers=script.peers(other))
     _isolate_and_drain(script)
     # The old snapshot must not take the follower back to the configuration without ``added``.
@@ -337,7 +352,10 @@ def snapshot_before_change(script: Script, *, is_stale: bool) -> None:
 
 
 def truncation_after_change(script: Script) -> None:
-    """A server loses the entry after an uncommitted change, but keeps the change. It then campaigns."""
+    """A server loses the entry after an uncommitted change, but keeps the change. It then campaigns.
+
+    A solution that returns to the committed configuration after every truncation would forget the change.
+    """
     old, new, other, added, _ = script.servers
     script.elect_and_commit(old, followers=[new, other])
     _isolate_and_drain(script)
@@ -378,7 +396,8 @@ def _exercise_configuration(script: Script, server: int, changed: int) -> None:
     other_leaders = [leader for leader in world.leaders() if leader != server]
     script.restart(*other_leaders)  # a leader may ignore candidates
     _time_out_until_campaign(script, server)
-    # The replies of ``changed`` arrive first, so they decide at which moment the server has a majority.
+    # Delay the messages to all other servers a little, so that the replies of ``changed`` arrive first. A
+    # server that is wrong about whether ``changed`` is a member may then act before it has a true majority.
     script.slow([other for other in others if other != changed], delays=0.05)
     script.elect(server, voters=others)
     # A commit and a get each need a majority, which the rules compare with the true configuration.
@@ -389,7 +408,9 @@ def _exercise_configuration(script: Script, server: int, changed: int) -> None:
     script.wait(delays=3)
     script.replicate_and_apply(server, followers=script.peers(server))
     # The next configuration that the leader appends shows which members it started from.
-    for other in script.rng.sample(world.ids, 3):  # the leader ignores all but the first possible change
+    # The lab drops a request that would make the cluster too small, so make three. Once the leader has
+    # accepted one, it ignores the others, because only one change may be in progress.
+    for other in script.rng.sample(world.ids, 3):
         script.reconfigure(leader=server, server=other)
 
 

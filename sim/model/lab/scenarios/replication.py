@@ -63,7 +63,8 @@ def figure_8(script: Script) -> None:
     script.elect(s5, voters=[s3, s4])
     script.write(s5)
     script.expire_timer(s5)
-    # (c) S1 leads again, and replicates all or half of its old entries to a majority.
+    # (c) S1 leads again, and replicates all or half of its old entries to S3. With S1 and S2, a majority then
+    # stores them.
     script.elect(s1, voters=[s2, s3, s4])
     script.replicate(s1, followers=[s2])
     half_index = max(1, last_old_index // 2)
@@ -83,19 +84,25 @@ def earlier_term_on_majority(script: Script) -> None:
     last_old_index = script.state(leader).log.last_index
     script.elect(rival, voters=rest)
     script.write(rival)
-    script.replicate_and_apply(leader, followers=rest)  # the rejections depose it
+    # ``leader`` still believes that it leads. The followers reject its requests, so it steps down.
+    script.replicate_and_apply(leader, followers=rest)
     # The leader is elected again. The followers acknowledge only the entries of its first term.
     script.elect(leader, voters=rest)
     script.write(leader)
     script.replicate_exactly(leader, followers=rest, after_index=0, count=last_old_index)
-    # The rival's entry has a later term, so the rival can still win and overwrite them.
-    # It first reaches the followers as a replaced leader, so that their rejections make it step down.
+    # The rival's last entry has a later term than those entries, so the rival can still win and overwrite
+    # them. But it still believes that it leads, so first let the followers reject its requests, which makes
+    # it step down.
     script.replicate_and_apply(rival, followers=rest)
     script.elect(rival, voters=rest)
 
 
 def uneven_followers(script: Script) -> None:
-    """A majority stores a leader's first entry, but no two of its logs have the same length."""
+    """A majority stores a leader's first entry, but the logs in that majority all have different lengths.
+
+    The leader must count every follower whose ``match_index`` is at least the entry's index, and not only
+    those whose ``match_index`` equals it.
+    """
     leader, *followers = script.servers
     script.elect(leader, voters=followers)
     script.write(leader, count=3)
@@ -126,7 +133,8 @@ def partial_requests(script: Script) -> None:
     script.write(new, count=2)
     last_index = script.state(new).log.last_index
 
-    # The old leader becomes a follower, whose entries after ``last_common`` are stale.
+    # The old leader's entries after ``last_common`` are stale. As a follower, it now gets three groups of
+    # requests: those after which it keeps the stale entries, those that repair its log, and late ones.
     before_repair = _requests_without_conflict(last_common, last_index)
     rng.shuffle(before_repair)
     repair = [
@@ -145,7 +153,10 @@ def partial_requests(script: Script) -> None:
 
 
 def _requests_without_conflict(last_common: int, last_index: int) -> list[_Request]:
-    """Return requests that do not replace a follower's stale entries, so it must not commit those either.
+    """Return requests after which a follower still has its stale entries.
+
+    Each request carries the leader's commit index, which lies beyond ``last_common``. The follower's entries
+    there differ from the leader's, so it must not advance its own commit index over them.
 
     Args:
         last_common: The last index at which the follower's log matches the leader's.
@@ -207,7 +218,8 @@ def stale_replies(script: Script) -> None:
     script.elect(other, voters=rest)
     script.write(other)
     script.replicate_and_apply(other, followers=[leader, *rest])
-    # With one real acknowledgment, the old replies would complete a majority for the new entries.
+    # The first leader leads again, and one follower acknowledges its new entries. Then the replies from its
+    # first term arrive again. If it counted those, it would see three of five replicas, and wrongly commit.
     script.elect(leader, voters=rest)
     script.write(leader, count=script.rng.randint(1, 4))
     script.replicate(leader, followers=rest[:1])
@@ -234,7 +246,8 @@ def lost_replies(script: Script) -> None:
     script.elect(leader, voters=followers)
     script.replicate_and_apply(leader, followers)
     majority_size = len(script.servers) // 2 + 1
-    # After the scenario, only a bare majority runs. It includes the follower that is silent first.
+    # After the scenario, only a bare majority runs. It includes the first follower, whose replies are lost in
+    # both rounds below. So the cluster can commit only if replication to that follower recovers.
     script.survivors = script.servers[:majority_size]
     extra_commands = script.world.settings.snapshot_every // 3  # so that the leader may take a snapshot
     # First the replies of one follower are lost, and then those of all.
@@ -250,7 +263,11 @@ def lost_replies(script: Script) -> None:
 
 
 def repeated_rejections(script: Script) -> None:
-    """Duplicates of a rejection make a leader back up too far, to a follower that has stale entries."""
+    """A leader receives one rejection many times, from a follower that has stale entries.
+
+    A solution that lowers ``next_index`` for each copy moves it back too far, perhaps below 1 or into its
+    snapshot. It must still repair the follower's log.
+    """
     rng = script.rng
     old, new, *rest = script.servers
     script.elect(old, voters=[new, *rest])

@@ -233,7 +233,8 @@ class Script:
     def replicate(self, leader: int, followers: Sequence[int], up_to_index: int = 0) -> None:
         """Let a leader copy its log to the followers, and then isolate all servers.
 
-        The leader still receives the acknowledgments, but cannot send its new commit index.
+        Isolation stops only new messages, and those in flight still arrive. So the leader receives the last
+        acknowledgments, but cannot send its new commit index.
 
         Args:
             up_to_index: Stop as soon as the followers have the entries up to this index. 0 copies them all.
@@ -256,14 +257,14 @@ class Script:
             if self.wait(delays=5, until=is_copied):
                 break
         self.isolate_all()
-        self.wait(delays=1.5)  # the replies arrive
+        self.wait(delays=1.5)  # the replies that were sent before the isolation arrive
 
     def replicate_and_apply(self, leader: int, followers: Sequence[int]) -> None:
         """Replicate the leader's log, and let all of these servers apply it."""
         self.replicate(leader, followers)
         self.connect([leader, *followers])
-        # The followers learn the commit index from a later request. There are two heartbeats, because a
-        # leader may commit only with the first one.
+        # The followers learn the commit index only from a later request. A solution may not advance its
+        # commit index until its next heartbeat, so a second heartbeat may be needed to announce it.
         for _ in range(2):
             if leader in self.world.leaders():
                 self.expire_timer(leader)
@@ -295,7 +296,8 @@ class Script:
         # The acknowledgments are already in flight. Isolation keeps the leader from sending further entries.
         self.isolate_all()
         self.wait(delays=2)
-        self.expire_timer(leader)  # it may commit only with its heartbeats
+        # A solution may advance its commit index only when it sends heartbeats.
+        self.expire_timer(leader)
         self.wait(delays=2)
 
     def peers(self, server: int) -> list[int]:
@@ -342,8 +344,8 @@ class Script:
             messages = [message for message in link_history if message.sent_at < before]
             positions = _distinct_positions(messages, kinds)
             for position in self.rng.sample(positions, min(limit, len(positions))):
-                # The action finds a message by its time. If several have the same time, it takes the last
-                # one, unless ``skip`` selects an earlier one.
+                # ``replay_message`` identifies a message by the time at which it was sent. Of several with
+                # the same time, it takes the last one, so ``skip`` must count those that follow this message.
                 sent_at = messages[position].sent_at
                 later_times = [message.sent_at for message in messages[position + 1 :]]
                 later_at_same_time = later_times.count(sent_at)
@@ -365,7 +367,9 @@ def _distinct_positions(messages: Sequence[SentMessage], kinds: Collection[type]
         message = sent.envelope.message
         if kinds and type(message) not in kinds:
             continue
-        # The ``repr`` of a student's dataclass may not show its contents, so each one counts as distinct.
+        # The lab's messages are named tuples, which are equal if their reprs are. The repr of a student's
+        # dataclass may omit its contents, so such a message is identified by its position and never counts as
+        # a duplicate.
         identity = repr(message) if isinstance(message, tuple) else position
         positions[identity] = position
     return list(positions.values())

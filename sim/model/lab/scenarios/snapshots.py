@@ -39,7 +39,8 @@ def snapshot_within_log(script: Script) -> None:
     script.expire_timer(new)
     committed_count = script.state(new).log.last_index
     script.write(new, count=2)
-    # In half of the runs, its entries replace those of the old leader first, so that the logs match.
+    # In half of the runs, the old leader first receives the new leader's entries, so that its log will match
+    # the snapshot. In the other half, its log will conflict with the snapshot.
     if script.rng.random() < 0.5:
         script.deliver_entries(leader=new, follower=old, after_index=0)
     # The new leader commits all but the last two entries, and compacts its log.
@@ -64,14 +65,17 @@ def _send_outdated_snapshots(script: Script, *, leader: int, follower: int, rest
     # The follower wins the next term. The previous leader is isolated, and still believes that it leads.
     successor = follower
     script.elect(successor, voters=rest)
-    # Its snapshot now comes from an earlier term, and must be rejected.
+    # A snapshot from the previous leader now has an outdated term, so its receiver must reject it.
     script.deliver_snapshot(leader=leader, follower=rest[0])
-    # It must step down when it receives a snapshot from the later term.
+    # The previous leader must step down when it receives a snapshot from its successor.
     script.deliver_snapshot(leader=successor, follower=leader)
 
 
 def snapshot_of_earlier_term(script: Script) -> None:
-    """A snapshot's last entry has an earlier term than the follower's entry at that index."""
+    """A snapshot's last entry has an earlier term than the follower's entry at that index.
+
+    The follower's log conflicts with the snapshot although its term is higher, so it must discard that log.
+    """
     log_limit = script.world.settings.snapshot_every
     leader, follower, *rest = script.servers
     # Both lead in turn and append in isolation, so the follower's entries have the later term.
@@ -82,7 +86,8 @@ def snapshot_of_earlier_term(script: Script) -> None:
         script.elect(server, voters=rest)
         script.write(server, count)
         script.expire_timer(server)
-    script.replicate_and_apply(leader, followers=rest)  # the rejections depose it
+    # ``leader`` still believes that it leads. The others reject its requests, so it steps down.
+    script.replicate_and_apply(leader, followers=rest)
     # The first leader is elected again, commits its old entries, and sends a snapshot of them.
     script.elect_and_commit(leader, followers=rest)
     script.deliver_snapshot(leader, follower)

@@ -37,7 +37,11 @@ _MANY_CLIENTS = 20
 
 
 def retry_at_new_leader(script: Script) -> None:
-    """Responses are lost. The clients retry at a server that has restarted or has needed a snapshot."""
+    """Responses are lost. The clients retry at a server that has restarted or has needed a snapshot.
+
+    A *session* is a server's record of a client's latest write and its result. The new leader needs the
+    sessions to serve the retries without executing the writes again.
+    """
     leader, behind, *rest = script.servers
     script.elect(leader, voters=rest)
     # Each client completes one write, and loses the response to a second one.
@@ -49,6 +53,7 @@ def retry_at_new_leader(script: Script) -> None:
     script.write(leader, count=script.world.settings.snapshot_every + 1)
     script.replicate_and_apply(leader, followers=rest)
     script.replicate_and_apply(leader, followers=[behind, *rest])
+    # Duplicates of the leader's requests must not take ``behind`` back to older sessions.
     script.replay(to=behind, kinds=[AppendEntries, InstallSnapshot])
     # In half of the runs, all servers must also rebuild their sessions from their disks.
     if script.rng.random() < 0.5:
@@ -65,7 +70,11 @@ def retry_at_new_leader(script: Script) -> None:
 
 
 def replaced_requests(script: Script) -> None:
-    """A leader's requests are overwritten. It applies other requests at their indexes, perhaps as leader."""
+    """A leader's requests are overwritten. It applies other requests at their indexes, perhaps as leader.
+
+    A solution that remembers its pending requests only by their log indexes then responds to them with the
+    results of the other requests.
+    """
     rng = script.rng
     old, new, *rest = script.servers
     script.elect_and_commit(old, followers=[new, *rest])
@@ -90,7 +99,11 @@ def replaced_requests(script: Script) -> None:
 
 
 def repeated_writes(script: Script) -> None:
-    """A write is retried before it is committed, after another client's write, and after its successor."""
+    """A client's write reaches the leader several times, but must be executed only once.
+
+    The copies arrive before the write is committed, after another client's write to the same key, and after
+    the same client's next write.
+    """
     leader, *followers = script.servers
     script.elect_and_commit(leader, followers)
     for operation in ("put", "append"):
@@ -99,12 +112,14 @@ def repeated_writes(script: Script) -> None:
         script.call(leader, client=2, operation="append")
         # Client 1 retries before its first attempt is committed.
         script.call(leader, client=1, operation=operation, lost=True)
-        # The first of these calls is another retry, which gets its response. The second is a new write.
+        # Client 1 calls twice more. It still waits for its write, so the first call is another retry, and
+        # this time the response arrives. The second call is then a new write.
         for _ in range(2):
             script.replicate_and_apply(leader, followers)
             script.call(leader, client=1, operation="append")
         script.replicate_and_apply(leader, followers)
-        # A copy of an earlier write arrives. The result of the next append shows whether it ran again.
+        # A late copy of client 1's first write arrives. An append returns the whole value, so the next one
+        # shows whether the server has executed that write again.
         script.repeat_write(leader, writes_ago=2)
         script.call(leader, client=3, operation="append")
         script.replicate_and_apply(leader, followers)
@@ -118,7 +133,9 @@ def many_clients(script: Script) -> None:
     for client in range(first_client, first_client + _MANY_CLIENTS):
         script.call(leader, client=client, operation="append")
         script.replicate_and_apply(leader, followers)
-        if script.world.clients.pending:  # many concurrent calls would make the history expensive to check
+        # If the write has not completed, give up. Further writes would all be concurrent with it and perhaps
+        # with each other, which would make the history expensive to check.
+        if script.world.clients.pending:
             return
     # A server that has forgotten a client's session executes that client's write again.
     for writes_ago in range(_MANY_CLIENTS):
@@ -134,7 +151,9 @@ def deposed_leader(script: Script) -> None:
     for operation in ("append", "get", "get"):
         script.call(old, client=1, operation=operation)
         script.replicate_and_apply(old, followers=[loyal, new, *rest])
-    if script.rng.random() < 0.5:  # a counter of heartbeat rounds starts again, so old replies look new
+    # After a restart, a solution numbers its rounds of heartbeats from the beginning again. The numbers in
+    # the old replies may then look like those of new rounds.
+    if script.rng.random() < 0.5:
         script.restart(old)
         script.elect(old, voters=[loyal, new, *rest])
         script.replicate_and_apply(old, followers=[loyal, new, *rest])
@@ -148,7 +167,9 @@ def deposed_leader(script: Script) -> None:
     replayed_kinds = script.rng.choice(([AppendReply], []))  # the empty list selects all kinds
     script.replay(to=old, kinds=replayed_kinds)
     script.replicate_and_apply(old, followers=[loyal])
-    script.replicate_and_apply(old, followers=[loyal, *rest])  # the rejections must not confirm the read
+    # The servers in ``rest`` are in a later term, and reject the old leader's heartbeats. Those replies must
+    # not confirm the get either.
+    script.replicate_and_apply(old, followers=[loyal, *rest])
     _reelect_with_stale_store(script, old=old, new=new, rest=rest)
 
 
@@ -160,7 +181,9 @@ def _reelect_with_stale_store(script: Script, *, old: int, new: int, rest: list[
     script.stall(old, duration_us=200_000)
     script.replicate_and_apply(new, followers=[old, *rest])
     script.elect(old, voters=rest)
-    for _ in range(4):  # new rounds must not confirm the get of the earlier term
+    # Each of these requests may start a new round of heartbeats. The replies to those rounds must not confirm
+    # the get that is still pending from the earlier term.
+    for _ in range(4):
         script.call(old, client=1, operation="get")
     script.replicate_and_apply(old, followers=rest)
 
@@ -174,7 +197,9 @@ def late_confirmation(script: Script) -> None:
     # The old leader starts a round of heartbeats for a get.
     script.call(old, client=3, operation="get")
     script.expire_timer(old)
-    script.isolate_all()  # the requests are in flight, and the replies are lost
+    # The heartbeats in flight still arrive, but the replies are lost. ``replay`` can deliver them later,
+    # because the lab records every message that is sent.
+    script.isolate_all()
     script.wait(delays=2)
     # The client retries its get at a new leader, which then completes a write.
     script.elect(new, voters=rest)
@@ -182,8 +207,8 @@ def late_confirmation(script: Script) -> None:
     script.replicate_and_apply(new, followers=rest)
     script.call(new, client=2, operation="append")
     script.replicate_and_apply(new, followers=rest)
-    # The old leader receives another get, and then the replies that were meant for the first one.
-    # It is usually from the same client, in case the solution tracks its gets by client.
+    # The old leader receives another get, and then the replies that were meant for the first one. The second
+    # get usually comes from the same client, in case the solution tracks its gets by client.
     script.call(old, client=script.rng.choice((3, 3, 3, 1)), operation="get")
     script.replay(to=old, kinds=[AppendReply])
 
@@ -191,8 +216,9 @@ def late_confirmation(script: Script) -> None:
 def rounds_of_earlier_term(script: Script) -> None:
     """A replaced leader receives rejections that look as if they confirmed a get.
 
-    They reply to requests from the leader's earlier term, so they may echo its high round numbers.
-    But their term is the one in which it now believes that it leads.
+    The followers reject requests from an earlier term of the same leader. A rejection may echo the round
+    number of its request, which is higher than any round of the leader's current term. But it carries the
+    follower's own term, which is the leader's current one, so the leader cannot discard it as outdated.
     """
     leader, new, *rest = script.servers
     followers = [new, *rest]
@@ -208,7 +234,7 @@ def rounds_of_earlier_term(script: Script) -> None:
     followers_for_majority = len(script.servers) // 2
     for follower in followers[:followers_for_majority]:
         script.replay(to=follower, limit=ALL)
-    # Only the messages from before this time will be delivered again.
+    # Only the messages sent so far will be delivered again. ``replay`` excludes the given time, so add 1.
     replaced_at = script.world.now + 1
     # A new leader completes a write.
     script.elect(new, voters=rest)
@@ -224,7 +250,9 @@ def rounds_of_earlier_term(script: Script) -> None:
 def read_at_new_leader(script: Script) -> None:
     """A new leader gets a read before it knows that a completed write is committed, or has applied it."""
     old, new, *rest = script.servers
-    # Often, ``new`` has already served a get in an earlier term. That must not make it ready in the next one.
+    # A leader may serve gets only after it has committed an entry of its current term. Often, let ``new``
+    # reach that point in an earlier term first, in case the solution remembers it in a flag that it never
+    # resets.
     if script.rng.random() < 0.6:
         script.elect(new, voters=[old, *rest])
         script.call(new, client=2, operation="get")
@@ -242,7 +270,8 @@ def read_at_new_leader(script: Script) -> None:
         script.stall(new, duration_us=60_000)
     script.call(new, client=2, operation="get")
     script.replicate_and_apply(new, followers=rest)
-    # Then the same happens within its own term: a get follows a write that it has not applied yet.
+    # Finally, a get follows a write of the new leader's own term, which it has committed but cannot apply
+    # yet. It must not serve the get until it has applied that write.
     script.stall(new, duration_us=100_000)
     script.call(new, client=1, operation="append")
     script.replicate_and_apply(new, followers=rest)
