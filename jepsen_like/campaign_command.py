@@ -226,7 +226,7 @@ def _nodes(text: str) -> list[int]:
               help="Test an existing cluster. Its existing keys are not modified.")  # fmt: skip
 @click.option("--jobs", type=click.IntRange(1, 256), default=1, show_default=True, help="Worker processes.")
 @click.option("--dask-scheduler", metavar="HOST:PORT", default="",
-              help="Run on this Dask scheduler's workers; needs pip install 'tercet[dask]'.")  # fmt: skip
+              help="Run on this Dask scheduler's workers; needs the 'dask' extra.")  # fmt: skip
 @click.option(
     "--check-determinism",
     is_flag=True,

@@ -184,7 +184,7 @@ def limits_phrases() -> list[str]:
         f"watchers, at most {watch._MAX_WATCHES:,}",
         f"the first is {transport.BACKOFF_INITIAL} |",
         f"ping each peer every {seconds(pings.PING_SECONDS)}",
-        f"after {seconds(peer_server.IDLE_SECONDS)} of silence",
+        f"after {seconds(peer_server.IDLE_SECONDS)} to {seconds(2 * peer_server.IDLE_SECONDS)} of silence",
         f"by adding {size(server_limits._GRPC_OVERHEAD_BYTES)}",
         f"The default holds {MEMBER.max_uncommitted_bytes // MEMBER.max_request_bytes} requests",
         f"batches are split near {size(peer.BATCH_BYTES)}",

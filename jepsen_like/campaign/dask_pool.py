@@ -62,7 +62,7 @@ class DaskPool:
         try:
             import distributed
         except ImportError as error:
-            raise NoWorkers("--dask-scheduler needs Dask: pip install 'tercet[dask]'") from error
+            raise NoWorkers("--dask-scheduler needs Dask: install Tercet with the 'dask' extra") from error
         try:
             self._client = distributed.Client(address, timeout=_CONNECT_SECONDS, set_as_default=False)
         except (OSError, ValueError) as error:
