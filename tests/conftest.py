@@ -131,17 +131,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--shuffle", type=int, metavar="SEED", help="run the tests in a random order")
 
 
-def _fails_for_leaks(item: pytest.Item) -> bool:
-    """Return whether a leftover thread or process fails the test. Otherwise the summary lists it."""
-    return not item.get_closest_marker("ecosystem")
-
-
 def pytest_configure(config: pytest.Config) -> None:
     global _is_verbose
     _is_verbose = config.get_verbosity() > 0
     config.pluginmanager.register(Durations(config))
     config.pluginmanager.register(StoredSeeds(config))
-    config.pluginmanager.register(LeakCheck(_fails_for_leaks))
+    config.pluginmanager.register(LeakCheck())
     if config.getoption("--shuffle") is not None:
         config.pluginmanager.register(Shuffle(config.getoption("--shuffle")))
     os.environ["PATH"] += (

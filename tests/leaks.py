@@ -13,7 +13,7 @@ import re
 import sys
 import threading
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Generator
 from contextlib import suppress
 from pathlib import Path
 from weakref import WeakSet
@@ -43,9 +43,6 @@ IDLE_PROCESSES = {
 SESSION_FIXTURES = {"tercet_spare_cluster": "it keeps a running cluster for the next test"}
 #: Fixtures with module scope that start nothing, and so do not delay the check.
 _INERT_FIXTURES = {"_freeze_earlier_objects"}
-
-#: The name of the user property that carries unenforced findings out of a pytest-xdist worker.
-_PROPERTY = "left behind"
 
 
 def _child_ids() -> set[int]:
@@ -85,14 +82,11 @@ class LeakCheck:
     """The plugin that looks for threads and child processes after each test.
 
     Args:
-        is_enforced: Returns whether a test fails for what it leaves. Otherwise the summary lists that.
-        grace_seconds: See ``GRACE_SECONDS``. A test that cannot fail waits for a fifth of it.
+        grace_seconds: See ``GRACE_SECONDS``.
     """
 
-    def __init__(
-        self, is_enforced: Callable[[pytest.Item], bool], grace_seconds: float = GRACE_SECONDS
-    ) -> None:
-        self._is_enforced = is_enforced
+    def __init__(self, grace_seconds: float = GRACE_SECONDS) -> None:
+        #: How long a check waits for threads and processes to end.
         self._grace_seconds = grace_seconds
         #: The tests that have started since the last check.
         self._unchecked: list[pytest.Item] = []
@@ -101,8 +95,6 @@ class LeakCheck:
         #: The threads and the IDs of the processes that are older than the unchecked tests.
         self._older_threads: WeakSet[threading.Thread] = WeakSet()
         self._older_children: set[int] = set()
-        #: The findings that failed no test, for the summary.
-        self._listed: list[str] = []
 
     def pytest_configure(self, config: pytest.Config) -> None:
         config.addinivalue_line("markers", "leaks(reason): the test leaves a thread that cannot be stopped")
@@ -135,16 +127,13 @@ class LeakCheck:
             self._check(item, tests)
 
     def _check(self, item: pytest.Item, tests: list[pytest.Item]) -> None:
-        """Report what ``tests`` have left as a result of ``item``, which is the last of them."""
-        is_enforced = all(map(self._is_enforced, tests))
-        leftovers = self._wait_for_leftovers(self._grace_seconds if is_enforced else self._grace_seconds / 5)
+        """Fail ``item``, which is the last of ``tests``, if they have left anything."""
+        leftovers = self._wait_for_leftovers(self._grace_seconds)
         if not leftovers:
             return
         culprit = item.nodeid if len(tests) == 1 else f"a test or fixture of {item.nodeid.partition('::')[0]}"
         message = "\n    ".join([f"{culprit} left behind:", *leftovers])
-        if is_enforced:
-            pytest.fail(message, pytrace=False)
-        item.user_properties.append((_PROPERTY, message))
+        pytest.fail(message, pytrace=False)
 
     def _wait_for_leftovers(self, seconds: float) -> list[str]:
         """Wait until the new threads and processes have ended. Describe those that outlast ``seconds``."""
@@ -165,15 +154,6 @@ class LeakCheck:
             if command and not any(part in command for part in IDLE_PROCESSES):
                 leftovers.append(f"process {pid}: {command[:200]}")
         return leftovers
-
-    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        self._listed += [str(value) for name, value in report.user_properties if name == _PROPERTY]
-
-    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
-        if self._listed:
-            terminalreporter.section("threads and processes left behind")
-            for message in self._listed:
-                terminalreporter.line(message)
 
 
 def _is_exempt(test: pytest.Item) -> bool:

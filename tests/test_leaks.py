@@ -55,9 +55,9 @@ def starter() -> Iterator[Starter]:
 def run_checked(
     pytester: pytest.Pytester, starter: Starter, source: str, grace_seconds: float = 0.02
 ) -> pytest.RunResult:
-    """Run the tests in ``source``. The check is enforced unless a test's name contains "listed"."""
+    """Run the tests in ``source`` under the leak check."""
     pytester.makepyfile(test_inner=source)
-    check = LeakCheck(lambda item: "listed" not in item.name, grace_seconds)
+    check = LeakCheck(grace_seconds)
     return pytester.runpytest_inprocess(plugins=[check, starter])
 
 
@@ -135,12 +135,6 @@ def test_file_with_a_shared_fixture_is_checked_at_its_end(
         ["*teardown of test_last*", "a test or fixture of test_inner.py left behind:", "*'forgotten'*"]
     )
     result.stdout.no_fnmatch_line("*thread 'shared'*")
-
-
-def test_unenforced_leak_is_only_listed(pytester: pytest.Pytester, starter: Starter) -> None:
-    result = run_checked(pytester, starter, "def test_listed(start): start.thread('forgotten')")
-    result.assert_outcomes(passed=1)
-    result.stdout.fnmatch_lines(["*= threads and processes left behind =*", "*test_listed*", "*'forgotten'*"])
 
 
 def test_shuffle_keeps_files_together_and_a_selection_in_order(pytester: pytest.Pytester) -> None:
