@@ -61,8 +61,6 @@ class LocalCluster:
         self._network = ProxyNetwork(RunClock())
         #: The faults since the last ``heal``, in the order of injection.
         self._faults: list[FaultHandle] = []
-        #: The members that ``crash`` has killed and that have not restarted.
-        self._killed: set[str] = set()
 
     def __enter__(self) -> LocalCluster:
         """Start the members, and wait until all of them serve requests."""
@@ -142,8 +140,7 @@ class LocalCluster:
 
     def crash(self, member: str) -> FaultHandle:
         """Kill a member with SIGKILL. Healing the returned handle restarts it and waits until it serves."""
-        self._killed.add(self._check_member(member))
-        self._processes.kill(member)
+        self._processes.kill(self._check_member(member))
         self._loop.call(self._processes.wait_exited, member)
         return self._add_fault(lambda: self._restart(member))
 
@@ -216,7 +213,6 @@ class LocalCluster:
 
     def _restart(self, member: str) -> None:
         self._processes.start(member, self.members)
-        self._killed.remove(member)
         self._wait_for([member])
 
     def _wait_for(self, members: Sequence[str]) -> None:
