@@ -163,9 +163,11 @@ def test_learner_may_reject_a_feature_workload(monkeypatch: pytest.MonkeyPatch) 
 def test_feature_workload_outlasts_requests_that_hold_admission(monkeypatch: pytest.MonkeyPatch) -> None:
     """A write that was lost with a leader counts until it times out, and others may wait behind it."""
     charge = Uploads.charge
+    held_seconds = []
 
     async def charge_late(self: Uploads, received: int, headers: dict[str, str]) -> None:
         if received > 10:
+            held_seconds.append(HOLD_SECONDS - trio.current_time())
             await trio.sleep_until(HOLD_SECONDS)
         await charge(self, received, headers)
 
@@ -177,6 +179,7 @@ def test_feature_workload_outlasts_requests_that_hold_admission(monkeypatch: pyt
     )  # fmt: skip
     outcome, _ = run_plan(plan)
     assert outcome.verdict == "valid", outcome.reason
+    assert max(held_seconds) > HOLD_SECONDS / 2
 
 
 def test_v2_read_that_times_out_on_the_member_has_an_unknown_outcome() -> None:

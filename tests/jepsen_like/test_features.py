@@ -320,14 +320,19 @@ def test_auto_compaction_workload_finds_early_compaction(monkeypatch: pytest.Mon
 
 def test_v2_watch_works_on_a_single_member() -> None:
     """Requests made during the watch use another connection."""
-    outcome, _ = run_workload("v2-keys", nodes=1)
+    outcome, record = run_workload("v2-keys", nodes=1)
     assert outcome.verdict == "valid", outcome.reason
+    assert any(call.f == "v2-keys.told" and call.outcome == "ok" for call in record.history.operations)
 
 
 def test_ttls_workload_accepts_only_permanent_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ttl, "_TTLS", (0,))
-    outcome, _ = run_workload("ttls", nodes=1)
+    outcome, record = run_workload("ttls", nodes=1)
     assert outcome.verdict == "valid", outcome.reason
+    calls = [call for call in record.history.operations if call.outcome == "ok"]
+    puts = [call for call in calls if call.f == "ttls.PUT" and not call.key.endswith("/race")]
+    assert puts and not any("ttl" in str(put.value) for put in puts)
+    assert any(call.f == "ttls.GET" for call in calls), "the check after an iteration has run"
 
 
 def test_large_range_finds_lost_deletion_at_the_compact_revision(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -505,10 +510,31 @@ def test_machine_client_workload_finds_planted_bug(mutation: str, symptom: str, 
         assert any(("machine-client", symptom) == one.cause() for run in outcomes for one in run.violations)
 
 
-def test_campaign_accepts_keys_only_ranges_without_leases() -> None:
+def test_campaign_accepts_keys_only_ranges_without_leases(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Locks and queues once took the leases of other contenders from such ranges."""
+    predecessor = WaitQueue._predecessor
+    get = RpcClient.get
+    reached: set[str] = set()
+
+    async def predecessor_and_record(*arguments: Any) -> Any:
+        earlier = await predecessor(*arguments)
+        if earlier is not None:
+            reached.add("a contended lock")
+        return earlier
+
+    async def get_and_record(*arguments: Any, **options: Any) -> GetResult:
+        result = await get(*arguments, **options)
+        # A worker asks for one job more than others have claimed.
+        if options.get("keys_only") and len(result.kvs) > 1:
+            reached.add("a claimed job")
+        return result
+
+    monkeypatch.setattr(WaitQueue, "_predecessor", predecessor_and_record)
+    monkeypatch.setattr(RpcClient, "get", get_and_record)
     with keys_only_without_lease():
         outcome, _ = run_plan(Plan(seed=3, seconds=3.0, workloads=("lock", "queues"), schedule=()))
     assert outcome.verdict == "valid", outcome.reason
+    assert reached == {"a contended lock", "a claimed job"}
 
 
 def test_v2_workload_finds_wrong_role_matching(monkeypatch: pytest.MonkeyPatch) -> None:
