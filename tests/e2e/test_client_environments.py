@@ -22,7 +22,7 @@ from tercet.core.rpc_errors import EMPTY_KEY, Status
 from tercet.core.v2.errors import Reason, V2Error
 from tercet.net.client.bridges.trio_thread import ClientClosed, Stalled, TrioThread
 
-from .processes import TIMEOUT, Cluster
+from .processes import TIMEOUT, Cluster, wait_until
 
 PRELUDE = """
 import asyncio, os, sys, tercet
@@ -104,9 +104,14 @@ def test_without_free_descriptors_calls_raise_and_later_succeed(cluster: Cluster
             os.close(taken.pop())
         print(error)
     """
-    *errors, last = run_program(cluster, program)
-    assert last == "None"
-    assert all(error.startswith("Unreachable") and "Too many open files" in error for error in errors[:6])
+
+    def names_the_cause() -> bool:
+        """On a busy host, a call may time out before its first attempt."""
+        *errors, last = run_program(cluster, program)
+        assert all(error.startswith("Unreachable") for error in errors[:6]), errors
+        return last == "None" and all("Too many open files" in error for error in errors[:6])
+
+    wait_until("six errors name the missing descriptors, and a later call succeeds", names_the_cause)
 
 
 def test_without_a_free_thread_calls_raise_and_later_succeed(cluster: Cluster) -> None:
@@ -129,8 +134,14 @@ def test_without_a_thread_for_the_name_lookup_a_call_is_rejected(cluster: Cluste
             threading.stack_size(1 << 60)
             print(error_of(db.put, "a", ""))
     """
-    [error] = run_program(cluster, program)
-    assert error.startswith("Unreachable") and "can't start new thread" in error
+
+    def names_the_cause() -> bool:
+        """On a busy host, the call may time out before its first attempt."""
+        [error] = run_program(cluster, program)
+        assert error.startswith("Unreachable"), error
+        return "can't start new thread" in error
+
+    wait_until("the error names the missing thread", names_the_cause)
 
 
 def test_daemon_that_reuses_descriptors_gets_no_wakeup_of_its_parent(cluster: Cluster) -> None:

@@ -248,7 +248,7 @@ def test_asyncio_body_is_cancelled_when_its_lease_is_lost(cluster: Cluster) -> N
         assert task is not None
         async with connect(cluster) as db:
             with pytest.raises(tercet.LeaseLost):
-                async with db.lock("l", ttl=2) as held:
+                async with db.lock("l", ttl=TTL) as held:
                     await asyncio.to_thread(cluster.etcdctl, "lease", "revoke", f"{held.lease.id:x}")
                     await asyncio.sleep(TIMEOUT)
             assert task.cancelling() == 0

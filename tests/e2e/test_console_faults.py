@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -35,8 +34,6 @@ from .shop_machine import FLAGS, order_request
 
 pytestmark = pytest.mark.needs("chromium")
 
-STALE_SECONDS = 3
-RECOVERY_SECONDS = 5
 VIEW_AND_PLAYER = f"({TEXT} + document.getElementById('player')?.contentDocument?.body?.textContent)"
 #: Each view's URL, and what it shows while two members are down. None means that it is marked as stale.
 VIEWS = {
@@ -64,11 +61,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def page(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
     with Browser(tmp_path_factory.mktemp("browser") / "profile", 1366, 768) as browser:
         yield browser
-
-
-def scaled(seconds: float) -> float:
-    """Extend a deadline by the factor by which the host is overloaded."""
-    return seconds * max(1, os.getloadavg()[0] / len(os.sched_getaffinity(0)))
 
 
 @contextmanager
@@ -127,27 +119,23 @@ def test_view_agrees_with_the_api_or_is_marked_and_recovers(
     leader = cluster.leader()
     serving, follower = (member for member in cluster.members if member is not leader)
 
-    def expect_current(text: str, seconds: float) -> None:
-        expect(page, f"{FRESHNESS} === 'current' && {VIEW_AND_PLAYER}.includes('{text}')", scaled(seconds))
+    def expect_current(text: str) -> None:
+        expect(page, f"{FRESHNESS} === 'current' && {VIEW_AND_PLAYER}.includes('{text}')")
 
     def expect_marked() -> None:
-        expect(
-            page,
-            f"{FRESHNESS} === 'stale' && document.getElementById('stale').innerText",
-            scaled(STALE_SECONDS),
-        )
+        expect(page, f"{FRESHNESS} === 'stale' && document.getElementById('stale').innerText")
         assert "Healthy" not in page.evaluate(TEXT)
 
     text = change_data(leader, view)
     visit(page, serving, fragment)
-    expect_current(text, 30)
+    expect_current(text)
 
     for fault in (paused, killed):
         with fault(serving):
             expect_marked()
             text = change_data(leader, view)
         cluster.wait_healthy()
-        expect_current(text, RECOVERY_SECONDS)
+        expect_current(text)
     if view == "members":
         events = page.evaluate("document.getElementById('events').innerText")
         assert "serves this page is reachable again" in events
@@ -161,7 +149,7 @@ def test_view_agrees_with_the_api_or_is_marked_and_recovers(
             expect_marked()
             assert text in page.evaluate(TEXT)
     cluster.wait_healthy()
-    expect_current(change_data(cluster.leader(), view), RECOVERY_SECONDS)
+    expect_current(change_data(cluster.leader(), view))
     assert page.evaluate("problems") == []
 
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import signal
 import sys
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
 
-from .processes import Cluster, wait_until
+from .processes import TIMEOUT, Cluster, wait_until
 
 STALL_MESSAGE = "the event loop has stalled for 3 s"
 #: A build with a bug: applying a Put never ends.
@@ -30,8 +32,9 @@ def test_stalled_member_logs_the_stall_and_exits_on_a_second_signal(tmp_path: Pa
     cluster = Cluster(tmp_path)
     member = cluster.members[0]
     member.program = [sys.executable, "-P", "-c", ENDLESS_PUT]
-    with cluster:
-        assert member.http("/v3/kv/put", {"key": "aw=="}, timeout=1) is None
+    # The connection stays open, because the member drops a waiting request if its client disconnects.
+    with cluster, closing(HTTPConnection(member.endpoint, timeout=TIMEOUT)) as connection:
+        connection.request("POST", "/v3/kv/put", '{"key": "aw=="}')
         wait_until("the stall is logged", lambda: STALL_MESSAGE in member.log)
 
         def exits_on_signal() -> bool:

@@ -8,10 +8,13 @@ from functools import partial
 
 import pytest
 import trio
+import trio.testing
 
 from tercet.core.wire.peer import MAGIC, Hello, encode
 from tercet.jepsen_like.real.network import CLIENTS, ProxyNetwork, RunClock
 from tercet.jepsen_like.real.port_reservation import HOST
+
+TIMEOUT = 60.0  # seconds; only a failing test waits so long
 
 
 @asynccontextmanager
@@ -33,25 +36,32 @@ async def echo(peers: bool = False) -> AsyncIterator[tuple[ProxyNetwork, int]]:
         nursery.cancel_scope.cancel()
 
 
-async def echoed(stream: trio.SocketStream, data: bytes, seconds: float) -> bool:
-    """Return whether the echo arrives within the timeout, which starts before the data is sent."""
-    with trio.move_on_after(seconds):
+async def echoed(stream: trio.SocketStream, data: bytes) -> bool:
+    """Send data, and return whether its echo arrives instead of the end of the stream."""
+    with trio.fail_after(TIMEOUT):
         await stream.send_all(data)
         return bytes(await stream.receive_some()) == data
-    return False
+
+
+async def is_silent(stream: trio.SocketStream) -> bool:
+    """Return whether nothing has arrived once the relay and the server have done all that they can."""
+    await trio.testing.wait_all_tasks_blocked()
+    return not stream.socket.is_readable()
 
 
 async def test_one_way_cut_or_clog_holds_data_until_healed() -> None:
     async with echo() as (network, port), await trio.open_tcp_stream(HOST, port) as stream:
-        assert await echoed(stream, b"a", 5)
+        assert await echoed(stream, b"a")
         for ends in ([CLIENTS], ["n1"]), (["n1"], [CLIENTS]):
             (link,) = network.links(*ends)
             link.cut += 1
-            assert not await echoed(stream, b"b", 0.1)
+            await stream.send_all(b"b")
+            assert await is_silent(stream)
             link.cut -= 1
             assert bytes(await stream.receive_some()) == b"b"
             link.clogged += 1
-            assert not await echoed(stream, b"c", 0.1)
+            await stream.send_all(b"c")
+            assert await is_silent(stream)
             link.release()
             assert bytes(await stream.receive_some()) == b"c"
 
@@ -61,35 +71,31 @@ async def test_one_way_cut_or_clog_holds_data_until_healed() -> None:
 )
 async def test_latency_bandwidth_and_loss_delay_data(field: str, value: float) -> None:
     async with echo() as (network, port), await trio.open_tcp_stream(HOST, port) as stream:
-        assert await echoed(stream, b"a", 5)
+        assert await echoed(stream, b"a")
         (link,) = network.links([CLIENTS], ["n1"])
         setattr(link, field, value)
         began = trio.current_time()
-        assert not await echoed(stream, b"b", 0.08)
-        if field != "loss":  # loss delays by seconds
-            assert bytes(await stream.receive_some()) == b"b"
-            assert trio.current_time() - began >= 0.1
+        assert await echoed(stream, b"b")
+        assert trio.current_time() - began >= 0.1
 
 
 async def test_connections_can_be_reset_half_opened_and_refused() -> None:
     async with echo() as (network, port):
         ends = network.host(CLIENTS), network.host("n1")
         async with await trio.open_tcp_stream(HOST, port) as stream:
-            assert await echoed(stream, b"a", 5)
+            assert await echoed(stream, b"a")
             assert network.reset_between(*ends) == 1
             with pytest.raises(trio.BrokenResourceError):
                 await stream.receive_some()
         async with await trio.open_tcp_stream(HOST, port) as stream:
-            assert await echoed(stream, b"a", 5)
+            assert await echoed(stream, b"a")
             assert network.half_open_between(*reversed(ends)) == 1
-            with trio.move_on_after(0.1) as silence:
-                await stream.receive_some()
-            assert silence.cancelled_caught, "the client must not notice a half-open connection"
+            assert await is_silent(stream), "the client must not notice a half-open connection"
             with pytest.raises(trio.BrokenResourceError):
-                await echoed(stream, b"b", 5)
+                await echoed(stream, b"b")
         ends[1].refuses = True
         async with await trio.open_tcp_stream(HOST, port) as stream:
-            assert not await echoed(stream, b"a", 5)
+            assert not await echoed(stream, b"a")
 
 
 @pytest.mark.parametrize("etcd", [False, True])
@@ -101,8 +107,9 @@ async def test_peer_is_identified_by_its_advertised_url(etcd: bool) -> None:
         hello = MAGIC + encode(Hello(1, 2, 3, 4, peer_urls=(url,)))
         request = f"GET /raft/stream/message/1 HTTP/1.1\r\nX-Peerurls: {url}\r\n\r\n".encode()
         async with await trio.open_tcp_stream(HOST, port) as stream:
-            assert await echoed(stream, request if etcd else hello, 5)
+            assert await echoed(stream, request if etcd else hello)
             (link,) = network.links(["n2"], ["n1"])
             link.cut += 1
-            assert not await echoed(stream, b"b", 0.1)
+            await stream.send_all(b"b")
+            assert await is_silent(stream)
         nursery.cancel_scope.cancel()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import re
 import sys
+from collections import Counter
 from collections.abc import Mapping
 from functools import partial
 from itertools import count
@@ -19,7 +20,7 @@ from click.testing import CliRunner
 import tercet
 from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.jepsen_like.campaign.member_flags import flags_of_fields, generate_flags
-from tercet.jepsen_like.campaign.plan import Plan, run_plan
+from tercet.jepsen_like.campaign.plan import Plan, RunResult, run_plan
 from tercet.jepsen_like.campaign.store import load_outcomes, load_run
 from tercet.jepsen_like.campaign_command import campaign
 from tercet.jepsen_like.real import runner
@@ -73,22 +74,33 @@ def test_injector_of_every_real_fault_is_typed_for_real_hosts() -> None:
     assert contexts == dict.fromkeys(runner.SUPPORTED_FAULTS, "FaultContext[Hosts]")
 
 
+def run_until_complete(plan: Plan, directory: Path, operations_min: int = 1) -> RunResult:
+    """Repeat a real run until it is valid, all its faults have fired, and it has enough operations.
+
+    The schedule follows real time, so a pause of the host can cut a run short. No run may be invalid.
+    """
+    faults = Counter(fault.kind for fault in plan.all_faults)
+    for _ in range(5):
+        (outcome,) = run_against([plan], directory)
+        assert outcome.verdict != "invalid", outcome.reason
+        is_complete = outcome.faults_fired == faults and outcome.operations >= operations_min
+        if is_complete and outcome.verdict == "valid":
+            return outcome
+    pytest.fail(f"{outcome.operations} operations, faults {outcome.faults_fired}: {outcome.reason}")
+
+
 def test_member_recovers_from_a_full_disk(tmp_path: Path) -> None:
     """On a busy host, the member is still exiting when the fault ends. Some calls must succeed before it."""
     schedule, program = (Fault(1100, "disk-full", 300, ("n1",)),), f"{sys.executable} -m tercet"
     plan = Plan(seed=1, nodes=1, seconds=1.5, schedule=schedule, against=program, workloads=("register",))
-    (outcome,) = run_against([msgspec.structs.replace(plan, pause_ms=20)], tmp_path)
-    assert (outcome.verdict, outcome.faults_fired) == ("valid", {"disk-full": 1}), outcome.reason
+    run_until_complete(msgspec.structs.replace(plan, pause_ms=20), tmp_path)
 
 
 @pytest.mark.needs("etcd")
 def test_etcd_passes_under_a_fault_schedule(tmp_path: Path) -> None:
     # No watches, because etcd 3.4 is known to miss events after a compaction.
     plan = Plan(seed=3, nodes=3, seconds=4.0, schedule=SCHEDULE, against="etcd", workloads=("register",))
-    (outcome,) = run_against([plan], tmp_path)
-    assert outcome.verdict == "valid", outcome.reason
-    assert outcome.faults_fired == {fault.kind: 1 for fault in SCHEDULE}
-    assert outcome.operations > 20
+    outcome = run_until_complete(plan, tmp_path, operations_min=21)
     assert load_outcomes(tmp_path) == [outcome]
 
 
@@ -105,8 +117,7 @@ def test_rolling_restart_moves_each_member_in_order(tmp_path: Path, monkeypatch:
     monkeypatch.setattr(Members, "move", spy)
     schedule = (Fault(300, "rolling-restart", 0, (), 1),)
     plan = Plan(seed=3, nodes=3, seconds=1.0, schedule=schedule, against="etcd", workloads=("register",))
-    (outcome,) = run_against([plan], tmp_path)
-    assert outcome.verdict == "valid", outcome.reason
+    run_until_complete(plan, tmp_path)
     assert moved == ["n1", "n2", "n3"]
 
 

@@ -392,27 +392,28 @@ def test_invalid_flags_are_rejected(flags: dict[str, Any], text: str) -> None:
 
 
 @pytest.fixture
-def options(tmp_path: Path) -> Iterator[dict[str, str]]:
-    """Flags for a member on free ports."""
+def options(tmp_path: Path) -> Iterator[dict[str, Any]]:
+    """Arguments for a member on free ports, with a timeout that allows for a slow disk."""
     with ExitStack() as held:
         client, peer = (f"http://127.0.0.1:{port}" for port in held_ports(2, held))
         yield {
             "data_dir": str(tmp_path / "n1"),
             "initial_cluster": f"n1={peer}",
             "listen_client_urls": client,
+            "timeout": 60,
         }
 
 
-async def test_real_member_keeps_its_state_across_restarts(options: dict[str, str]) -> None:
+async def test_real_member_keeps_its_state_across_restarts(options: dict[str, Any]) -> None:
     for times in (1, 2):
         async with single_member(**options) as db:
             assert await db.call(Counter.add, "ann") == times
-            async with tercet.connect(options["listen_client_urls"]) as other:
+            async with tercet.connect(options["listen_client_urls"], timeout=60) as other:
                 assert await other.call(Counter.of, "ann") == times
 
 
 async def test_member_keeps_its_relative_data_directory_after_chdir(
-    options: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    options: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     async with single_member(**options | {"data_dir": "n1"}) as db:
@@ -421,7 +422,7 @@ async def test_member_keeps_its_relative_data_directory_after_chdir(
         assert await db.call(Counter.add, "ann") == 1
 
 
-def test_member_runs_on_asyncio_and_stops_with_its_body(options: dict[str, str]) -> None:
+def test_member_runs_on_asyncio_and_stops_with_its_body(options: dict[str, Any]) -> None:
     async def add() -> None:
         async with single_member(**options) as db, db.lock("l") as held:
             await db.put("count", str(await db.call(Counter.add, "ann")), held=held)
@@ -435,20 +436,21 @@ def test_member_runs_on_asyncio_and_stops_with_its_body(options: dict[str, str])
             asyncio.run(add())
 
 
-async def test_gc_is_unfrozen_after_the_member_stops(options: dict[str, str]) -> None:
+async def test_gc_is_unfrozen_after_the_member_stops(options: dict[str, Any]) -> None:
+    gc.unfreeze()  # what conftest.py and earlier tests have frozen
     async with single_member(**options):
         assert gc.get_freeze_count()
     assert not gc.get_freeze_count()
 
 
-async def test_second_member_with_the_same_ports_fails_to_start(options: dict[str, str]) -> None:
+async def test_second_member_with_the_same_ports_fails_to_start(options: dict[str, Any]) -> None:
     async with single_member(**options):
         with pytest.raises(tercet.MemberStopped, match=r"in use|address already"):
             async with single_member(**options):
                 pass
 
 
-async def test_a_member_with_machines_runs_outside_the_main_thread(options: dict[str, str]) -> None:
+async def test_a_member_with_machines_runs_outside_the_main_thread(options: dict[str, Any]) -> None:
     async def add() -> int:
         async with single_member(**options) as db:
             total: int = await db.call(Counter.add, "ann")
@@ -458,7 +460,7 @@ async def test_a_member_with_machines_runs_outside_the_main_thread(options: dict
 
 
 async def test_write_whose_fsync_failed_is_never_visible(
-    options: dict[str, str], monkeypatch: pytest.MonkeyPatch
+    options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Neither the writer nor a watcher in the member's own process sees an entry whose fsync failed."""
     observed: list[object] = []

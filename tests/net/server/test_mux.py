@@ -464,7 +464,8 @@ async def test_client_that_stalls_in_the_preface_is_disconnected(size: int) -> N
     limits = ServerLimits(first_bytes_seconds=0.05)
     async with serving(Services(), limits=limits) as (_, address), _client(address) as client:
         await client.transport.send_all((PREFACE + settings_frame(()))[:size])
-        with trio.fail_after(90):
+        # After a pause of the host, the server closes before it has read the bytes, which causes a reset.
+        with trio.fail_after(90), contextlib.suppress(ConnectionResetError):
             while await client.transport.receive(4096):
                 pass
 

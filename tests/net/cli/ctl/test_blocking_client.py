@@ -16,12 +16,14 @@ from tercet.core.errors import TercetError
 from tercet.core.rpc_errors import RpcError
 from tercet.core.wire.proto import kv_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.cli.ctl import blocking_client
 from tercet.net.cli.ctl.blocking_client import BlockingClient, call_once
 from tercet.net.cli.ctl.calls import TooLarge
 from tercet.net.cli.ctl.errors import BAD_CONNECTION, Failure
 from tercet.net.cli.ctl.settings import Settings
 from tercet.net.client.rpc.errors import ConnectionLost, RequestTimedOut, Unreachable
 
+TIMEOUT = 60.0  # seconds; only a failing test waits so long
 RANGE, PUT = "/etcdserverpb.KV/Range", "/etcdserverpb.KV/Put"
 Handler = Callable[[str, bytes, grpc.ServicerContext], bytes]
 
@@ -84,8 +86,10 @@ def greet_and_disconnect(connection: socket.socket) -> None:
     connection.shutdown(socket.SHUT_WR)
 
 
-def settings(*endpoints: str, seconds: float = 20.0, **more: Any) -> Settings:
-    return Settings(endpoints, seconds, None, more.pop("login", None), **more)
+def settings(
+    *endpoints: str, seconds: float = TIMEOUT, dial_timeout: float = TIMEOUT, **more: Any
+) -> Settings:
+    return Settings(endpoints, seconds, None, more.pop("login", None), dial_timeout=dial_timeout, **more)
 
 
 def echo_count(method: str, message: bytes, context: grpc.ServicerContext) -> bytes:
@@ -218,7 +222,7 @@ def resolve(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
 
     def look_up(host: str | bytes, *arguments: Any, **options: Any) -> Any:
         if host == b"slow.test":
-            assert event.wait(10), "the command has waited for the lookup"
+            assert event.wait(TIMEOUT), "the command has waited for the lookup"
             host = "127.0.0.1"
         return getaddrinfo(host, *arguments, **options)
 
@@ -250,8 +254,12 @@ def test_lookup_continues_after_the_dial_timeout(resolve: threading.Event) -> No
         return look_up(host, *arguments, **options)
 
     def end_lookup(connection: socket.socket) -> None:
-        connection.close()
         resolve.set()
+        connection.close()
+
+    def dial_timeout(_: Settings) -> float:
+        """Let only the dials during the lookup time out, because a later failure would repeat the lookup."""
+        return TIMEOUT if resolve.is_set() else 0.05
 
     with (
         serving(echo_count) as endpoint,
@@ -259,8 +267,9 @@ def test_lookup_continues_after_the_dial_timeout(resolve: threading.Event) -> No
         pytest.MonkeyPatch.context() as patch,
     ):
         patch.setattr(socket, "getaddrinfo", count)
+        patch.setattr(blocking_client, "_dial_timeout", dial_timeout)
         slow = endpoint.replace("127.0.0.1", "slow.test")
-        call_once(settings(slow, broken, dial_timeout=1.0), PUT, rpc.PutRequest(), rpc.PutResponse)
+        call_once(settings(slow, broken), PUT, rpc.PutRequest(), rpc.PutResponse)
     assert len(lookups) == 1
 
 

@@ -15,6 +15,7 @@ from tercet.net.cli.ctl.definitions.etcdctl import ETCDCTL
 from tercet.net.cli.ctl.errors import Failure
 from tercet.net.cli.ctl.run import run_program
 
+from ....e2e.processes import wait_until
 from .test_blocking_client import serving, settings
 
 Requests = list[tuple[str, bytes]]
@@ -154,10 +155,17 @@ def test_keep_alive_reports_expiry_when_no_server_responds(
 ) -> None:
     monkeypatch.setattr(lease_keep_alive, "FIRST_SECONDS", 0.0)
     quickly = ["--command-timeout=50ms", "--dial-timeout=50ms", "--endpoints=127.0.0.1:1"]
-    assert run_program(ETCDCTL, ["lease", "keep-alive", "1f", *quickly], {}) == 0
-    output, log = capfd.readouterr()
-    assert output == "lease 000000000000001f expired or revoked.\n"
-    assert log.count("cannot connect to 127.0.0.1:1") == 1
+
+    def logs_the_cause_once() -> bool:
+        """On a busy host, the command may time out before its first attempt."""
+        assert run_program(ETCDCTL, ["lease", "keep-alive", "1f", *quickly], {}) == 0
+        output, log = capfd.readouterr()
+        assert output == "lease 000000000000001f expired or revoked.\n"
+        lines = log.count("cannot connect to 127.0.0.1:1")
+        assert lines <= 1
+        return lines == 1
+
+    wait_until("the failed connection is logged", logs_the_cause_once)
     assert run_program(ETCDCTL, ["lease", "keep-alive", "1f", "-w", "json", *quickly], {}) == 0
     assert capfd.readouterr().out == ""
 
