@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import itertools
 import re
 from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner, Result
@@ -32,13 +30,6 @@ def write(tmp_path: Path) -> ProgramWriter:
         return file
 
     return program
-
-
-@pytest.fixture(autouse=True)
-def brief(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Limit shrinking to a number of attempts, with a clock on which each takes a second."""
-    monkeypatch.setattr(parts, "time", SimpleNamespace(process_time=itertools.count().__next__))
-    monkeypatch.setattr(parts, "_SHRINK_SECONDS", 200)
 
 
 def check(*arguments: str | Path) -> Result:
