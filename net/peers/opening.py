@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 import trio
 
 from tercet.core.wire.peer import FrameDecoder
@@ -21,13 +24,41 @@ class Opening:
         self.dialing = trio.CancelScope()
         #: Set when the member has finished with the connection, or has given up.
         self.closed = trio.Event()
-        #: The pings that the peer has sent on its own connection in the meantime.
-        self.pings = 0
+        # The pings that the peer has sent on its own connection in the meantime.
+        self._pings = 0
+        # Encloses the attempt to dial that is in progress, if it began before the first of those pings.
+        self._early_attempt: trio.CancelScope | None = None
 
     @property
     def is_waiting(self) -> bool:
         """Whether ``offer`` would take a connection."""
         return self.result is None and not self.closed.is_set()
+
+    @contextmanager
+    def attempt(self) -> Iterator[trio.CancelScope]:
+        """Enclose one attempt to dial, which ``on_ping`` may cancel. The caller then has to dial again."""
+        with trio.CancelScope() as scope:
+            if self._pings == 0:
+                self._early_attempt = scope
+            try:
+                yield scope
+            finally:
+                self._early_attempt = None
+
+    def on_ping(self) -> bool:
+        """Record a ping from the peer, and return whether to ask the peer for a reverse connection."""
+        if not self.is_waiting:
+            return False
+        self._pings += 1
+        # A restarted peer pings at once. The member's own attempt may still succeed before the second ping.
+        if self._pings == 1:
+            return False
+        # A proxy has accepted the attempt while the peer was down, and will never respond. That does not show
+        # that the peer is unreachable now, so a new attempt comes first.
+        if self._early_attempt is not None:
+            self._early_attempt.cancel()
+            return False
+        return True
 
     def offer(self, connection: Connection, decoder: FrameDecoder) -> bool:
         """Return whether the connection was taken. Otherwise it is closed."""

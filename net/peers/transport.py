@@ -363,7 +363,10 @@ class Peers:
             was_listening = peer.was_listening
             peer.was_listening = False
             try:
-                await self._dial(peer, url, lap, opening, snapshot=False)
+                with opening.attempt() as attempt:
+                    await self._dial(peer, url, lap, opening, snapshot=False)
+                if attempt.cancelled_caught:
+                    continue  # the peer is running, so there is no reason to back off
                 peer.was_listening = True
                 return
             except (OSError, trio.ClosedResourceError) as error:
@@ -463,11 +466,8 @@ class Peers:
             return []
         requests = []
         for snapshot, opening in peer.openings.items():
-            if opening.is_waiting:
-                opening.pings += 1
-                # A restarted peer pings at once. Until its second ping, this member has redialed too.
-                if opening.pings > 1:
-                    requests.append(ReverseRequest(snapshot))
+            if opening.on_ping():
+                requests.append(ReverseRequest(snapshot))
         return requests
 
     async def use_reverse(self, hello: Hello, connection: Connection) -> None:

@@ -126,3 +126,24 @@ def test_members_that_swap_addresses_recover_while_their_records_are_stale() -> 
         await write_through(sim, cluster, "n1")
 
     in_cluster(test)
+
+
+def test_attempt_that_hangs_since_before_a_peer_started_leads_to_no_reverse_connection() -> None:
+    """A proxy has the same effect as these lookups, if it accepts connections while the peer is down."""
+
+    async def test(sim: SimWorld, cluster: Cluster) -> None:
+        leader, follower = roles(cluster)
+        follower_id = cluster.nodes[follower].member_id
+        sim.network.names.delay = 60.0
+        sim.kill(follower)
+        await sim.sleep(1)
+        sim.network.names.delay = 0.0
+        sim.restart(follower)
+        await sim.sleep(0.5)
+        assert cluster.nodes[leader].connected_since(follower_id) is None  # the attempt still hangs
+        await sim.sleep(2)
+        assert cluster.nodes[leader].connected_since(follower_id) is not None
+        messages = [message for _, _, message, _ in sim.host(leader).lines]
+        assert "cannot reach peer; using a connection that it has dialed" not in messages
+
+    in_cluster(test)
