@@ -524,7 +524,7 @@ def test_campaign_accepts_keys_only_ranges_without_leases(monkeypatch: pytest.Mo
 
     async def get_and_record(*arguments: Any, **options: Any) -> GetResult:
         result = await get(*arguments, **options)
-        # A worker asks for one job more than others have claimed.
+        # A worker requests one job more than others have claimed.
         if options.get("keys_only") and len(result.kvs) > 1:
             reached.add("a claimed job")
         return result
