@@ -1,6 +1,6 @@
 """``tercet top``: a live terminal view of a cluster's members.
 
-It only uses MemberList and Status, which need no authentication, so it also works with etcd clusters.
+It only uses MemberList, Status and Authenticate, so it also works with etcd clusters.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from typing import Any, TypeVar
 
 import click
 from rich.console import Console, Group
@@ -18,7 +19,9 @@ from rich.table import Table
 from rich.text import Text
 
 from tercet.core.errors import TercetError
+from tercet.core.rpc_errors import USER_EMPTY, RpcError
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.client.rpc.retry import wants_token
 from tercet.net.server.console.fault_tolerance import fault_tolerance
 from tercet.net.tls.settings import ClientTls
 
@@ -30,6 +33,8 @@ __all__ = ["ClusterStatus", "StatusPoller", "render", "top"]
 
 TIMEOUT_SECONDS = 1.0
 ONCE_TIMEOUT_SECONDS = 5.0  # so that scripts do not mistake a busy member or an election for a failure
+
+ResponseT = TypeVar("ResponseT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +65,9 @@ class StatusPoller:
     """Polls a cluster. It remembers the members, so the original endpoint may fail."""
 
     def __init__(self, settings: Settings) -> None:
-        self._settings = settings
+        self._login = settings.login  # the user's name and password, or None
+        #: Has the latest token instead of the login, so that a new connection does not log in again.
+        self._settings = settings._replace(login=None)
         self._members: tuple[rpc.Member, ...] = ()
         self._last = (0.0, 0)
 
@@ -69,9 +76,9 @@ class StatusPoller:
         error_message = ""
         known = tuple(url for member in self._members for url in member.clientURLs)
         try:
-            with BlockingClient(self._settings, known or self._settings.endpoints) as client:
-                path = "/etcdserverpb.Cluster/MemberList"
-                response = client.call(path, rpc.MemberListRequest(), rpc.MemberListResponse)
+            endpoints = known or self._settings.endpoints
+            path = "/etcdserverpb.Cluster/MemberList"
+            response = self._call(endpoints, path, rpc.MemberListRequest(), rpc.MemberListResponse)
             self._members = tuple(sorted(response.members, key=lambda one: (not one.name, one.name)))
         except TercetError as error:
             error_message = _describe(error)
@@ -88,12 +95,31 @@ class StatusPoller:
         if not member.clientURLs:
             return "it has not started yet"
         try:
-            with BlockingClient(self._settings, tuple(member.clientURLs)) as client:
-                return client.call(
-                    "/etcdserverpb.Maintenance/Status", rpc.StatusRequest(), rpc.StatusResponse
-                )
+            path = "/etcdserverpb.Maintenance/Status"
+            return self._call(tuple(member.clientURLs), path, rpc.StatusRequest(), rpc.StatusResponse)
         except TercetError as error:
             return _describe(error)
+
+    def _call(
+        self, endpoints: Sequence[str], path: str, request: Any, response_type: type[ResponseT]
+    ) -> ResponseT:
+        """Make a call, and log in only if the member requires a new token. Raises ``TercetError``.
+
+        A login needs a quorum and hashes the password, so later polls reuse its token.
+        """
+        with BlockingClient(self._settings, endpoints) as client:
+            try:
+                return client.call(path, request, response_type)
+            except RpcError as error:
+                if self._login is None or not wants_token(error.message):
+                    raise
+        name, password = self._login
+        login = rpc.AuthenticateRequest(name=name, password=password)
+        with BlockingClient(self._settings._replace(token=""), endpoints) as client:
+            response = client.call("/etcdserverpb.Auth/Authenticate", login, rpc.AuthenticateResponse)
+        self._settings = self._settings._replace(token=response.token)
+        with BlockingClient(self._settings, endpoints) as client:
+            return client.call(path, request, response_type)
 
     def _rate(self, states: dict[int, rpc.StatusResponse]) -> float | None:
         now = time.monotonic()
@@ -104,7 +130,21 @@ class StatusPoller:
 
 
 def _describe(error: TercetError) -> str:
+    if isinstance(error, RpcError) and error.message == USER_EMPTY.message:
+        return "authentication is enabled: pass --user, or a user's certificate with --cert and --key"
     return with_advice(cause_of(error)) or error_text(error)
+
+
+def _read_login(user: str, password: str) -> tuple[str, str] | None:
+    """Return the name and the password, or None without a user. Prompt for a missing password."""
+    if not user:
+        return None
+    if password:
+        return user, password
+    name, colon, password = user.partition(":")
+    if not colon:
+        password = click.prompt("Password", hide_input=True, err=True)
+    return name, password
 
 
 def render(status: ClusterStatus) -> Group:
@@ -159,17 +199,29 @@ def _row(
 @click.option("--cacert", default="", envvar="ETCDCTL_CACERT", help="CA file to verify the members.")
 @click.option("--cert", default="", envvar="ETCDCTL_CERT", help="Client certificate file.")
 @click.option("--key", default="", envvar="ETCDCTL_KEY", help="Client key file.")
+@click.option("--user", default="", envvar="ETCDCTL_USER", metavar="NAME[:PASSWORD]",
+              help="User to log in as, if auth is enabled.")  # fmt: skip
+@click.option("--password", default="", envvar="ETCDCTL_PASSWORD", help="The user's password.")
 @click.option("--interval", default=1.0, show_default=True, type=click.FloatRange(0.2),
               help="Refresh interval in seconds.")  # fmt: skip
 @click.option("--once", is_flag=True, help="Print once; exit with status 1 if writes are unavailable.")
-def top(endpoints: tuple[str, ...], cacert: str, cert: str, key: str, interval: float, once: bool) -> None:
+def top(
+    endpoints: tuple[str, ...],
+    cacert: str,
+    cert: str,
+    key: str,
+    user: str,
+    password: str,
+    interval: float,
+    once: bool,
+) -> None:
     """Monitor the leader, replication lag and fault tolerance. Press Ctrl-C to exit."""
     tls = ClientTls(ca_file=cacert, cert_file=cert, key_file=key) if cacert or cert else None
     console = Console()
     once = once or not console.is_terminal  # a live display would write nothing to a pipe until Ctrl-C
     timeout = ONCE_TIMEOUT_SECONDS if once else TIMEOUT_SECONDS
     urls = tuple(url for text in endpoints for url in text.split(",") if url) or ("",)
-    poller = StatusPoller(Settings(urls, timeout, tls, None))
+    poller = StatusPoller(Settings(urls, timeout, tls, _read_login(user, password)))
     status = poller.poll()
     if once:
         console.print(render(status))

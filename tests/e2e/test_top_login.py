@@ -1,0 +1,65 @@
+"""``tercet top`` against a real member with authentication."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from urllib.request import urlopen
+
+import pytest
+from click.testing import CliRunner, Result
+
+from tercet.net.cli.ctl import top
+from tercet.net.cli.ctl.settings import Settings
+
+from .processes import TIMEOUT, Cluster
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with Cluster(tmp_path_factory.mktemp("login"), flags=["--bcrypt-cost=4"]) as running:
+        member = running.members[0]
+        assert member.http("/v3/auth/user/add", {"name": "root", "password": "se:cret"})
+        assert member.http("/v3/auth/user/grant", {"user": "root", "role": "root"})
+        assert member.http("/v3/auth/enable", {})
+        yield running
+
+
+@pytest.fixture(autouse=True)
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(top, "ONCE_TIMEOUT_SECONDS", TIMEOUT)
+
+
+def run_top(cluster: Cluster, flags: str, typed: str = "") -> Result:
+    return CliRunner().invoke(top.top, [f"--endpoints={cluster.endpoints}", *flags.split()], input=typed)
+
+
+@pytest.mark.parametrize(
+    ("flags", "typed"),
+    [("--user=root:se:cret", ""), ("--user=root --password=se:cret", ""), ("--user=root", "se:cret\n")],
+)
+def test_top_logs_in(cluster: Cluster, flags: str, typed: str) -> None:
+    result = run_top(cluster, flags, typed)
+    assert result.exit_code == 0, result.output
+    assert "leader" in result.output
+
+
+@pytest.mark.parametrize(("flags", "reason"), [("", "pass --user"), ("--user=root:x", "invalid user ID")])
+def test_top_says_why_it_is_not_logged_in(cluster: Cluster, flags: str, reason: str) -> None:
+    result = run_top(cluster, flags)
+    assert result.exit_code == 1
+    assert reason in " ".join(result.output.split())
+
+
+def test_poller_replaces_an_invalid_token_and_keeps_the_new_one(cluster: Cluster) -> None:
+    def logins() -> list[str]:
+        with urlopen(f"http://{cluster.endpoints}/metrics", timeout=TIMEOUT) as response:
+            lines = response.read().decode().splitlines()
+        return [line for line in lines if 'grpc_method="Authenticate"' in line]
+
+    settings = Settings((cluster.endpoints,), TIMEOUT, None, ("root", "se:cret"), token="expired.1")
+    poller = top.StatusPoller(settings)
+    assert poller.poll().leader
+    before = logins()
+    assert before
+    assert poller.poll().leader
+    assert logins() == before
