@@ -47,6 +47,8 @@ def node_samples(parts: MemberParts, config: MemberConfig) -> Iterator[Sample | 
     yield Sample("etcd_debugging_mvcc_compact_revision", float(max(0, machine.store.compacted)))
     yield Sample("etcd_debugging_mvcc_keys_total", float(machine.store.live_count()))
     for alarm in machine.alarms:
+        labels = (("alarm_type", alarm.name), ("server_id", f"{alarm.member:x}"))
+        yield Sample("etcd_debugging_server_alarms", 1.0, labels)
         if alarm.member == node.member_id:
             yield Sample("tercet_alarm_raised", 1.0, (("alarm", alarm.name),))
     size, in_use = map(float, parts.database_size())

@@ -112,6 +112,7 @@ DEFINITIONS: Mapping[str, Definition] = {
         "Total duration of a compaction.", _COMPACTION_MS
     ),
     "etcd_debugging_mvcc_pending_events_total": _gauge("Watch events waiting to be sent."),
+    "etcd_debugging_server_alarms": _gauge("1 for each active alarm in the cluster, by type and member."),
     "etcd_debugging_server_lease_expired_total": _counter("Leases expired by this member as leader."),
     "etcd_network_disconnected_peers_total": _counter("Lost peer connections, by peer."),
     "etcd_server_healthcheck": _gauge("Result of the last health check (1: passed), by type and name."),

@@ -40,6 +40,10 @@ def scrape(directory: Path, program: str, size: int) -> str:
         cluster.etcdctl("endpoint", "hashkv")
         cluster.etcdctl("defrag")
         assert first.http("/v3/kv/deleterange", {"key": "eA=="})
+        # The metric of alarms appears with the first one. No member has this ID.
+        assert first.http(
+            "/v3/maintenance/alarm", {"action": "ACTIVATE", "memberID": 255, "alarm": "NOSPACE"}
+        )
         if size > 1:
             cluster.members[-1].stop()
             wait_until("a lost peer is counted", lambda: "\netcd_network_disconnected_peers_total{" in page())
@@ -89,6 +93,7 @@ def test_metric_values_reflect_the_workload(tmp_path: Path) -> None:
     assert values["etcd_debugging_lease_ttl_total_count"] == 1
     assert values["etcd_debugging_lease_ttl_total_sum"] == 100
     assert values["etcd_debugging_auth_revision"] == 1
+    assert values['etcd_debugging_server_alarms{alarm_type="NOSPACE",server_id="ff"}'] == 1
     assert values["etcd_mvcc_hash_rev_duration_seconds_count"] == 1
     assert values["etcd_disk_backend_defrag_duration_seconds_count"] == 1
     assert values["etcd_debugging_mvcc_db_compaction_total_duration_milliseconds_count"] == 1
