@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from importlib import import_module
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from tercet.net.common.portable import use_utf8_output
+from tercet.net.common.portable import restart_python, use_utf8_output
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -66,6 +66,10 @@ def _run(arguments: Sequence[str] | None) -> NoReturn:
     command = args[0] if args else ""
     if command == "sim":
         _sim(args[1:])
+    # A student's server may iterate over a set of strings, so use the grader's hash seed. Python fixes it at
+    # startup. A caller that passes ``arguments`` is another program, which must not be restarted.
+    if arguments is None and args[:2] == ["lab", "check"] and os.environ.get("PYTHONHASHSEED") != "0":
+        restart_python({"PYTHONHASHSEED": "0"})
     if command in COMMANDS:
         module, name = COMMANDS[command]
         _click(module, name, args[1:], f"tercet {command}")

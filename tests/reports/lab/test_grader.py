@@ -211,3 +211,13 @@ def test_100_submissions_get_the_same_grades_in_any_order_and_with_any_jobs(tmp_
         Path("grades").rename(f"grades-{jobs}")
         assert_expected(results[-1], kinds)
     assert results[0] == results[1] == results[2]
+
+
+def test_check_has_the_hash_seed_of_the_grader(tmp_path: Path) -> None:
+    file = tmp_path / "raft.py"
+    file.write_text("import sys\nraise ValueError(f'randomized: {sys.flags.hash_randomization}')\n")
+    command = [sys.executable, "-m", "tercet", "lab", "check", str(file)]
+    environment = {name: value for name, value in os.environ.items() if name != "PYTHONHASHSEED"}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=90)
+    assert done.returncode == 2
+    assert "randomized: 0" in done.stderr
