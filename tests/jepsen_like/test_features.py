@@ -30,7 +30,7 @@ from tercet.jepsen_like.mutations.locks import keys_only_without_lease
 from tercet.jepsen_like.workloads.features import leases, membership
 from tercet.jepsen_like.workloads.features.auth.revoke import error_of
 from tercet.jepsen_like.workloads.features.base import FeatureClient, Indeterminate
-from tercet.jepsen_like.workloads.features.machines import failures
+from tercet.jepsen_like.workloads.features.machines import failures, lifecycle, tables
 from tercet.jepsen_like.workloads.features.machines.upgrades import TallyNext
 from tercet.jepsen_like.workloads.features.v2 import keys as features_tree
 from tercet.jepsen_like.workloads.features.v2 import ttl
@@ -249,6 +249,25 @@ def test_member_that_loops_forever_ends_the_run_with_its_stack(monkeypatch: pyte
     outcome, _ = run_workload("leases")
     assert outcome.violations[0].cause() == ("liveness", "bounded step")
     assert "in spin" in outcome.reason
+
+
+def test_machines_workload_finds_a_missing_last_observation(monkeypatch: pytest.MonkeyPatch) -> None:
+    run_on_model = vars(tables)["run_program"]
+    monkeypatch.setattr(tables, "run_program", lambda *args: [*run_on_model(*args), "one more"])
+    outcome, _ = run_workload("machines", 1.0, nodes=1)
+    assert "observed None, but 'one more'" in outcome.reason
+
+
+def test_lifecycle_workload_finds_a_missing_last_item(monkeypatch: pytest.MonkeyPatch) -> None:
+    inspect_all = vars(lifecycle)["inspect_all"]
+
+    async def without_last_item(feature: FeatureClient, elements: str, **fields: Any) -> Any:
+        inspected = await inspect_all(feature, elements, **fields)
+        return inspected[:-1] if elements == "items" else inspected
+
+    monkeypatch.setattr(lifecycle, "inspect_all", without_last_item)
+    outcomes = (run_workload("machine-lifecycle", seed=seed, nodes=1)[0] for seed in range(3, 7))
+    assert any("stored items instead of" in outcome.reason for outcome in outcomes)
 
 
 def test_every_feature_has_a_planted_bug() -> None:

@@ -356,7 +356,9 @@ class _Model:
         """
         await self._wait_for_rewrite(feature)
         stored_items = await inspect_all(feature, "items", page_size=100, machine=self.name, field="items")
-        for stored, item in zip(stored_items, self.items, strict=False):
+        if len(stored_items) != len(self.items):
+            raise Anomaly(f"{self.name} has {len(stored_items)} stored items instead of {len(self.items)}")
+        for stored, item in zip(stored_items, self.items, strict=True):
             what = f"the stored item {stored.key} of {self.name}"
             feature.check_equal(what, json.loads(stored.value), self._stored_json(item))
         await self._compare_timers(feature)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import pickle
 from functools import partial
+from itertools import zip_longest
 from typing import Any, Final
 
 from msgspec import json
@@ -217,6 +218,6 @@ def _compare_items(feature: FeatureClient, table: str, items: list[Any], expecte
 
 def _compare_observations(feature: FeatureClient, report: Report, expected: list[str]) -> None:
     """Check that a program has observed the same on the cluster as on the model."""
-    for number, (on_cluster, on_model) in enumerate(zip(report.observed, expected, strict=False)):
+    for number, (on_cluster, on_model) in enumerate(zip_longest(report.observed, expected)):
         text = f"operation {number} of a program observed {on_cluster!r}, but {on_model!r} on plain dicts"
         feature.check(on_cluster == on_model, text, feature.last_call)
