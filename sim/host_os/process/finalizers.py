@@ -518,18 +518,20 @@ class Owners(trio.abc.Instrument):
         roles: tuple[_Role, ...] = ("log handler", "destructor", "buffer")
         return any(map(owned.find, roles))
 
-    def finalize_at_exit(self, is_alone: bool) -> None:
+    def finalize_at_exit(self, is_alone: bool, run_handler: Callable[[Callable[[], object]], None]) -> None:
         """Finalize the objects of the calling process, which is ending normally, and flush its files.
 
         Args:
             is_alone: No daemon thread is left. If one is, the destructors are not called, because that thread
                 may still use any object, and may hold its lock.
+            run_handler: Calls an exit handler, and reports its error.
         """
         process = current_process()
         if not self.has_work_at_exit():  # this also records the process's newest objects
             return
         owned = self._objects_of(process)
-        _call_exit_finalizers(owned.finalizers)
+        for finalizer in reversed(owned.finalizers):  # the newest first, as in CPython
+            run_handler(partial(_call_exit_finalizer, finalizer))
         logging.shutdown([weakref.ref(handler) for handler in owned.find("log handler")])
         if is_alone:
             for item in owned.find("destructor"):
@@ -566,12 +568,13 @@ class Owners(trio.abc.Instrument):
         _close_abandoned(to_close)
 
 
-def _call_exit_finalizers(finalizers: list[Any]) -> None:
-    """Call these ``weakref.finalize`` objects as Python would at exit: newest first, ignoring errors."""
-    for finalizer in reversed(finalizers):
-        with suppress(Exception):  # CPython only prints it
-            if finalizer.atexit:
-                finalizer()
+def _call_exit_finalizer(finalizer: Any) -> None:
+    """Call a ``weakref.finalize`` object if Python would do so at exit."""
+    # Libraries clean up this way, and the program cannot catch their errors. For example, that of a
+    # ``TemporaryDirectory`` issues a warning, and fails if a fault hits one of its file calls.
+    with suppress(OSError, Warning):
+        if finalizer.atexit:
+            finalizer()
 
 
 def _flush_files(files: list[Any], *, is_alone: bool) -> None:

@@ -75,7 +75,7 @@ def shut_down(on_lingering: Callable[[], object]) -> None:
         _run_step(handlers.pop().call)  # the newest first
 
     is_alone = len(state.threads) == 1  # any thread besides this one is a daemon that is still running
-    _run_step(partial(current_owners().finalize_at_exit, is_alone=is_alone))
+    _run_step(partial(current_owners().finalize_at_exit, is_alone=is_alone, run_handler=_run_step))
 
 
 def register_before_join(function: Callable[..., object], /, *args: Any, **options: Any) -> None:

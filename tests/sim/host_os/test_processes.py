@@ -11,6 +11,7 @@ import socket
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -113,6 +114,28 @@ def test_normal_exit_joins_threads_runs_handlers_flushes_files_and_stops_daemons
 def test_exit_handler_that_raises_fails_the_test() -> None:
     with pytest.raises(FileNotFoundError):
         run(lambda: atexit.register(os.remove, "missing"))
+
+
+def test_assertion_of_a_finalizer_at_exit_fails_the_test_and_the_others_still_run() -> None:
+    calls: list[str] = []
+
+    def check() -> None:
+        assert calls, "nothing was called"
+
+    def program() -> None:
+        weakref.finalize(check, calls.append, "older")
+        weakref.finalize(check, check)
+
+    with pytest.raises(AssertionError, match="nothing was called"):
+        run(program)
+    assert calls == ["older"]
+
+
+def test_failed_cleanup_of_a_finalizer_at_exit_does_not_fail_the_test() -> None:
+    def program() -> None:
+        weakref.finalize(program, os.remove, "missing")
+
+    run(program)
 
 
 @pytest.mark.parametrize("way", ["method", "os.kill", "fault"])
