@@ -232,7 +232,7 @@ def _adapt_context(module: Any) -> None:
     real_start = module.SpawnProcess._Popen
 
     def start(process: Any) -> Any:
-        """Replace ``_Popen``, the method with which ``Process.start`` creates the child."""
+        """Replace ``_Popen``, the method with which ``multiprocessing`` creates the child."""
         # ``real_start`` does not pass the name on to ``_spawn``, which needs it for reports.
         _starting.name = process.name
         try:

@@ -152,6 +152,17 @@ class Socket(socket.socket):
         self._transport = description
         return description
 
+    def _may_wait(self) -> bool:
+        """Return whether a call waits until it can proceed, with or without a timeout."""
+        if self._timeout is None:
+            # ``fcntl`` can set O_NONBLOCK on the descriptor without changing the socket's timeout.
+            return self._transport.blocking
+        return self._timeout > 0
+
+    def _is_fully_blocking(self) -> bool:
+        """Return whether a call waits without a timeout. Only such a call waits again after a part."""
+        return self._timeout is None and self._may_wait()
+
     def _wait(self, call: str, ready: Callable[[], bool], flags: int = 0) -> None:
         """Block until ``ready()`` is true.
 
@@ -168,9 +179,7 @@ class Socket(socket.socket):
             refuse(call, f"the flags {unsupported_flags:#x} are not simulated")
         if ready():
             return
-        if self._timeout == 0 or flags & _MSG_DONTWAIT:
-            raise os_error(errno.EAGAIN)
-        if self._timeout is None and not self._transport.blocking:  # O_NONBLOCK was set on the descriptor
+        if not self._may_wait() or flags & _MSG_DONTWAIT:
             raise os_error(errno.EAGAIN)
         # The wait also ends if another thread closes the socket, which sets ``_fd`` to -1.
         if not block(call, lambda: self._fd < 0 or ready(), self._timeout, self._transport.changed):
@@ -273,7 +282,7 @@ class Socket(socket.socket):
         """Start to connect, and wait for the result. A non-blocking socket raises EINPROGRESS instead."""
         transport = self.transport()
         transport.connect(self._parse(address))
-        if self._timeout == 0 and not transport.writable():
+        if not self._may_wait() and not transport.writable():
             raise os_error(errno.EINPROGRESS)
         # The socket becomes writable when the attempt has ended, whether it has succeeded or failed.
         self._wait("socket.connect", transport.writable)
@@ -365,7 +374,7 @@ class Socket(socket.socket):
         # MSG_WAITALL asks for exactly ``size`` bytes. It applies only on a blocking stream, and not together
         # with a flag such as MSG_PEEK or MSG_DONTWAIT. MSG_NOSIGNAL means nothing for a read.
         waits_for_all = (flags & ~_MSG_NOSIGNAL) == socket.MSG_WAITALL
-        if waits_for_all and self._timeout is None and self.type == SOCK_STREAM:
+        if waits_for_all and self._is_fully_blocking() and self.type == SOCK_STREAM:
             data = Socket._receive_rest(self, data, size)
         return data, sender
 
@@ -434,7 +443,7 @@ class Socket(socket.socket):
         sent = transport.write(payload)
         # Only a fully blocking call continues after a partial write. A socket with a timeout does not,
         # because CPython gives it a non-blocking descriptor.
-        while sent < len(payload) and self._timeout is None and not flags & _MSG_DONTWAIT:
+        while sent < len(payload) and self._is_fully_blocking() and not flags & _MSG_DONTWAIT:
             self._wait("socket.send", transport.writable)
             sent += transport.write(payload[sent:])
         return sent

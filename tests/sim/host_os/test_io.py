@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import io
 import mmap
 import os
@@ -104,6 +105,34 @@ def test_seed_chooses_the_order_of_epoll() -> None:
             return epoll.poll()[0][0] == one.fileno()
 
     assert outcomes(program) == {False, True}
+
+
+def sends_a_part() -> bool:
+    client, server = connected()
+    with client, server:
+        os.set_blocking(server.fileno(), False)
+        return 0 < server.send(bytes(20_000_000)) < 20_000_000
+
+
+def receives_a_part() -> bool:
+    client, server = connected()
+    with client, server:
+        os.set_blocking(server.fileno(), False)
+        client.sendall(b"a")
+        select.select([server], [], [])
+        return server.recv(2, socket.MSG_WAITALL) == b"a"
+
+
+def connects_in_the_background() -> bool:
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket() as client:
+        os.set_blocking(client.fileno(), False)
+        return client.connect_ex(listener.getsockname()) == errno.EINPROGRESS
+
+
+@pytest.mark.parametrize("program", [sends_a_part, receives_a_part, connects_in_the_background])
+def test_socket_without_a_timeout_obeys_the_flag_of_its_descriptor(program: Callable[[], bool]) -> None:
+    assert program()  # on Linux
+    assert run(program)[0]
 
 
 def test_timeout_of_sendall_limits_the_whole_call() -> None:
