@@ -157,12 +157,14 @@ def arguments_shape(
 def _as_key(shape: Shape) -> Shape:
     """Return the shape of a type that is used as the key of a dict or a table.
 
-    A stored key must never change. So the result has no conversions and no optional attributes, and an int
-    in it cannot become a float.
+    An item is found by the encoding of its key, so a later version of the class must encode each stored key
+    in the same way. The result rules out the changes that other values may undergo: it has no conversions and
+    no optional attributes, and its ints have the kind ``INT_KEY``, which cannot become a float.
     """
     parts = {}
     for name, part in shape.parts.items():
-        # The allowed values of an enum are parts too. They stay optional, so that the enum can gain values.
+        # The allowed values of an enum are parts too, and a later version may add only optional parts. A new
+        # enum value changes no stored key, so these parts stay optional.
         is_enum_value = part.kind == "value"
         parts[name] = replace(_as_key(part), is_optional=is_enum_value, default=None)
     kind = INT_KEY if shape.kind == "int" else shape.kind
@@ -183,7 +185,9 @@ class _Builder(msgspec.Struct):
         # ``Metadata`` only wraps a type with documentation, which does not affect how it is stored.
         if isinstance(info, types.Metadata):
             return self.shape(info.type, records)
-        # A record that contains itself would expand forever, so refer to it by how many records out it is.
+        # The shape of a record that contains itself would be infinite. So the inner occurrence only refers to
+        # the enclosing record: ``levels`` is 1 for the innermost enclosing record, 2 for the one around that,
+        # and so on.
         for levels, enclosing in enumerate(reversed(records), start=1):
             if enclosing is info:
                 return Shape("recursive", levels=levels)
@@ -410,7 +414,9 @@ def children(shape: Shape, data: Any) -> list[tuple[Any, Shape]]:
     Each is a pair of its key or index in ``data``, and its shape. Numbers, strings and the like are omitted,
     because they contain nothing and have no conversions.
     """
-    # ``levels`` is set for a recursive reference to a record, whose parts are listed elsewhere.
+    # A part needs a visit if it contains further parts or has conversions. A recursive reference to an
+    # enclosing record has no ``parts`` of its own, but stands for that record. ``levels`` is nonzero for such
+    # a reference.
     parts = {key: part for key, part in shape.parts.items() if part.parts or part.conversions or part.levels}
     # The parts of an enum are its allowed values, not components of ``data``.
     if not parts or shape.kind == "enum":

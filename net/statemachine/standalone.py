@@ -100,7 +100,8 @@ class Standalone:
         try:
             self._call(machine, timer.method, timer.arguments, timer)
         except BaseException as problem:
-            # As in a cluster, ``Rejected`` ends a timer, and any other error schedules a retry.
+            # ``is_declared`` is true if the command has raised ``Rejected`` on purpose. As in a cluster, the
+            # timer then stays removed. After any other error, it is stored again for a retry.
             if not is_declared(problem):
                 self._timers.put_failed(timer, self._time, error=type(problem).__name__)
             raise
@@ -137,7 +138,8 @@ class Standalone:
             with localcontext(self._definition.machine.__decimal_context__):
                 outcome = transaction.execute()
         finally:
-            # Note the use of the time even if the call has raised an exception.
+            # The checker of histories reads ``uses_time``, because it cannot check a state machine that
+            # depends on the time. The dependence exists even if the call has raised an exception.
             if transaction.has_read_time or transaction.timers:
                 self.uses_time = True
         self._commit(outcome)

@@ -92,6 +92,7 @@ def change_subscription(
     requested_position = log.first - 1 if change.position is None else change.position
     stored = _decode(rows[group][key]) if key in rows[group] else None
 
+    # Only OPEN can create a subscription. For any other action, ``_why_not_created`` returns NOT_FOUND.
     if stored is None:
         failure = _why_not_created(rows[group], machine, change, requested_position, log)
         if failure is not None:

@@ -96,8 +96,9 @@ class Table(MutableMapping[K, V]):
         self._deleted: dict[bytes, None] = {}
         #: The rows in key order, as of the last scan. An inserted item has the value b"" here.
         self._order = rows
-        #: By row key: the insertions (True) and deletions (False) that ``_order`` lacks. They wait for the
-        #: next scan, so a call without one copies no node of the group.
+        #: By row key: the insertions (True) and deletions (False) that ``_order`` lacks. Applying them copies
+        #: parts of the tree that holds the rows, so that is put off until the call next iterates over the
+        #: table.
         self._unordered: dict[bytes, bool] = {}
 
     def _has(self, row_key: bytes) -> bool:
@@ -210,13 +211,15 @@ class Table(MutableMapping[K, V]):
             if row_key in self._values:  # it was assigned, or has already been decoded
                 yield row_key, self._values[row_key]
             elif self._rows is not rows_at_start:
-                # ``clear``, or a call in a unit test, has replaced the stored rows, so ``data`` is stale.
+                # The stored rows have been replaced since the scan began, so ``data`` is stale. ``clear``
+                # does that, and so does each method call on a state machine that runs outside a cluster.
                 if self._has(row_key):
                     yield row_key, self._read(row_key)
             elif row_key in self._deleted:
                 continue  # a stored item that the loop has deleted
             elif not data:
-                continue  # an inserted item that the loop has deleted, or it would be in ``_values``
+                # This call has inserted the item. It is no longer in ``_values``, so the loop has deleted it.
+                continue
             elif with_values:
                 yield row_key, self._decode(row_key, data)
             else:
@@ -255,7 +258,9 @@ class Table(MutableMapping[K, V]):
         stop: K | tuple[Any, ...] | None = None,
         reverse: bool = False,
     ) -> TableItems[K, V]:
-        """Return a view of the items with ``start <= key < stop``. The ``len`` of a range counts its keys.
+        """Return a view of the items with ``start <= key < stop``.
+
+        If a bound is given, ``len`` of the view has to visit every key in the range.
 
         Args:
             start, stop: None is no bound. For tuple keys, a bound may be shorter: ``("ann",)`` is below
@@ -391,10 +396,12 @@ class ItemCodec:
         """Return a ``Table`` that shows ``rows``. The rows must not change while it is used.
 
         Args:
-            owner: The call, or the instance in a unit test, that uses the table. It lets ``writes`` tell this
-                table from any other mapping that user code has assigned to the field.
-            reused: The field's previous value in a unit test. If that is a table of the same owner, it is
-                reset and returned, so that references to it stay valid.
+            owner: The ``Transaction`` that uses the table, or the ``Standalone`` of a state machine that runs
+                outside a cluster. It lets ``writes`` tell this table from any other mapping that user code
+                has assigned to the field.
+            reused: The field's previous value. Outside a cluster, the tables are reopened after each call,
+                and a unit test may still refer to the old object. So if this is a table of the same owner,
+                it is reset and returned instead of a new one.
             stored_models: Records the Pydantic models in the items that are read.
         """
         table: Any = reused
@@ -456,10 +463,11 @@ class ItemCodec:
         return table
 
     def _has_changed(self, value: Any, data: bytes, stored: bytes) -> bool:
-        """Return whether ``value`` has really changed, given that its encoding ``data`` is not ``stored``.
+        """Return whether the call has changed ``value``, whose new encoding ``data`` differs from ``stored``.
 
-        The bytes of an unchanged value can differ: a set has another order, an int is read as a float. A
-        command that only reads a large table would then exceed the limit on its writes.
+        Different bytes do not prove a change. For example, a set may be encoded in another order, or a stored
+        int may have been read as a float. If such items were written back, a command that only reads a large
+        table could exceed the limit on its writes.
         """
         if type(value) in _IMMUTABLE:
             return True  # a table keeps such a value only if the call has assigned it, not if it has read it

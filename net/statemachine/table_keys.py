@@ -79,7 +79,11 @@ class KeyCodec:
             return b""
 
     def bound(self, key: Any) -> bytes | None:
-        """Encode one end of a range, or None. A tuple may lack parts at its end. Raises like ``check``."""
+        """Encode the start or the stop of a range. Return None if ``key`` is None, which means no bound.
+
+        Unlike a stored key, a bound that is a tuple may omit its last parts. Raises ``TypeError`` if the
+        bound has the wrong type, and ``ValueError`` if it is out of range or NaN.
+        """
         if key is None:
             return None
         try:
@@ -95,8 +99,8 @@ class KeyCodec:
             TypeError: The key does not have the declared type.
             ValueError: It is too long, out of range, or NaN.
         """
-        # A key is encoded like the bound of a range. Two bounds are not valid keys: None, which means "no
-        # bound", and a tuple that lacks its last parts.
+        # ``bound`` encodes a key, but it also accepts two things that only make sense as the end of a range:
+        # None, and a tuple that lacks its last parts. Both are rejected below.
         data = self.bound(key)
         if data is None:
             raise TypeError(f"None cannot be a key of {self._name}")
@@ -219,7 +223,8 @@ def _bool(key: Any) -> bytes:
 
 def _int(key: Any) -> bytes:
     """Encode an integer with an offset, so that negative numbers sort first."""
-    # In a dict, 1.0 and numpy's integers also find the item 1.
+    # In a dict, 1.0 and numpy's integer 1 both find the key 1. A table must do the same, so they are
+    # converted to an int.
     if type(key) is int:
         number: int = key
     elif isinstance(key, float) and key.is_integer():

@@ -95,8 +95,9 @@ class TimerQueue:
 
     def _adjust_count(self, timer: Timer, change: int) -> None:
         """Add ``change`` to the number of timers that have the command and the calling style of ``timer``."""
-        # Arguments by name are a JSON object, and arguments by position a JSON array. They are counted
-        # separately, because each style allows other changes of the command's parameters (``compatibility``).
+        # A timer stores its arguments by name, as a JSON object, or by position, as a JSON array. The two
+        # styles are counted separately, because they limit how a new version of the class may change the
+        # command. For example, it may rename a parameter only if no timer passes it by name.
         key = _count_key(timer.method, by_name=timer.arguments.startswith("{"))
         row = self._rows[self._counts].get(key)
         count = 0 if row is None else msgspec.msgpack.decode(row)

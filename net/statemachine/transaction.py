@@ -88,9 +88,10 @@ class Transaction(msgspec.Struct):
         return f"{self.scope.definition.name}.{method}"
 
     def run(self) -> Outcome:
-        """Run the call. Never raises: any exception, also in formatting another one, becomes a failure.
+        """Run the call, and return its outcome. If the call raises any exception, the outcome is a failure.
 
-        This replaces the ``decimal`` context of the thread or task.
+        This method never raises, even if formatting that exception fails. It replaces the ``decimal`` context
+        of the calling thread or task.
         """
         # Each call starts with the context that its class was defined with, whatever earlier calls have
         # changed.
@@ -99,7 +100,9 @@ class Transaction(msgspec.Struct):
             return self.execute()
         except BaseException as problem:
             try:
-                # A transaction without a function is an activation, whose user code is ``upgrade``.
+                # ``describe`` needs the user's method that has failed. If there is no ``function``, this
+                # transaction is an ``Activation``, which switches to a new version of the class and runs its
+                # ``upgrade`` method.
                 method = self.function.function if self.function else self.scope.definition.machine.upgrade
                 failure, trace = describe(problem, method)
             except BaseException:
@@ -127,8 +130,9 @@ class Transaction(msgspec.Struct):
         definition = self.scope.definition
         machine: Any = object.__new__(definition.machine)
         machine._transaction = self
-        # The codecs note in ``origins`` which stored records a call has read. Discard those of the previous
-        # call.
+        # A stored record can have attributes that this version of the class lacks. To keep them when the
+        # record is written back, the codecs save the stored form of each record that a call reads in
+        # ``origins``. Discard what the previous call has left there.
         if definition.origins:
             definition.origins.clear()
         return machine
@@ -166,9 +170,10 @@ class Transaction(msgspec.Struct):
 
         Args:
             fields: The attributes of the instance after the command, which are the fields that it has used.
-            replaced: Fields that an activation gives a new type. Their stored rows are ignored, not compared.
-            owner: In a unit test, the object that has opened the tables in ``fields``; None: this
-                transaction.
+            replaced: The fields whose type a new version of the class changes. They are written without a
+                comparison with their stored rows.
+            owner: The object that has opened the tables in ``fields``. The default is this transaction. For a
+                state machine outside a cluster, it is the ``Standalone``.
 
         Raises:
             TypeError, ValueError, AttributeError: A value cannot be stored.
@@ -258,7 +263,8 @@ class Transaction(msgspec.Struct):
             raise ValueError(f"the delay of the timer {name!r} must be >= 0 seconds and finite, got {delay}")
         command = self._command_for_timer(name, method)
         arguments = encode_arguments(command.function, args, named, is_stored=True)
-        # Check the arguments now, while the command that has passed them can still fail.
+        # Check the arguments now, so that a mistake fails the command that sets the timer and reaches its
+        # caller. When the timer fires, no caller is waiting.
         try:
             command.check_timer(name, arguments, self.stored_models)
         except InvalidCall as problem:
@@ -269,13 +275,13 @@ class Transaction(msgspec.Struct):
         self.timers[name] = Timer(name, due, command.name, arguments, version=version)
 
     def _command_for_timer(self, timer_name: str, method: Any) -> Function:
-        """Return the command that a user has passed to ``set_timer``. Raises ``TypeError`` if it is none."""
+        """Return the command that ``method`` refers to. Raises ``TypeError`` if it is not a command."""
         definition = self.scope.definition
-        function = getattr(method, "__func__", None)  # of a bound method, such as ``self.retry``
+        # ``self.retry`` is a bound method, which has the user's function in ``__func__``. ``Jobs.retry``, on
+        # the class, is the wrapper that ``@tercet.command`` has created, which has it in ``function``.
+        function = getattr(method, "__func__", None)
         if function is None:
-            function = getattr(
-                method, "function", None
-            )  # of an attribute of the class, such as ``Jobs.retry``
+            function = getattr(method, "function", None)
         command = definition.methods.get(getattr(function, "__name__", ""))
         if command is None or command.is_query:
             raise TypeError(
@@ -309,12 +315,14 @@ class Transaction(msgspec.Struct):
                 f"an event must be an instance of a dataclass, a Struct or a Pydantic model, got {event!r}"
             )
         definition = self.scope.definition
-        name = f"{event_class.__name__}"  # a plain str, even if ``__name__`` is an instance of a subclass
+        name = f"{event_class.__name__}"  # a plain str, even if user code has set it to a subclass of str
         declared = definition.events.get(name)
         declared_class = get_origin(declared) or declared  # ``Box`` for ``Box[int]``
         if declared_class is not event_class:
             raise TypeError(_undeclared_event(definition, event_class))
-        # msgspec would omit an attribute that a decoded dataclass only inherits from its class.
+        # If the event contains a dataclass that was decoded from older data, an attribute may exist only as a
+        # default on its class. msgspec encodes only the attributes of the instance, so copy such defaults
+        # into it.
         fill_defaults(event)
         data = to_json(event)
         if len(data) > EVENT_BYTES_MAX:
@@ -362,8 +370,9 @@ class Transaction(msgspec.Struct):
         if last_stored + len(events) > EVENTS_MAX:
             for number in self._expired_events(last_stored, emitted_count=len(events)):
                 writes.append((group, event_key(number), None))
-        # With the newest number of each class, a deployment can tell which classes have retained events
-        # without reading them.
+        # Before a new version of the state machine is deployed, the leader checks that it can read the
+        # retained events. A class has retained events exactly if its newest event is retained, so storing
+        # that number saves a scan of all events.
         for class_name, number in newest_by_class.items():
             writes.append((definition.name + NEWEST_EVENTS, short_key(class_name.encode()), encode(number)))
         return writes

@@ -53,10 +53,11 @@ def faults_of_write(size: int) -> tuple[str, ...]:
 
 
 def is_caused_by_disk_error(error: BaseException) -> bool:
-    """Return whether a program could have ended with the unhandled ``error`` because a file call has failed.
+    """Return whether a failed file call could explain that a program has ended with the unhandled ``error``.
 
-    It could with the call's own error, with an exception that was raised from that or while handling it, or
-    with ``sys.exit`` and a status other than 0. In an exception group, each member must qualify.
+    That is so if ``error`` is the call's own error, or was raised from that error or while handling it. It is
+    also so for any ``sys.exit`` with a status other than 0, because a program may report the error and then
+    exit. In an exception group, each member must qualify.
     """
     if isinstance(error, BaseExceptionGroup):
         return all(map(is_caused_by_disk_error, error.exceptions))

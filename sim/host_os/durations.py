@@ -39,10 +39,12 @@ class Durations:
             self.elapsed_ns += self._call_ns
 
     def add_start(self, machine: SimMachine) -> None:
-        """Record that a process starts on ``machine``, and advance the programs' clocks by the time for that.
+        """Record that a process starts on ``machine``, and let the time of that start pass if necessary.
 
-        The clocks advance only if some process has ended since the previous start. Otherwise the two
-        processes count as starting concurrently, and share that time.
+        A real start takes a while, so a process never reads the same time as one that has ended before it. If
+        some process has ended since the previous start, this therefore advances the clocks that programs
+        read. If none has, the new process counts as starting concurrently with the previous one, and no
+        further time passes.
         """
         if self._has_process_ended:
             self._has_process_ended = False
@@ -50,5 +52,5 @@ class Durations:
         self.started_at[machine.name] = machine.clock.wall_ns() + self.elapsed_ns
 
     def note_end(self) -> None:
-        """Record that a process has ended, so that the next one starts later."""
+        """Record that a process has ended, so that the next ``add_start`` advances the clocks."""
         self._has_process_ended = True

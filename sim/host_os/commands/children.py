@@ -62,6 +62,8 @@ def start_child(
     # The test function runs in the main process of its host, whereas each program has its own.
     if manager is None or parent is parent.host.process:
         refuse("starting a process", "only a program on a host can have children; use host.run(command)")
+    # Notify the test runner that a command is about to start. It runs tests with commands in forked
+    # processes, so it may raise here to abandon this run and repeat it in such a process.
     kernel.on_command()
 
     # A parent that is a function, and not a command, has no standard streams to pass on.
@@ -76,7 +78,8 @@ def start_child(
     process = _spawn(parent, child, name)
     # The child inherits these descriptors, and the parent's signal mask and process group.
     family.adopt(process, inherited)
-    manager.is_shared = True  # the host has now run several processes concurrently
+    # The host now runs several processes, so later runs may inject a fault that kills only one of them.
+    manager.is_shared = True
     return process
 
 
@@ -93,7 +96,8 @@ def _spawn(parent: Process, child: _Child, name: str) -> Process:
     if name_counts[name] > 1:
         unique_name += f"#{name_counts[name]}"
 
-    # Let the programs' clocks advance by the time that the start of a process takes.
+    # Starting a process takes time, so this may advance the clocks that programs read, as with
+    # ``time.time()``.
     kernel.durations.add_start(machine_of(parent))
     process = kernel.sim.spawn(parent.host.name, child.run, f"{parent.host.name}: {unique_name}")
     process.name = unique_name
@@ -123,13 +127,14 @@ class _Child:
     ) -> None:
         self._command = command
         self._target = target
-        #: Its descriptors for the standard streams. ``INHERITED`` remains if the parent is a function.
+        #: The child's descriptors for standard input, output and error. An entry is ``INHERITED`` if the
+        #: child should use the parent's stream, but the parent is a function and so has none.
         self._streams = streams
         #: The service manager of its host.
         self._manager = manager
         #: The parent has redirected standard error, and so expects that the child can fail.
         self._is_stderr_redirected = is_stderr_redirected
-        #: It has shut down in the normal way.
+        #: The child's program and Python's shutdown have both run to their end.
         self._has_exited = False
 
     async def run(self, process: Process) -> None:
@@ -148,11 +153,13 @@ class _Child:
     def on_end(self, process: Process) -> None:
         """Clean up after the process has exited or has been killed."""
         kernel = current_kernel()
-        # ``was_killed`` means that some of its code was stopped midway. That is also true after a normal
-        # exit if daemon threads were still running.
+        # ``was_killed`` means that some code of the process was stopped midway. That is also true after a
+        # normal exit if daemon threads were still running.
         has_running_threads = bool(kernel.state(process).threads)
         process.was_killed = has_running_threads or not self._has_exited
-        # Note the end, so that the next process starts at a later time on the programs' clocks.
+        # A process that starts after this one has ended, such as its replacement, must not read the same time
+        # from ``time.time()``, because a real start takes a while. This call makes the next start advance
+        # that time by 1 to 2 ms.
         kernel.durations.note_end()
         shutdown.clean_up(process)
         if process.fatal_signal:
@@ -173,8 +180,9 @@ class _Child:
         # The stand-in for ``os._exit`` calls this.
         current_kernel().state().exit_now = self._exit
         status = self._run_command()
-        # Join the threads and run the exit handlers. The callback could report that the program has left a
-        # thread running, but a child needs no such report.
+        # Join the threads and run the exit handlers. ``shut_down`` calls its argument before it waits for a
+        # thread that the program has left running. That is not reported for a child, so the argument does
+        # nothing.
         shutdown.shut_down(lambda: None)
         if status is None:
             # After an unhandled ``KeyboardInterrupt``, Python kills itself with SIGINT. The process is then

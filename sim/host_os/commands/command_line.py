@@ -85,7 +85,8 @@ class NotPython(ValueError):
 
 def default_environment(host: str) -> dict[str, str]:
     """Return the variables that every command has. Like a container, it inherits none from the test."""
-    # ``pip install --target`` puts its scripts below the directory that the test has on its path.
+    # ``pip install --target DIR`` puts the scripts of a package in ``DIR/bin``. Any directory from which the
+    # test imports may be such a ``DIR``, so its ``bin`` belongs on ``PATH`` if it exists.
     candidates = [os.path.join(entry, "bin") for entry in sys.path if os.path.isabs(entry)]
     with harness():
         # These are real directories, which ``harness`` gives access to.
@@ -190,7 +191,8 @@ def find_target(command: Command) -> Target:
     Raises:
         FileNotFoundError: The program is not on the command's ``PATH``.
         NotPython: The program is not a Python script.
-        ValueError: Python has no program, or an option that is not simulated.
+        ValueError: The program is ``python``, and its arguments name no code to run, or include an option
+            that is not simulated.
     """
     program, *arguments = command.arguments
     if program == sys.executable or _PYTHON.fullmatch(os.path.basename(program)):

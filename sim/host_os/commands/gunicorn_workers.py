@@ -78,7 +78,8 @@ class _Heartbeat:
         #: The descriptor through which master and worker share the timestamp; -1 once it is closed.
         self._descriptor = descriptor
         self._timestamp: Any = kernel.find(descriptor)
-        #: The clock with which the master compares it. gunicorn 22 has changed to the monotonic one.
+        #: The clock for the timestamp. It must be the one that the master reads to detect a hung worker: the
+        #: monotonic clock since gunicorn 22, and the wall clock before.
         self._clock = time.monotonic if sys.modules["gunicorn"].version_info >= (22,) else time.time
 
     def notify(self) -> None:
@@ -178,7 +179,8 @@ def _adapt_arbiter(module: Any) -> None:
         """Run as the master, or as a worker if a master has started this process."""
         inherited = _inheritance()
         if inherited is None:
-            # This is the master. ``trusted`` tells the user what a run could only imitate, such as this fork.
+            # This is the master. Its forks are only imitated, so add a note to ``trusted``, the list of
+            # things that the test's summary reports as not simulated.
             current_kernel().trusted.add(_TRUSTED)
             module.Arbiter.spawn_worker = _start_worker
             real_run(arbiter)

@@ -137,7 +137,8 @@ class ImportCache:
 
         ``re`` calls this only for a pattern that is missing from its own, much smaller cache.
         """
-        # Bypass this cache if it is full, or if the pattern is not plain text and so may be no reliable key.
+        # Bypass this cache if it is full. Also bypass it unless the pattern is exactly a ``str`` or
+        # ``bytes``, because another type may not hash and compare by its text, as a key of the cache must.
         if type(pattern) not in (str, bytes) or len(self._patterns) >= _PATTERNS_MAX:
             return _real_compile_pattern(pattern, flags)  # type: ignore[no-any-return]
         key = pattern, int(flags)
@@ -191,7 +192,7 @@ class ImportCache:
         self._metadata |= warm_up.metadata
         self._derived_keys |= warm_up.derived_keys
         for file, name in warm_up.sources.items():
-            with suppress(OSError, SyntaxError):  # the file has changed since
+            with suppress(OSError, SyntaxError):  # the file was changed or removed after the run
                 self.get_code(SourceFileLoader(name, file), name)
         for pattern, flags in warm_up.patterns:
             self.compile_pattern(pattern, flags)
@@ -199,7 +200,8 @@ class ImportCache:
         for name in warm_up.shared_modules:
             with suppress(Exception):  # the runs will import it themselves
                 importlib.import_module(name)
-        # Each process needs its own copy of an extension module. Load as many as that run has used.
+        # An extension module keeps its state in static C variables, so each simulated process needs its own
+        # copy of the library. Load as many copies in advance as the finished run has used.
         for file, count in warm_up.extensions.items():
             spare = self._spare_copies[file]
             missing = count - len(spare)
@@ -236,7 +238,8 @@ def _load_copy(file: str) -> str:
     # Load the original first. It finds the libraries that its wheel bundles by a path relative to its own
     # location, which would fail for the copy. The copy then uses the ones that are already loaded.
     ctypes.CDLL(file, mode)
-    # ``tempfile`` would draw from the run's generator of names, so the run would depend on the cache.
+    # During a run, ``tempfile`` takes its names from the run's seeded generator. Whether this function is
+    # called depends on the cache, so using ``tempfile`` here would change the names that programs get later.
     copy = os.path.join(_TEMPORARY_DIRECTORY, f"tercet-{os.urandom(8).hex()}-{os.path.basename(file)}")
     with open(file, "rb") as source, open(copy, "xb") as target:
         try:

@@ -66,7 +66,9 @@ class Importer:
         The replacements also receive the calls of the test itself, for which they behave like the originals.
         """
 
-        # These two become methods of other classes. A bound method of ours would not receive their instance.
+        # The next two functions replace methods, so they must receive the loader or the distribution as their
+        # first argument. Python passes the instance only to a plain function, and not to a bound method such
+        # as ``self._get_code``.
         def get_code(loader: SourceFileLoader, name: str) -> CodeType | None:
             return self._get_code(loader, name)
 
@@ -237,16 +239,17 @@ def _importing(interpreter: Interpreter, name: str) -> Iterator[None]:
     is an entry in ``interpreter.importers``, which maps the module to the thread that is importing it.
     """
     _wait_for_importer(interpreter, name)
-    # The lock is still held if waiting would have been a deadlock, as in a circular import. Like Python,
-    # continue without it.
+    # ``_wait_for_importer`` returns without waiting if that would be a deadlock, as in a circular import. The
+    # lock is then still taken, and like Python, this import continues without it.
     if name in interpreter.importers:
         yield
         return
     kernel = current_kernel()
     interpreter.importers[name] = kernel.thread
     try:
-        # The simulator traces only a limited amount of code per run to find places for preemption. An import
-        # would use that up, so it can be preempted only at simulated calls.
+        # To preempt a thread in the middle of ordinary code, the simulator traces that code, but only up to a
+        # limit for each run. An import would use up this limit. So tracing is suspended, and the thread can
+        # be preempted only at simulated system calls.
         with kernel.preemptor.ignoring_code(kernel.thread):
             yield
     finally:
@@ -284,7 +287,7 @@ def _would_deadlock(interpreter: Interpreter, name: str, thread: HostThread) -> 
     awaited_module: str | None = name
     # Take at most one step per import in progress. A longer chain would be a cycle of other threads.
     for _ in range(len(interpreter.importers)):
-        if awaited_module not in interpreter.importers:  # the previous thread is not blocked
+        if awaited_module not in interpreter.importers:  # None, or its import has ended: no one is blocked
             return False
         importer = interpreter.importers[awaited_module]
         if importer is thread:

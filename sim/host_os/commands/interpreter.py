@@ -79,10 +79,11 @@ class Interpreter:
         self.zone = zone
         #: The default timeout of new sockets in seconds, or None.
         self.socket_timeout: float | None = None
-        #: The attributes of the standard library in which it has stored one of its objects. Each has the
-        #: value that is not in place: the shared one while the interpreter is active, and otherwise its own.
+        #: The attributes of the standard library that this command has patched. Every switch swaps their
+        #: values with the ones stored here. So this holds the original values while the command is active,
+        #: and the command's own values while it is not.
         self.overrides: dict[Attribute, Any] = {}
-        #: It has executed a module since it became active.
+        #: The command has imported a module since it became active, and so may have made new patches.
         self.has_imported = False
         #: The thread that is importing each module; None stands for a Trio task.
         self.importers: dict[str, HostThread | None] = {}
@@ -123,8 +124,10 @@ class Switcher(trio.abc.Instrument):
         modules = self._shared_modules(sys.modules)
         modules["__main__"] = ModuleType("__main__")
         interpreter = Interpreter(modules, values, zone=environment.get("TZ", _UTC))
-        # ``concurrent.futures`` is shared, but each command needs its own process pool module, which builds
-        # on its own ``multiprocessing``. With these attributes absent, the package imports that on demand.
+        # All commands share the package ``concurrent.futures``, but each needs its own submodule ``process``,
+        # because that uses the command's own ``multiprocessing``. An override of ``MISSING`` removes an
+        # attribute while this command runs. The package then imports the submodule anew when the command
+        # first uses it.
         for name in ("process", "ProcessPoolExecutor"):
             interpreter.overrides[Attribute(concurrent.futures, name)] = MISSING
         self._interpreters[process] = interpreter
@@ -158,12 +161,17 @@ class Switcher(trio.abc.Instrument):
         self._save(old)
         _restore(new, previous=old)
         self.active = new
-        # The escape guard tolerates real file access in imports that happen only once per real process. It
-        # must know that a command's imports are not of that kind, because they happen in every run.
+        # The escape guard fails a run that uses real files or clocks. It exempts the code that runs during an
+        # import, because an ordinary import happens only once per real process. A command imports its modules
+        # again in every run, so their code must not be exempt.
         escape_guard.set_modules_private(new is not self.test)
 
     def _save(self, interpreter: Interpreter) -> None:
-        """Copy the state of the real process into the active interpreter, and take its patches out."""
+        """Copy the state of the real process into the active interpreter, and undo that one's patches.
+
+        A *patch* is a change that a command has made to an attribute of the standard library. Other processes
+        must not see it.
+        """
         # Searching the whole standard library for new patches is slow. So that happens only after an import,
         # which is when packages usually make them.
         if interpreter.has_imported:
@@ -205,8 +213,9 @@ class Switcher(trio.abc.Instrument):
 
 def _restore(interpreter: Interpreter, previous: Interpreter) -> None:
     """Give the real process the saved state of ``interpreter``, in place of that of ``previous``."""
-    # Replace the contents of ``sys.modules``. ``map`` makes both calls in C, so no other thread can run
-    # between them, and the watchdog's thread never sees an empty ``sys.modules``.
+    # Replace the contents of ``sys.modules``. The watchdog, which detects a hung run, works in another real
+    # thread, and must never find ``sys.modules`` empty. Python switches threads only between bytecodes, so
+    # ``map`` is used to make both calls from C.
     steps: list[Any] = [sys.modules.clear, partial(sys.modules.update, interpreter.modules)]
     list(map(operator.call, steps))
     # For each attribute of ``_PER_PROCESS``, do ``namespace[name] = value``. ``map`` is faster than a loop.

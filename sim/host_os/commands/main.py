@@ -70,8 +70,9 @@ class Commands:
         """
         kernel = current_kernel()
         switcher = Switcher(SharedNames(kernel.shared_packages))
-        # The simulator cannot check that sharing these packages is safe, so the summary of a search lists
-        # that among its assumptions.
+        # The test has asked that all commands use one copy of these packages. The simulator cannot check that
+        # this is safe. So add it to ``trusted``, the unchecked assumptions that the test's summary shows to
+        # the user.
         kernel.trusted.update(f"that commands can share {name}" for name in kernel.shared_packages)
         self._replace_import_system(switcher)
         # Hash objects by the seed instead of by address, so that sets have the same order in a replay.
@@ -94,7 +95,9 @@ class Commands:
         # These run in reverse order: the switching stops before ``finish`` restores the state of the test.
         self._restore.callback(switcher.finish)
         self._restore.callback(trio.lowlevel.remove_instrument, switcher)
-        # The kernel sometimes runs a thread outside the step of its own task, and must then switch itself.
+        # A simulated thread normally runs within a step of its own Trio task, which the instrument covers.
+        # But a task that needs a lock runs the thread that holds it directly (``HostThread.hurry``). The
+        # instrument does not see that, so the kernel then calls this function.
         current_kernel().switch_to = switcher.switch_to
 
     def close(self) -> None:
@@ -121,7 +124,8 @@ def run_command(command: Command, target: Target, open_streams: Callable[[], tup
     # The command finds the same packages as the test. A relative entry would mean something else in the
     # command's working directory.
     path_of_test = [entry for entry in sys.path if os.path.isabs(entry)]
-    # A failure report lists the program's system calls. This hides those that only prepare its start.
+    # A failure report lists the program's system calls. The calls below only prepare its start, so this flag
+    # keeps them out of the report. ``_end_preparation`` clears it just before the program's own code runs.
     current_kernel().state().is_starting = True
     # From here on, ``sys`` and ``os.environ`` hold this command's own values, and can be changed freely.
     current_commands().begin(command)

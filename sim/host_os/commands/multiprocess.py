@@ -86,7 +86,9 @@ class _SemLock:
         self.handle = handle  # the index in ``_Counters``
         self.kind = kind  # ``_RECURSIVE_MUTEX``, or another value for a semaphore
         self.maxvalue = maxvalue
-        self.name = None  # ``multiprocessing`` would register a named semaphore for removal at exit
+        # If the semaphore had a name, ``multiprocessing`` would register it with its resource tracker for
+        # removal at exit. A simulation has no such tracker.
+        self.name = None
         self._counter = current_kernel().singleton(_Counters)[handle]
         self._acquisitions = 0  # by this process, less its releases
         self._holder: threading.Thread | None = None  # the thread that has acquired it last
@@ -233,7 +235,8 @@ def _adapt_context(module: Any) -> None:
 
     def start(process: Any) -> Any:
         """Replace ``_Popen``, the method with which ``multiprocessing`` creates the child."""
-        # ``real_start`` does not pass the name on to ``_spawn``, which needs it for reports.
+        # ``real_start`` ends up calling our ``_spawn``, which needs the name of the process for reports but
+        # does not receive it as an argument. So pass the name in a thread-local variable.
         _starting.name = process.name
         try:
             return real_start(process)
@@ -312,9 +315,11 @@ def _adapt_reduction(module: Any) -> None:
 
 
 def _reduce_lock_class(cls: type) -> Any:
-    """Tell ``pickle`` how to store the stand-in for ``threading.Lock``, or another class with its metaclass.
+    """Tell ``pickle`` how to store the class ``Lock``, the simulator's stand-in for ``threading.Lock``.
 
-    A manager pickles its registry, which contains that stand-in. The result has the form of ``__reduce__``.
+    A ``multiprocessing`` manager sends its child the classes that it can serve, and ``threading.Lock`` is one
+    of them. ``pickle`` selects this function by the metaclass of ``cls``, so other classes with that
+    metaclass get here too. The result has the same form as that of ``__reduce__``.
     """
     # The stand-in cannot be imported under its own name, so the child must look it up in ``threading``.
     if cls is Lock:

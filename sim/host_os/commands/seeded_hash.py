@@ -45,14 +45,15 @@ def seeded_hashes(switcher: Switcher) -> Iterator[None]:
             return recorded_hash
 
         cls = type(self)
-        # This class does not support weak references, so an entry would outlive the object and apply to the
-        # next one at its address.
+        # If the object does not support weak references, nothing would remove its entry when it dies, and the
+        # next object at its address would get that entry. So such an object keeps its usual hash.
         if not cls.__weakrefoffset__:
             return address
         is_class_of_command = switcher.is_in_command and cls.__module__ not in switcher.shared
         # Even the usual hash is recorded, because a hash must not change when another process asks for it.
         new_hash = next_hash(cls.__qualname__) if is_class_of_command else address
-        # A weak reference passes itself to its callback. ``pop`` takes that argument as its default.
+        # When the object dies, Python calls ``remove_entry`` with the weak reference as an argument. That
+        # becomes the default value of ``pop``, and has no effect.
         remove_entry = partial(entries.pop, address)
         entries[address] = (new_hash, weakref.ref(self, remove_entry))
         return new_hash

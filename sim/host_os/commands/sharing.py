@@ -129,10 +129,11 @@ class SharedNamespaces:
         return old_values
 
     def _private_removals(self, snapshot: _Snapshot, ignored: Collection[Attribute]) -> dict[Attribute, Any]:
-        """Return the attributes that have been deleted from a shared class since its snapshot.
+        """Return the attributes that the running command has deleted from a shared class since its snapshot.
 
-        A removal from a class is private to the command, so the result has the old value, which the other
-        processes keep. A removal from a module applies to all processes, so it only updates the snapshot.
+        Only that command may see such a deletion. So the result maps each attribute to its old value, which
+        the other processes keep. If the snapshot is that of a module, a deletion applies to all processes
+        instead: it is made in the snapshot too, and the result is empty.
 
         Args:
             ignored: The attributes to skip, because the command already has values of its own for them.
@@ -179,7 +180,8 @@ class SharedNamespaces:
 def _classes_of(module: ModuleType, name: str) -> Iterator[type]:
     """Yield the changeable classes that the module ``name`` defines itself."""
     for value in list(vars(module).values()):
-        is_class = issubclass(type(value), type)  # ``isinstance`` would run the code of a lazy proxy
+        # ``isinstance`` would read ``value.__class__``, which makes a lazy proxy object load its target.
+        is_class = issubclass(type(value), type)
         # Only a heap type, such as one from a ``class`` statement, can have its attributes changed.
         if is_class and value.__flags__ & _HEAP_TYPE:
             if vars(value).get("__module__") == name:
@@ -193,9 +195,13 @@ def _has_changed(snapshot: _Snapshot) -> bool:
 
 
 def _defining_module(value: object) -> object:
-    """Return the name of the module that defines a function or a class, or the class of any other value.
+    """Return the name of the module that has the code of ``value``.
 
-    The checks use ``type`` and not ``isinstance``, which would run the code of a lazy proxy.
+    For a function or a class, that is the module which defines it. For any other value, it is the module
+    which defines the value's class.
+
+    The checks use ``type``, because ``isinstance`` reads ``value.__class__``, which makes a lazy proxy object
+    load its target.
     """
     if type(value) in (staticmethod, classmethod):
         value = value.__func__  # type: ignore[attr-defined]

@@ -79,7 +79,7 @@ def execute_child(
     """Stand in for ``Popen._execute_child``, and start the program as a simulated process.
 
     The parameters are that method's. The six descriptors are the ends of the pipes for the standard streams.
-    For them, ``umask`` and ``group``, -1 means that the caller has given none.
+    In these six, in ``umask`` and in ``group``, the value -1 means that the caller has given none.
     """
     require_unix("a simulated child process")
     words = _words_of(args)
@@ -89,7 +89,7 @@ def execute_child(
     command, target = _resolve_for_popen(requested, shell)
     _reject_unsupported_options(words[0], uid, gid, preexec_fn)
 
-    # In a command, the numbers 0, 1 and 2 stand for other, simulated descriptors.
+    # A command's standard streams are simulated descriptors with higher numbers. Map 0, 1 and 2 to those.
     inherited = [descriptors.resolve_standard(number) for number in pass_fds]
     if not close_fds:
         inherited += _inheritable()
@@ -124,7 +124,8 @@ def _resolve_for_popen(command: Command, shell: bool) -> tuple[Command, Target]:
         Escape: The program cannot be simulated.
     """
     program = command.arguments[0]
-    # The top level of a shared module runs only once, so only the first run would have this child.
+    # The caller may be the top-level code of a module that all runs share. Python imports such a module only
+    # once, so only the first run would start this child, and the run could not be replayed.
     if is_importing():
         _reject(program, "all processes and runs share this module, so import it before the run")
     try:
@@ -202,16 +203,22 @@ def execute(path: Any, argv: Sequence[Any], env: Mapping[Any, Any] | None = None
 
 
 def _forward_signals_to(child: Process) -> None:
-    """Make the calling process pass the usual signals on to ``child``, instead of handling them."""
+    """Make the calling process pass the usual signals on to ``child``, instead of handling them.
+
+    This is part of the simulated ``os.execv``. A real one would replace the caller's program. Here, ``child``
+    runs the new program, but other processes still send their signals to the caller's PID.
+    """
 
     def forward(signal_number: int, _frame: object) -> None:
         os.kill(child.pid, signal_number)
 
     state = current_kernel().state()
+    # A signal that the caller blocks would not be forwarded. The child has already inherited the mask.
     state.blocked_signals = set()
     for signal_number in _FORWARDED_SIGNALS:
         state.signal_handlers[signal_number] = forward
-    # The caller's program counts as replaced, so its handler must not run when the child ends.
+    # After a real exec, the old program's handlers would be gone. So its SIGCHLD handler must not run when
+    # the child ends.
     state.signal_handlers.pop(signal.SIGCHLD, None)
 
 
@@ -257,14 +264,15 @@ def _stream(descriptor: int) -> int:
         descriptor: The parent's descriptor that ``Popen`` has chosen for the stream, or ``INHERITED`` for
             none.
     """
-    # In a command, the numbers 0, 1 and 2 stand for other, simulated descriptors.
+    # A command's standard streams are simulated descriptors with higher numbers. Map 0, 1 and 2 to those.
     descriptor = descriptors.resolve_standard(descriptor)
     # Simulated descriptors have the numbers from ``FIRST_DESCRIPTOR``, and real ones are below it.
     if descriptor == INHERITED or descriptor >= FIRST_DESCRIPTOR:
         return descriptor
     # The descriptor is real, because the parent is a function and not a command. A child cannot use a real
-    # file, so only a standard stream is accepted, and the child treats it as if none had been given.
-    if descriptor != 0:  # standard input needs no check
+    # file. If the descriptor is the test's standard input (0), output or error, the child treats it as if
+    # none had been given. Any other real descriptor fails the run.
+    if descriptor != 0:  # the check below recognizes only standard output and error
         descriptors.require_standard_stream("subprocess.Popen", descriptor)
     return INHERITED
 
@@ -299,8 +307,8 @@ def _resolve_line(shell_command: Command) -> tuple[Command, Target]:
     """
     line = shell_command.arguments[0]
     words = line.split()
-    # A tool such as git will be reported as missing anyway. Drop the rest of its line, which may have a
-    # redirection that ``parse_command`` would reject.
+    # ``_resolve`` reports the tools in ``_NOT_INSTALLED``, such as git, as missing, so their arguments do not
+    # matter. Drop them, because they may include a redirection, which ``parse_command`` would reject.
     if words and words[0] in _NOT_INSTALLED:
         line = words[0]
     command = parse_command(line, shell_command.environment, shell_command.directory)

@@ -202,8 +202,9 @@ class _Session:
 
             if callback_error is not None:
                 raise callback_error from None
-            # A kill inside an SQL function that is written in Python leaves no error, because the C module
-            # swallows the exceptions of such functions.
+            # The process may have been killed inside a Python function that the program has registered with
+            # SQLite, as with ``create_function``. The C module swallows the exceptions of such functions,
+            # including ``ProcessDied``, so raise it again.
             if was_alive and not self.process.alive:
                 raise ProcessDied(self.process.host.name) from None
             if signal_state is not None:
@@ -230,11 +231,12 @@ class _Session:
         self.process.sockets.pop(self._handle, None)
 
     def cut(self, reset: bool = False, silent: bool = False) -> None:
-        """Close the connection without I/O. The process calls this when it ends.
+        """Close the connection without I/O, because the process that has opened it is ending.
 
-        If one of its threads is inside SQLite, the connection is closed only after that thread has unwound,
-        at the same virtual time. The thread needs the file locks until then, because its rollback changes
-        the WAL index, which other processes use.
+        A thread of that process may be suspended inside a call of SQLite. When that thread unwinds, SQLite
+        rolls its transaction back and changes the WAL index, which other processes use, so the thread still
+        needs its file locks. In that case, the connection is closed only after the call has returned, at the
+        same virtual time.
 
         ``reset`` and ``silent`` are unused. The process passes them because it ends its sockets by the same
         method.
@@ -254,8 +256,9 @@ class _Session:
         """Close the connection and its cursors. The caller holds the lock."""
         for cursor in list(self.cursors.values()):  # an unfinished statement would keep the files open
             _close_cursor(cursor)
-            # A cursor cannot be closed if the program has already closed its connection. Initializing it
-            # again releases its statement even then, which SQLite would otherwise finalize after the run.
+            # If the program has already closed the connection, closing the cursor fails and leaves its
+            # statement open until Python collects the cursor, perhaps after the run. ``Cursor.__init__``
+            # drops the cursor's statement even on a closed connection, so call that too.
             with suppress(sqlite3.Error):
                 _RealCursor.__init__(cursor, cursor.connection)
         # The reference is weak, so the connection may have been collected already.
@@ -313,7 +316,9 @@ def _as_system_call(real: Any, *, checks_caller: bool = True) -> Any:
         process = system_call()
         if checks_caller:
             session.check_caller(process)
-        # ``busy_seconds`` is set if SQLite cannot wait for a locked database itself, so that we must retry.
+        # ``busy_seconds`` is set for a connection that uses a real file. SQLite's own wait for a locked
+        # database would take real time there, so it is turned off, and the session retries in virtual time
+        # instead.
         if can_be_retried and session.busy_seconds:
             call = session.call_until_free
         else:
@@ -344,6 +349,7 @@ def _with_system_calls(real_class: type, names: str) -> Callable[[type], Any]:
                 setattr(mixin, name, _as_system_call(member))
             else:
                 # Setting an attribute such as ``autocommit`` can commit, so its setter is a system call.
+                # Reading an attribute does no I/O, so the real getter is kept.
                 setter = _as_system_call(member.__set__, checks_caller=False)
                 setattr(mixin, name, property(member.__get__, setter, member.__delete__))
         return mixin
@@ -431,7 +437,7 @@ def _split_uri(name: bytes, is_uri: bool, library: ctypes.CDLL | None) -> tuple[
 
     Args:
         is_uri: The program has passed ``uri=True`` to ``connect``.
-        library: The SQLite library, or None if its symbols are hidden.
+        library: The SQLite library, or None if this build of Python does not let ``ctypes`` call it.
     """
     if name.startswith(b"file:"):
         # A library that is compiled with USE_URI accepts URIs even without ``uri=True``.
@@ -465,8 +471,10 @@ def _locate(database: Any, is_uri: bool, process: Process) -> tuple[str, _Mutex]
     is_in_memory = unquote(path) in ("", ":memory:") or parameters.get("mode") == "memory"
 
     if is_in_memory and path and parameters.get("cache") == "shared":
-        # Connections can share such a database by its name. All simulated processes are in one real process,
-        # so the name gets a prefix that is unique to the simulated one.
+        # Connections share an in-memory database if they open the same name with ``cache=shared``. Only those
+        # of one simulated process may do so, but SQLite sees a single real process. So the name gets a prefix
+        # that is unique to the simulated process. SQLite would take a prefixed ":memory:" for a file name,
+        # which ``mode=memory`` prevents.
         cache = _SharedCache.by_process.setdefault(process, _SharedCache())
         path = cache.prefix + path
         query = f"{query}&mode=memory"
@@ -543,13 +551,15 @@ class _ConnectionMethods:
         # Name all arguments, so that some can be replaced below.
         options |= dict(zip(_PARAMETERS, args, strict=False))
         process = system_call()
-        # If the simulated VFS is unavailable, SQLite is trusted, and keeps the data in a real file.
+        # If the simulated VFS is unavailable, SQLite keeps the data in a real file, which faults cannot
+        # affect.
         uses_real_file = sqlite_vfs.load_library() is None
         uri, mutex = _locate(database, is_uri=options.get("uri", False), process=process)
         session = _Session(self, process, mutex, checks_thread=options.get("check_same_thread", True))
         vars(self)["_tercet_session"] = session  # bypasses the ``__setattr__`` of a subclass
         options.update(uri=True, check_same_thread=False)  # the session checks the thread
         if uses_real_file:
+            # The test's summary then tells the user that SQLite was not simulated.
             current_kernel().trusted.add("SQLite")
             # SQLite would wait for a locked database in real time. The session waits instead.
             session.busy_seconds = options.get("timeout", _DEFAULT_TIMEOUT)
@@ -604,8 +614,9 @@ class _ConnectionMethods:
         # and sleep in the callback that follows each step instead.
         options.update(sleep=0, progress=partial(_after_backup_step, progress, retry_seconds))
         copy_under_own_lock = partial(session.call, _RealConnection.backup, self, target, **options)
-        # SQLite uses both connections, so hold the target's lock too. A target without a session is no
-        # connection at all, and the real method will reject it.
+        # SQLite uses both connections, so hold the target's lock too. Real connections without a session were
+        # refused above. So if the target has no session here, it is not a connection, and the real method
+        # raises ``TypeError``.
         outer_session = target_session or session
         outer_session.call(copy_under_own_lock)
 
@@ -619,8 +630,10 @@ class _ConnectionMethods:
     def __exit__(self, exception_type: Any, *details: Any) -> Any:
         """Commit or roll back at the end of a ``with`` statement."""
         session = _session_of(self)
-        # If the session has to wait for a locked database, because SQLite cannot, the commit inside the C
-        # module would fail immediately. So first commit through our own method, which retries.
+        # ``busy_seconds`` is set for a connection that uses a real file. SQLite's own wait for a locked
+        # database is turned off there, because it would take real time. The commit in the real ``__exit__``
+        # would thus fail at once on a locked database. So first commit through our own method, which retries
+        # in virtual time.
         if exception_type is None and session is not None and session.busy_seconds:
             with suppress(sqlite3.Error):  # the C module will retry, roll back and raise
                 _ConnectionMethods.commit(self)  # type: ignore[attr-defined]

@@ -34,7 +34,9 @@ def real_file(path: str) -> str:
         # The name depends on the inode and not on the path, so the data follows a rename of the database.
         real_path = os.path.join(_scratch_directory(), f"{file.process.host.index}-{file.inode.number}")
         if not os.path.exists(real_path):
-            # The simulated file is empty, unless it shows a real database that existed before the run.
+            # The simulated file is normally empty. But if the path names a database that existed on the real
+            # machine before the run, the simulated file has its contents, and the temporary file must start
+            # with them.
             with open(real_path, "wb") as copy:
                 copy.write(file.inode.read(0, file.inode.size))
     return real_path
@@ -66,8 +68,9 @@ def _scratch_directory() -> str:
 def authorize(action: int, name: str | None, value: str | None, *_: object) -> int:
     """Decide whether SQLite may perform an action. This is a callback for sqlite3's ``set_authorizer``.
 
-    It denies ``ATTACH`` and ``VACUUM INTO``, which would write other real files. It ignores changes of the
-    two pragmas that would make SQLite wait in real time.
+    It denies ``ATTACH`` and ``VACUUM INTO``, which would write other real files. It also ignores changes of
+    two pragmas that would make SQLite wait in real time: ``busy_timeout`` for a locked database, and
+    ``synchronous`` for syncs of the real disk.
 
     Args:
         action: SQLite's code for the action.

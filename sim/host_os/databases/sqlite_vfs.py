@@ -192,15 +192,16 @@ class _File:
         is_journal = flags & (_OPEN_MAIN_JOURNAL | _OPEN_SUPER_JOURNAL | _OPEN_WAL)
         is_rollback_journal = flags & _OPEN_MAIN_JOURNAL
         may_be_new = flags & _OPEN_CREATE
-        #: Whether the next sync also syncs the directory, as the first sync of a new journal does.
+        #: Whether the next sync also syncs the directory. The Unix VFS does that at the first sync of a new
+        #: journal, so that the journal's name survives a power cut.
         self._syncs_parent = bool(is_journal and may_be_new)
         #: Whether deleting this file would commit a transaction. That holds for a new rollback journal, until
         #: ``read`` sees that SQLite uses it for a rollback.
         self._removal_commits = bool(is_rollback_journal and may_be_new)
         self._level = _LOCK_NONE  # the level of its lock on the database; see ``lock``
-        self._shm_locks: dict[int, int] = {}  # the flags of each slot of the WAL index that it has locked
-        self._is_mapped = False  # it uses the WAL index
-        self._shared = vfs.shared_state_of(self.node)  # what it shares with other connections to the file
+        self._shm_locks: dict[int, int] = {}  # the flags of this connection's locks on the WAL index, by slot
+        self._is_mapped = False  # this connection has mapped the WAL index with ``shm_map``
+        self._shared = vfs.shared_state_of(self.node)  # common to all connections to this file
         self._shared.files.append(self)
 
     def _others(self) -> list[_File]:
@@ -211,8 +212,9 @@ class _File:
         """Close the file, which releases its locks."""
         del _open_files[self._address]
         self._shared.files.remove(self)
-        # The last connection removes the shared state from the VFS's table. After a power cut, the table may
-        # already have that of newer connections, which must stay.
+        # The last connection removes the shared state from ``_vfs.shared``. But a killed process may close
+        # its files only after a new process has opened the database, and has put fresh state there. That
+        # state must stay.
         if not self._shared.files and self._vfs.shared.get(self.node) is self._shared:
             del self._vfs.shared[self.node]
         # SQLite commits by closing its journal and then deleting it. Remember the journal, so that
@@ -328,6 +330,7 @@ class _File:
         regions = self._shared.regions
         self._is_mapped = True
         if extends and len(regions) <= region:
+            # The regions are in memory, but the "-shm" file must grow too, so that it takes its disk space.
             self._extend_index_file((region + 1) * size)
             while len(regions) <= region:
                 regions.append(ctypes.create_string_buffer(size))
@@ -361,7 +364,9 @@ class _File:
             for slot in slots:
                 self._shm_locks.pop(slot, None)
             return None
-        # Any caller may unlock, even a finalizer or a killed process. Only the live owner may lock.
+        # SQLite also gets here when a killed process unwinds, or when the garbage collector closes the
+        # connection from another process. Such a caller may release locks, as above, but must not take new
+        # ones.
         if not _may_act_for(self.process):
             return _IOERR
         wants_exclusive = flags & _SHM_EXCLUSIVE
@@ -383,7 +388,8 @@ class _File:
         was_last_user = was_mapped and not any(file._is_mapped for file in self._shared.files)
         if was_last_user:
             self._shared.regions.clear()
-            # A killed process or a finalizer must not change the disk, and leaves the file behind.
+            # SQLite also gets here when a killed process unwinds, or when the garbage collector closes the
+            # connection from another process. Neither may change the disk, so the file then stays.
             if deletes and _may_act_for(self.process):
                 with suppress(OSError):  # like the Unix VFS, ignore a failure
                     files.remove(f"{self._path}-shm")
@@ -399,7 +405,8 @@ class _Vfs:
         self._library = library
         self.entropy = stream(kernel.sim.seed, "sqlite")  # seeds SQLite's random generator
         self.shared: dict[Node, _Shared] = {}  # for each open file
-        #: By host and path, the last closed journal whose removal is a commit.
+        #: SQLite commits by closing its rollback journal and then deleting it. This holds each journal
+        #: between those two steps, by host and path, so that ``delete`` can recognize a commit.
         self.closed_journals: dict[tuple[str, str], Node] = {}
         #: The journals whose removal was a commit, but was not synced. A power cut can restore them.
         self._committed_journals: set[Node] = set()
@@ -441,6 +448,7 @@ class _Vfs:
             flags: The SQLITE_OPEN_* bits that SQLite requests.
             flags_out: Unless it is NULL, it receives the bits that have taken effect.
         """
+        # SQLite finds a shared cache by the path of the database, so different hosts would get the same one.
         if flags & _OPEN_MAIN_DB and self._is_opening_shared_cache():
             refuse("SQLite's shared-cache mode", "it is simulated only for in-memory databases; use WAL")
         if name is None:
@@ -552,7 +560,8 @@ def _callback(method: Callable[..., int | None], error_code: int | None, *argume
         argument_types: The C types of the arguments after the first, which is the address of the VFS or of a
             file.
     """
-    # Python may clear this module's globals when it exits, so ``call`` needs these as local variables then.
+    # SQLite can invoke ``call`` while Python exits, when the globals of this module may already be cleared.
+    # So the values that ``call`` needs at that time are kept in its closure.
     is_finalizing = sys.is_finalizing
     always_runs = error_code is _ALWAYS_RUNS
     result_at_exit = _OK if always_runs else error_code
@@ -590,7 +599,8 @@ def _randomness(vfs: int, size: int, buffer: int) -> int:
     This must not let another thread run, because SQLite holds a global mutex during the call.
     """
     current = _Vfs.current
-    if current is None:  # the run has ended since another real thread made this call
+    # A real thread outside the simulation can make this call too, and the run may end just as it does so.
+    if current is None:
         seed = os.urandom(size)
     else:
         seed = current.entropy.getrandbits(8 * size).to_bytes(size)
@@ -713,7 +723,7 @@ def _isolating_assignments(library: ctypes.CDLL) -> list[_Assignment]:
 
 
 def activate(library: ctypes.CDLL) -> None:
-    """Register the simulated VFS with SQLite until the end of the current run. Later calls do nothing.
+    """Register the simulated VFS with SQLite for the current run, unless it is already registered.
 
     This also changes fields of SQLite's real VFSs, so that they cannot affect the run. The end of the run
     restores them.

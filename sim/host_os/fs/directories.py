@@ -346,7 +346,7 @@ def _require_permitted_move(
         require(system, node, os.W_OK)  # its entry ".." changes
     if replaced is not None:
         _require_empty(replaced)
-    _require_simulated(node)
+    _require_simulated(node)  # a file of the real machine cannot be renamed
 
 
 def readlink(path: Any, *, dir_fd: int | None = None) -> Any:
@@ -359,7 +359,10 @@ def readlink(path: Any, *, dir_fd: int | None = None) -> Any:
 
 
 def _directory(path: Any, wanted: int) -> Directory:
-    """Begin a system call on a directory, for which the caller needs the ``wanted`` permissions."""
+    """Return the directory at a path or descriptor, if the caller has the ``wanted`` permissions for it.
+
+    ``look_up`` begins the system call, so the caller can be preempted or killed here.
+    """
     with naming(path):
         node = look_up(path)
         if not isinstance(node, Directory):

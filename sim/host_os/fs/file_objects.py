@@ -84,8 +84,9 @@ _real_open = open
 def is_importer(frame: FrameType) -> bool:
     """Return whether ``frame`` is the import system working on its own files, which are on the real disk.
 
-    The import system's functions that write bytecode are also called by ``py_compile`` and by programs. For
-    those functions, the result is that for their caller.
+    The functions in ``_IMPORT_WRITERS``, which write bytecode, belong to the import system, but
+    ``py_compile`` and programs call them too. A frame of one of them therefore counts only if the import
+    system has called it.
     """
     if not str(frame.f_globals.get("__name__")).startswith(_IMPORTERS):
         return False
@@ -149,7 +150,8 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
 
     def __init__(self, file: Any, mode: str = "r", closefd: bool = True, opener: Any = None) -> None:
         """Open a path or wrap a descriptor, and decide whether this object is real or simulated."""
-        # The file is real outside a run, in a thread that is not part of the run, and for Python's imports.
+        # The file is real outside a run, and in a thread that is not part of the run. It is also real if
+        # Python's import system opens it, because modules are installed on the real disk.
         is_in_simulation = Kernel.current is not None and is_guarded_thread()
         if not is_in_simulation or is_importer(sys._getframe(1)):
             self._simulated = None
@@ -160,7 +162,9 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
 
         flags, binary_mode = _parse_raw_mode(mode)
         target = _open_target(file, flags, closefd, opener)
-        # A program can also read the files of the real machine, and use its standard streams.
+        # ``target`` is normally a simulated descriptor. It is a path if the program only reads a file of the
+        # real machine, and a real descriptor for a standard stream, for example. In both cases, this object
+        # is real.
         if isinstance(target, str) or target < FIRST_DESCRIPTOR:
             self._simulated = None
             # ``harness`` suspends the simulator's guard against access to real files.
@@ -203,9 +207,10 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
         return state
 
     def _live_descriptor(self, needs: str | None = None) -> int:
-        """Make the checks of ``_own_state``, and return the file's descriptor.
+        """Return the descriptor, after checking that the file is open and the calling process may use it.
 
-        Raise EBADF if the file has outlived the run that opened it.
+        ``needs`` is "reading" or "writing" if the file must be open for that. Raise EBADF if the file has
+        outlived the run that opened it.
         """
         state = self._own_state(needs)
         if not state.is_in_own_run():
@@ -371,8 +376,9 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
         # The descriptor belongs to other code, so this object does not leak it.
         if not state.closefd:
             return
-        # This call is also our only notice that CPython is about to flush and close the file, in whichever
-        # simulated process has triggered the collection. So turn off the check that only its owner uses it.
+        # CPython flushes and closes the file right after this call. It does so in whichever simulated process
+        # has triggered the garbage collection, and a process that uses another one's file normally fails the
+        # run. No other hook announces the collection, so that check is turned off here.
         state.description.is_finalizing = True
         # Warn only if the program is at fault: not if its process was killed or its run is over.
         if state.descriptor >= 0 and state.process.alive and state.is_in_own_run():
@@ -438,8 +444,9 @@ def _checked_descriptor(file: Any) -> int:
 
 def _open_path(path: Any, flags: int) -> int | str:
     """Return a new simulated descriptor for a path, or the real path of a real file that is only read."""
-    # Reading a real file must not count as a disk operation. Libraries cache such files, so only the first
-    # run would read one, and runs would differ.
+    # A library often reads a real file once and caches the contents, so only the first run in an interpreter
+    # makes that read. If it counted as a simulated disk operation, that run would differ from its replays. So
+    # the caller gets the real path, and opens it outside the simulation.
     if flags == os.O_RDONLY:
         real_path = real_file(path)
         if real_path is not None:

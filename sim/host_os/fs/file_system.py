@@ -157,8 +157,9 @@ class FileSystem:
         As on Linux, timestamps are coarse: the time is rounded down to the start of a *tick* of the clock.
         """
         now = self.machine.clock.wall_ns() + self._durations.elapsed_ns
-        # Ticks are counted from the latest start of a process on this host. A real start takes longer than a
-        # tick, so the files of successive processes must never have the same timestamp.
+        # A real process takes longer than a tick to start, so its files never have the same timestamp as
+        # those of a process that ended before it. A simulated start can be shorter than a tick. To give the
+        # same guarantee, a new tick begins whenever a process starts on this host.
         process_started_at = self._durations.started_at.get(self.machine.name, 0)
         time_within_tick = (now - process_started_at) % self._tick
         return now - time_within_tick
@@ -207,9 +208,11 @@ class FileSystem:
         A rename has two edits: first the removal of the old name, and then the new name.
         """
         now = self.now()
-        # In a rename, the first edit takes the old name from this node, but the node is not removed.
+        # In a rename, this is the node that moves. The first edit removes its old name, which the loop below
+        # must not mistake for the removal of a directory.
         renamed_node = edits[-1].node
-        # The journal persists changes in order if they have a key in common, such as the same entry.
+        # A power cut may keep a later change and lose an earlier one, unless the two have an ordering key in
+        # common. Each edited entry is such a key, so the changes of one name persist in order.
         ordering_keys: list[object] = [(edit.directory, edit.name) for edit in edits]
         touched: list[Node] = []  # the nodes whose metadata changes
         removed_directory = None
@@ -304,7 +307,9 @@ class FileSystem:
             stamp = self.journal.next_stamp()  # only gives the change its place in the order of all changes
         if new_size != old_size:
             contents.resize(new_size, stamp)
-            node.resized = contents.written  # keeps ``fail_sync`` from undoing the change of the size
+            # A failed fsync discards unsynced operations, but ``fail_sync`` keeps those up to this number. So
+            # the new size survives it.
+            node.resized = contents.written
         self._modified(node, old_size)
 
     def _modified(self, node: Node, old_size: int) -> None:
@@ -318,10 +323,11 @@ class FileSystem:
     # -- durability -------------------------------------------------------------------------------
 
     def begin_sync(self, node: Node | None) -> Callable[[], None]:
-        """Begin an fsync of ``node``, or of all nodes with None, and return the function that completes it.
+        """Begin an fsync of ``node``, and return the function that completes it.
 
-        The caller waits for the disk before it calls that function, and other threads can make more changes
-        meanwhile. The function persists only those that were made before this call.
+        If ``node`` is None, the whole file system is synced. The caller waits for the disk before it calls
+        the returned function, and other threads can make more changes meanwhile. The function persists only
+        the changes that were made before this call.
         """
         # Note the changes of names and attributes that the sync covers.
         if node is None:
@@ -364,7 +370,8 @@ class FileSystem:
             may_revert=not is_like_ext4,  # as on Btrfs, the page cache may lose the data too
             kept=node.resized,  # nothing up to the latest truncation or extension is lost
         )
-        # If the page cache has lost the data, the file may have become shorter.
+        # If the page cache has lost the data, the file may have become shorter. ``_used`` counts only the
+        # files that have a name, so it needs no correction for a deleted one.
         if node.links:
             self._used += contents.size - old_size
 
@@ -424,12 +431,15 @@ class FileSystem:
             first_lost: The sequence number of the first change of names or attributes that the power cut has
                 lost, or None if it has lost none. Writes have numbers from the same sequence.
         """
-        # A journal like that of ext4 persists its changes in order. If it has lost the file's latest change
-        # of size, names or attributes, then the writes from the first lost change on are lost too.
+        # A journal like that of ext4 persists changes in order, so it has lost every change from
+        # ``first_lost`` on. ``node.logged`` is the number of this file's latest change of size, names or
+        # attributes. If that change is lost, the file returns to its state before ``first_lost``, and so
+        # loses the later writes too.
         if self.journal.is_ordered and first_lost is not None and node.logged >= first_lost:
             last_kept = first_lost - 1
             node.contents.roll_back_after(last_kept)
-        # Each file is written back at its own time, so this one may lose more than ``mode`` says.
+        # The kernel flushes each file at a different time. So even if ``mode`` keeps a part of the unsynced
+        # writes, this file may lose all of its own.
         file_mode = node.contents.own_cut_mode(mode, self.rng)
         applied_mode = node.contents.power_cut(file_mode, self.rng)
         if applied_mode == "tear":  # only some sectors of the last write have survived
@@ -457,7 +467,8 @@ def _persist(edits: Iterable[Edit]) -> None:
 
 def _describe_losses(before: dict[str, _Seen], after: dict[str, _Seen]) -> Iterator[str]:
     """Yield a line for each difference between two snapshots, by path, from before and after a power cut."""
-    # A file can have several names. These have one of them for each node.
+    # For each node, its path before and after the power cut. If a file has several names, any one of them
+    # serves.
     old_paths = {seen.node: path for path, seen in before.items()}
     new_paths = {seen.node: path for path, seen in after.items()}
 

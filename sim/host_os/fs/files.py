@@ -131,15 +131,16 @@ class OpenFile(NodeDescription):
         return self.inode
 
     def read_at(self, size: int, offset: int) -> bytes:
-        """Return at most ``size`` bytes from ``offset``, within a system call that has begun."""
+        """Return at most ``size`` bytes from ``offset``. The caller must have begun the system call."""
         if size < 0 or offset < 0:
             raise os_error(errno.EINVAL)
         inode = self._contents(forbidden_mode=os.O_WRONLY)
         disk = self.system.disk
         # A fault can fail the read or crash the host here.
         use_disk(self.system)
-        # The read takes simulated time, unless the file is one of the real machine. Libraries cache those, so
-        # only the first run in an interpreter would read one, and the clocks of runs would differ.
+        # A read takes simulated time, except from a file of the real machine. A library often reads such a
+        # file once and caches it, so only the first run in an interpreter would spend that time, and its
+        # clocks would differ from those of its replays.
         if self.node.real is None:
             current_kernel().durations.add_call()
         data = inode.read(offset, size)
@@ -150,9 +151,11 @@ class OpenFile(NodeDescription):
         return data
 
     def write_at(self, data: bytes, offset: int) -> int:
-        """Write within a system call that has begun, and return the count. It is short if the disk fills up.
+        """Write ``data`` at ``offset``, and return the number of bytes written.
 
-        With ``O_APPEND``, the data goes to the end regardless of ``offset``, as on Linux.
+        That number is smaller than ``len(data)`` if the disk fills up. With ``O_APPEND``, the data goes to
+        the end regardless of ``offset``, as on Linux. With ``O_SYNC``, the file is then synced. The caller
+        must already have begun the simulated system call.
         """
         _, count = self._write(data, offset)
         if count and self.flags & _O_SYNC:
@@ -178,13 +181,14 @@ class OpenFile(NodeDescription):
             offset = inode.size
         if offset + len(data) > _MAX_SIZE:
             raise os_error(errno.EFBIG)
-        # The simulator would have to fill the gap with zeros in real memory.
+        # A write past the end of the file leaves a hole, which the simulator stores as zeros in real memory.
         if offset - len(inode.data) > _MAX_HOLE:
             refuse(f"write({self.path!r})", f"holes of more than {_MAX_HOLE >> 20} MiB are not simulated")
         if system.disk.capacity is not None:
             data = self._fit_to_disk(data, offset, system.disk.capacity)
         drop_privileges(system, self.node)  # a write clears the set-user-ID and set-group-ID bits
 
+        # Linux copies a write page by page, and a kill can stop it between two pages.
         spans_pages = offset % _PAGE + len(data) > _PAGE
         if spans_pages:
             self._write_in_two_parts(data, offset)
@@ -251,8 +255,9 @@ class OpenFile(NodeDescription):
             self._failed_write = _FailedWrite(bytes(data), code=error.errno or errno.EIO, at=now)
             raise
 
-        # When a flush has failed, closing the file immediately repeats the write. A real disk would fail
-        # again, so the repetition must not succeed here either.
+        # When the flush of a buffered Python file fails, the data stays in the buffer, and ``close``
+        # immediately writes it again. A real disk would still be failing then, so the repeated write must
+        # fail here too.
         if previous_failure is not None and previous_failure.is_repeated_by(data, now):
             self._failed_write = previous_failure._replace(repeats_left=previous_failure.repeats_left - 1)
             raise disk_error(previous_failure.code)
@@ -303,8 +308,9 @@ class OpenFile(NodeDescription):
         return self.offset
 
     def truncate(self, size: int) -> None:
-        """Set the size in bytes, within a system call that has begun."""
-        # Linux checks the size first, so a negative one gives EINVAL even for an ``O_PATH`` descriptor.
+        """Set the file's size in bytes. The caller must already have begun the simulated system call."""
+        # An ``O_PATH`` descriptor cannot be truncated, which gives EBADF. But Linux checks the size first, so
+        # a negative size must skip this check and give EINVAL below.
         if operator.index(size) >= 0 and self.flags & _O_PATH:
             raise os_error(errno.EBADF)
         is_writable = self.flags & _ACCESS_MODE != os.O_RDONLY
@@ -320,7 +326,10 @@ class OpenFile(NodeDescription):
         _resize(self.system, self.node, max(offset + length, inode.size), call="fallocate")
 
     def sync(self) -> None:
-        """Make the file's contents, or the directory's entries, durable, within a call that has begun."""
+        """Make the file's contents, or the directory's entries, durable, as ``fsync`` does.
+
+        The caller must already have begun the simulated system call.
+        """
         if self.flags & _O_PATH:
             raise os_error(errno.EBADF)
         if self.node is self.system.null:
@@ -352,12 +361,14 @@ def _resize(system: FileSystem, node: Node, size: int, call: str) -> None:
     use_disk(system, allocates=allocates)
     if allocates:
         _require_space(system, size - node.contents.size)
-    drop_privileges(system, node)
+    drop_privileges(system, node)  # a change of the size clears the set-user-ID and set-group-ID bits
     system.resize(node, size)
 
 
 def _sync(system: FileSystem, node: Node | None, problem: OSError | None = None) -> None:
-    """Wait for the disk, and then make the earlier changes of ``node`` durable, or of all nodes with None.
+    """Wait for the disk, and then make the earlier changes of ``node`` durable.
+
+    If ``node`` is None, this syncs the whole file system, as ``os.sync`` does.
 
     Args:
         problem: The error with which a fault has already decided to fail this sync, or None.
@@ -384,7 +395,8 @@ def _sync(system: FileSystem, node: Node | None, problem: OSError | None = None)
     system.machine.reached("sync")
     process.check()  # raises if the process has died
 
-    # On both paths, ``end_call`` lets a fault that this sync has triggered kill the caller before it returns.
+    # A fault may be set to kill the process right after this sync, before the program learns the result.
+    # ``end_call`` performs that kill, so it precedes both the error and the normal return.
     if node is not None and problem is not None:
         system.fail_sync(node)
         end_call(None)
@@ -492,7 +504,7 @@ def _open_existing(system: FileSystem, node: Node, flags: int, permissions: int)
     _check_and_load(system, node, wanted)
     if flags & os.O_TRUNC and node.kind == stat.S_IFREG:
         report_io("write", "truncate", node.path)
-        drop_privileges(system, node)
+        drop_privileges(system, node)  # a truncation clears the set-user-ID and set-group-ID bits
         system.resize(node, new_size=0)
     return node
 
@@ -503,9 +515,10 @@ def _follow_to_create(resolver: Resolver, place: Place, flags: int) -> Place:
     That is ``place`` itself, unless a symbolic link is there. Linux then follows the link, even if its target
     does not exist yet.
     """
-    # The loop also ends at "/", "." and "..", which are existing directories.
+    # ``is_entry`` is false for "/", "." and "..". Those are existing directories, so there is no link to
+    # follow.
     while place.is_entry:
-        if place.has_slash:
+        if place.has_slash:  # a trailing slash demands a directory, which ``open`` cannot create
             raise os_error(errno.EISDIR)
         node = place.get()
         # With O_EXCL or O_NOFOLLOW, a link is not followed, and ``open`` then fails on the link itself.

@@ -198,8 +198,9 @@ def _release_with_process(table: _Table, owner: Process | Description) -> None:
     """
     process = owner if isinstance(owner, Process) else owner.process
     if process.alive:
-        # Call this function again at the end of the process. By then, a child may have inherited the open
-        # file description, and the locks must then last until the child ends. The key avoids duplicates.
+        # Check again when the process ends, instead of releasing the locks outright. If a child has inherited
+        # the open file description, ``owner.process`` is that child by then, and the locks must last until it
+        # ends too. The key ``(table, owner)`` keeps further locks from registering a second callback.
         process.on_end.setdefault((table, owner), lambda: _release_with_process(table, owner))
     else:
         table.release(owner)
