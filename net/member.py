@@ -404,11 +404,11 @@ class _Member:
                     scrapes = only_http(self._world, self._metrics_http)
                     for listener in listeners.metrics:
                         nursery.start_soon(listeners.metrics_limiter.accept_loop, listener, scrapes)
+                    if self._config.initial_corrupt_check:
+                        await self._corruption.check_at_start()
                     requests = only_http(self._world, self._client_http)
                     for listener in listeners.http:
                         nursery.start_soon(listeners.client_limiter.accept_loop, listener, requests)
-                    if self._config.initial_corrupt_check:
-                        await self._corruption.check_at_start()
                     for listener in listeners.client:
                         nursery.start_soon(
                             listeners.client_limiter.accept_loop, listener, self._client_server.serve

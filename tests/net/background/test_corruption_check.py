@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import closing
+from functools import partial
 
 import pytest
+import trio
 
 from tercet.core import rpc_errors
 from tercet.core.errors import Corruption
@@ -13,6 +16,8 @@ from tercet.core.members import MemberView
 from tercet.core.raft.types import Entry
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.background.corruption_check import CorruptionCheck
+from tercet.net.config import MemberConfig
+from tercet.net.member import run_member
 from tercet.net.world import World
 
 from ...simulated_host import run_in_world
@@ -120,6 +125,37 @@ def test_initial_check_stops_only_the_corrupt_member() -> None:
     with pytest.raises(Corruption, match="the majority has a different hash of keys at revision 7"):
         run_check(wrong(1), at_start=True)
     assert run_check(wrong(1), at_start=True, absent=2) == ()  # no majority to decide
+
+
+@pytest.mark.parametrize("port", [2379, 2378], ids=["client port", "HTTP port"])
+def test_no_client_is_served_during_the_initial_check(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    config = MemberConfig(
+        name="n1",
+        data_dir="/data",
+        seed=1,
+        wal_segment_bytes=65536,
+        listen_client_urls=("http://127.0.0.1:2379",),
+        listen_client_http_urls=("http://127.0.0.1:2378",) if port == 2378 else (),
+        initial_corrupt_check=True,
+    )
+
+    async def body(world: World) -> tuple[bytes, float]:
+        # A check takes this long if the peers are slow to respond.
+        monkeypatch.setattr(CorruptionCheck, "check_at_start", lambda _: world.clock.sleep(5))
+        started = world.clock.monotonic()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(run_member, world, config))
+            await world.clock.sleep(2)
+            with closing(await world.net.connect("127.0.0.1", port)) as connection:
+                await connection.send_all(b"GET /version HTTP/1.1\r\nHost: n1\r\n\r\n")
+                response = await connection.receive(4096)
+            seconds = world.clock.monotonic() - started
+            nursery.cancel_scope.cancel()
+        return response, seconds
+
+    response, seconds = run_in_world(body)
+    assert response.startswith(b"HTTP/1.1 200")
+    assert seconds >= 5
 
 
 def test_member_ahead_of_the_leader_gets_the_alarm() -> None:
