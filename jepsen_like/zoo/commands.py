@@ -63,8 +63,9 @@ def zoo(
 ) -> None:
     """Plant each known bug in turn; find, shrink and replay it; and print a table.
 
-    Every bug must be found in the explored world, and no failure in the simulated world may stay
-    hypothetical without a known reason. The exit code is 0 if so, and 1 otherwise.
+    Every bug must be found. If both worlds are searched, the explored world decides for a bug in the Raft
+    core. No failure in the simulated world may stay hypothetical without a known reason. The exit code is 0
+    if all of this holds, and 1 otherwise.
     """
     names = chosen or tuple(MUTATIONS)
     shown: dict[str, list[MutationResult]] = {}
@@ -82,7 +83,10 @@ def zoo(
     if world != "explored":
         results = _simulated_results(names, seed, minutes, jobs, replays)
         shown["simulated"] = _show("simulated", results, as_json)
-    is_confirmed = all(result.confirmed for result in shown["explored" if world == "both" else world])
+    # The result of the explored world replaces that of the simulated world for the same bug.
+    results_by_bug = {result.mutation: result for result in shown.get("simulated", ())}
+    results_by_bug.update({result.mutation: result for result in shown.get("explored", ())})
+    is_confirmed = all(result.confirmed for result in results_by_bug.values())
     lacks_run = any(result.lacks_concrete_run for result in shown.get("simulated", ()))
     sys.exit(0 if is_confirmed and not lacks_run else 1)
 

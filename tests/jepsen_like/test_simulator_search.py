@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 from tercet.jepsen_like.campaign.plan import Plan
 from tercet.jepsen_like.campaign.pool import Pool
@@ -11,6 +12,7 @@ from tercet.jepsen_like.campaign.scenarios import SCENARIOS, draw_scenarios, sce
 from tercet.jepsen_like.campaign.worker import Job
 from tercet.jepsen_like.mutations import MUTATIONS
 from tercet.jepsen_like.workloads.registry import WORKLOADS
+from tercet.jepsen_like.zoo.commands import zoo
 from tercet.jepsen_like.zoo.simulator_search import SEARCH_HINTS, search_simulator
 from tercet.sim.faults.catalog import parse_kinds
 
@@ -63,3 +65,12 @@ def test_only_the_named_scenario_is_generated() -> None:
         for fault in draw_scenarios(seed, ("n1", "n2", "n3"), 10.0, ("deposed",))
     }
     assert kinds == {"isolate-leader"}
+
+
+@pytest.mark.costly
+def test_zoo_fails_if_it_misses_a_bug_that_only_the_simulator_can_find() -> None:
+    """The time limit ends the search after one seed, which rarely finds this bug."""
+    arguments = ["--mutation", "snapshot-ahead-of-metadata", "--minutes", "0.0001", "--jobs", "1", "--json"]
+    result = CliRunner().invoke(zoo, arguments)
+    assert '"found":false' in result.output.replace(" ", "")
+    assert result.exit_code == 1
