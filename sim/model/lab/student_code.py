@@ -335,7 +335,9 @@ def _variables_in(owner_id: int, attributes: dict[str, Any]) -> Iterator[tuple[_
 def _default_arguments(name: str, function: FunctionType) -> Iterator[tuple[_Variable, Any]]:
     """Yield each default argument of a function, with its value. All calls share one such as ``log=[]``."""
     label = f"a default argument of {name}"
-    for position, default in enumerate(function.__defaults__ or ()):
+    positional = function.__defaults__ or ()
+    keyword_only = function.__kwdefaults__ or {}
+    for position, default in enumerate([*positional, *keyword_only.values()]):
         yield _Variable(owner_id=id(function), name=label, position=position), default
 
 

@@ -117,6 +117,7 @@ def test_failing_step_is_shown_last_and_stale_messages_are_marked(write: Program
         ("globals().update(LEADER=self.me)", "a server changed LEADER"),
         ("Raft.elections = 1", "a server changed elections"),
         ("remember(self.me)", "a server changed a default argument of remember"),
+        ("remember_by_name(self.me)", "a server changed a default argument of remember_by_name"),
     ],
 )
 def test_invalid_server_behavior_is_reported_with_its_line(
@@ -124,6 +125,7 @@ def test_invalid_server_behavior_is_reported_with_its_line(
 ) -> None:
     file = write("self.votes = {self.me}", f"{wrong}; return")
     helpers = "import collections\nSEEN = []\ndef remember(server, seen=set()):\n    seen.add(server)\n"
+    helpers += "def remember_by_name(server, *, seen=set()):\n    seen.add(server)\n"
     file.write_text(file.read_text() + helpers)
     result = check(file)
     assert result.exit_code == 1
