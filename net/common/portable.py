@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from importlib import import_module
-from typing import IO, Any, Final, NoReturn
+from typing import IO, Any, Final
 
 from tercet.core.errors import TercetError
 
@@ -62,7 +62,6 @@ __all__ = [
     "receive_datagram",
     "require_native_threads",
     "require_unix",
-    "restart_python",
     "reuse_address",
     "signal_group",
     "signal_name",
@@ -466,18 +465,6 @@ def supervised_options(death_signal: int, ignored: Iterable[int]) -> dict[str, A
             _signal.signal(number, _signal.SIG_IGN)
 
     return {"start_new_session": True, "preexec_fn": prepare} if _UNIX else {}
-
-
-def restart_python(variables: dict[str, str]) -> NoReturn:
-    """Run this process's command line again with these additional environment variables, in its place."""
-    command = [sys.executable, *sys.orig_argv[1:]]
-    environment = os.environ | variables
-    if _UNIX:
-        os.execve(sys.executable, command, environment)
-    import subprocess  # slow to import
-
-    # On Windows, the caller would not wait for the program that ``execve`` starts.
-    sys.exit(subprocess.call(command, env=environment))
 
 
 def parent_death_prefix(signal: str = "TERM") -> tuple[str, ...]:

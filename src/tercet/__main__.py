@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from importlib import import_module
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from tercet.net.common.portable import restart_python, use_utf8_output
+from tercet.net.common.portable import use_utf8_output
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -60,6 +60,18 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
     sys.exit(status)
 
 
+def _restart_with_hash_seed(seed: str) -> NoReturn:
+    """Replace this process with one that has the same command line, and this ``PYTHONHASHSEED``."""
+    command = [sys.executable, *sys.orig_argv[1:]]
+    environment = os.environ | {"PYTHONHASHSEED": seed}
+    if os.name == "posix":
+        os.execve(sys.executable, command, environment)
+    import subprocess  # slow to import
+
+    # On Windows, the caller would not wait for the program that ``execve`` starts.
+    sys.exit(subprocess.call(command, env=environment))
+
+
 def _run(arguments: Sequence[str] | None) -> NoReturn:
     use_utf8_output()
     args = list(sys.argv[1:] if arguments is None else arguments)
@@ -69,7 +81,7 @@ def _run(arguments: Sequence[str] | None) -> NoReturn:
     # A student's server may iterate over a set of strings, so use the grader's hash seed. Python fixes it at
     # startup. A caller that passes ``arguments`` is another program, which must not be restarted.
     if arguments is None and args[:2] == ["lab", "check"] and os.environ.get("PYTHONHASHSEED") != "0":
-        restart_python({"PYTHONHASHSEED": "0"})
+        _restart_with_hash_seed("0")
     if command in COMMANDS:
         module, name = COMMANDS[command]
         _click(module, name, args[1:], f"tercet {command}")
