@@ -561,6 +561,7 @@ def test_numbers_in_the_prose_match_the_code(page: str) -> None:
     assert missing_phrases(page) == []
 
 
+@pytest.mark.costly
 def test_number_check_detects_a_changed_constant(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(committer, "TAIL_BYTES", 17 << 20)
     assert missing_phrases("storage.md") == ["up to 17 MiB, so that"]

@@ -23,6 +23,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
+@pytest.mark.costly
 def test_gateway_blocking_and_asyncio_clients_share_keys_and_a_subscription(cluster: Cluster) -> None:
     member = cluster.members[0]
     assert member.http("/v3/machine/call", order_request("bob", "jam", 2, 7200) | {"idempotency_key": "k"})

@@ -69,6 +69,7 @@ async def test_four_contending_clients_never_overlap(
     assert size > 1 or tokens == sorted(tokens)
 
 
+@pytest.mark.costly
 async def test_full_semaphore_rejects_a_contender_and_ignores_other_keys(cluster: Cluster) -> None:
     async with connect(cluster) as db:
         await db.put("full/1", "an application's key")

@@ -113,6 +113,7 @@ def test_http_and_metrics_can_use_separate_ports(tmp_path: Path) -> None:
             assert plain.recv(1000) == b""
 
 
+@pytest.mark.costly
 def test_unsafe_no_fsync_logs_a_warning_and_serves(tmp_path: Path) -> None:
     with Cluster(tmp_path, flags=["--unsafe-no-fsync"]) as cluster:
         member = cluster.members[0]

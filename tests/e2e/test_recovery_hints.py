@@ -72,6 +72,7 @@ def status_of(member: Member) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=TIMEOUT)
 
 
+@pytest.mark.costly
 def test_single_member_recovers_from_a_corrupt_wal_and_backend(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         [member] = cluster.members
@@ -100,6 +101,7 @@ def test_single_member_recovers_from_a_corrupt_wal_and_backend(tmp_path: Path) -
         assert [get(member, key) for key in ("first", "second")] == [b"nne", b"two"]
 
 
+@pytest.mark.costly
 def test_member_with_lost_data_rejoins_with_the_suggested_commands(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3, flags=["--strict-reconfig-check=false"]) as cluster:
         member = cluster.members[2]

@@ -152,6 +152,7 @@ def v2_request(cluster: Cluster, target: str, form: str | None = None) -> str:
         return str(response.read().decode())
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("restorer", "target"), [("ours", "etcd"), ("etcdctl", "tercet")])
 def test_snapshots_include_v2_keys(tmp_path: Path, restorer: str, target: str) -> None:
     """Cover both restore tools and both servers."""
@@ -244,6 +245,7 @@ def test_three_members_restore_from_one_snapshot_and_agree(tmp_path: Path) -> No
         assert len(cluster.etcdctl("get", "key/", "--prefix", "--keys-only").split()) == 51
 
 
+@pytest.mark.costly
 def test_invalid_restores_fail_with_etcd_error_messages(tmp_path: Path) -> None:
     cluster = single_member(tmp_path / "source", "tercet")
     with cluster:

@@ -206,6 +206,7 @@ FORK = """
 """
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("db")
 def test_forked_child_reconnects_and_leaves_the_state_of_its_parent_alone(cluster: Cluster) -> None:
     command = [sys.executable, "-c", textwrap.dedent(FORK), cluster.endpoints]

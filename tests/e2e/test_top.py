@@ -55,6 +55,7 @@ def top(cluster: Cluster, *flags: str) -> str:
     return subprocess.run(argv, capture_output=True, text=True, timeout=TIMEOUT, check=True).stdout
 
 
+@pytest.mark.costly
 def test_top_names_the_heavy_connection_and_its_prefix(cluster: Cluster) -> None:
     trio.run(apply_mixed_load, cluster)
     report = json.loads(top(cluster, "-w", "json"))

@@ -31,6 +31,7 @@ def hypothetical() -> RunResult:
     return outcome
 
 
+@pytest.mark.costly
 def test_campaign_replaces_a_hypothetical_failure_with_one_that_replays(tmp_path: Path) -> None:
     options = "--seeds 1..4 --seconds 4 --workload stale-read --mutation read-without-quorum --fail-fast"
     done = CliRunner().invoke(campaign, ["run", *options.split(), "--shrink", "0", "--folder", str(tmp_path)])

@@ -43,6 +43,7 @@ def test_opening_runs_use_every_feature_workload(first: int) -> None:
     assert {name for plan in opening for name in plan.features} == FEATURES
 
 
+@pytest.mark.costly
 @FIRST_SEEDS
 def test_covering_runs_use_every_size_workload_fault_and_knob(first: int) -> None:
     plans = plans_from(first)

@@ -54,6 +54,7 @@ def test_shrinking_removes_workloads_and_operations_and_stops_at_the_violation(s
     assert run_plan(replace(plan, mutation=""))[0].violations == []
 
 
+@pytest.mark.costly
 def test_text_names_the_property_and_both_holders(shrunk: Path) -> None:
     text = (shrunk / "replay.txt").read_text()
     assert "\nMutual exclusion violated\n" in text

@@ -101,6 +101,7 @@ def test_member_exception_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     assert result.violations[0].host.startswith("n") and result.violations[0].seconds
 
 
+@pytest.mark.costly
 def test_unavailability_after_healing_is_reported() -> None:
     class Sabotage(load.Load):
         def cut(self, sim: SimWorld) -> bool:

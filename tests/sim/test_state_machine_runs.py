@@ -7,6 +7,7 @@ import pytest
 from tercet.jepsen_like.campaign.plan import Plan, run_plan
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", [3, 4])
 def test_run_with_state_machines_is_reproducible(seed: int) -> None:
     plan = Plan(seed=seed, seconds=4.0, workloads=("machine-register",), clients=3)

@@ -419,6 +419,7 @@ VALUES = st.text(max_size=12) | st.sampled_from(
 ARGUMENTS = st.text(max_size=12) | st.builds("--{}={}".format, st.sampled_from(sorted(FLAGS)), VALUES)
 
 
+@pytest.mark.costly
 @given(st.lists(ARGUMENTS, max_size=4))
 @settings(max_examples=400)
 def test_arbitrary_arguments_raise_only_flag_error(words: list[str]) -> None:

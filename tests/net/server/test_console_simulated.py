@@ -155,6 +155,7 @@ def most_leaders(view: View) -> int:
     return most
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("restarts", [False, True])
 def test_live_trace_does_not_show_a_killed_leader_during_the_next_election(restarts: bool) -> None:
     async def test(sim: SimWorld, cluster: Cluster) -> None:

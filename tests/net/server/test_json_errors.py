@@ -57,6 +57,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.costly
 @given(VALUES, st.sampled_from([None, 1]), st.booleans())
 def test_valid_json_has_no_error(value: object, indent: int | None, ascii_only: bool) -> None:
     assert json_syntax_error(json.dumps(value, indent=indent, ensure_ascii=ascii_only), alone=True) == ""

@@ -306,6 +306,7 @@ V2_PUT = b"PUT /v2/keys/k?value=%b HTTP/1.1\r\nHost: n1\r\n\r\n" % (b"v" * 1500)
 BACKLOG = 10_000
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", ["small", "large", "txn", "v2"])
 def test_writes_wait_while_the_backend_is_behind(kind: str) -> None:
     async def test(member: Member) -> None:

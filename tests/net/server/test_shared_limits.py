@@ -118,6 +118,7 @@ def test_proposals_are_rejected_only_for_the_client_that_has_caused_the_backlog(
     in_cluster(test, limits=limit)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("method", ["add", "measure"])
 @pytest.mark.parametrize("on_leader", [True, False])
 def test_full_queue_of_state_machine_calls_rejects_only_the_client_that_has_filled_it(

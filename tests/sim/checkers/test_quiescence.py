@@ -131,6 +131,7 @@ def test_violation_names_the_member_the_counter_and_its_value() -> None:
     after_boot(test)
 
 
+@pytest.mark.costly
 def test_follower_that_stays_in_probe_is_reported() -> None:
     async def test(simulation: Simulation) -> None:
         leader, follower, _ = roles(simulation)

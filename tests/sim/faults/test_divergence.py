@@ -264,6 +264,7 @@ def test_the_default_interval_grows_when_hashing_is_slow(monkeypatch: pytest.Mon
     members.run(body)
 
 
+@pytest.mark.costly
 def test_alarm_drill_detects_check_that_covers_only_keys(scan: Scan) -> None:
     def run(mutation: str, seed: int) -> str:
         plan = Plan(seed=seed, seconds=1.0, clients=1, workloads=("any",), schedule=(), mutation=mutation)

@@ -79,6 +79,7 @@ def test_wiped_member_restarts_after_power_cut() -> None:
     assert result.violations == []
 
 
+@pytest.mark.costly
 def test_job_on_removed_member_does_not_fire() -> None:
     faults = (Fault(500, "replace", 0, ("n1",)), Fault(4500, "defragment", 0, ("n1",)))
     result, _ = run(4, schedule=faults)
