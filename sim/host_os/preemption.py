@@ -219,9 +219,9 @@ class Preemptor:
         self.on_preempt: Callable[[Preemption, str, str], object] = lambda fault, thread, location: None
         #: For each process that has been stalled as a whole, when it continues, in virtual ns.
         self.stalled_until: dict[Process, int] = {}
-        self._stalls_left = _STALLS_MAX  # for the seed
+        self._stalls_left = _STALLS_MAX  # how many more stalls the seed may choose
         self._stalls_end = -1  # when the last stall ends, in virtual ns
-        self._may_stall = True  # False once the test has waited for healing
+        self._may_stall = True  # False once the test has begun to wait for the end of all faults
         self._engine = engine
         self._mode = Preempt.NEVER  # where the seed preempts
         #: The preemptions that a schedule prescribes, by host, thread number, site name and visit number.
@@ -337,9 +337,11 @@ class Preemptor:
                     outermost_simulator_frame = caller
             caller = caller.f_back
 
-        # ``caller`` is now the code under test, or None if the stack has none. One line can make several
-        # calls through a library, and some of them happen only while a cache is cold. Those must not shift
-        # the visit numbers of the others, so the site also has the name of the function that makes the call.
+        # ``caller`` is now the code under test, or None if the stack has none. One of its lines can cause
+        # several calls, some of which happen only while a cache is cold. If they shared a site, those would
+        # shift the visit numbers of the others. So the site also includes a function's name (``action``):
+        # that of the library's function which has called the simulator, or else that of the simulator's
+        # function which the line has called.
         if innermost_library_frame is not None:
             site_frame = caller or innermost_library_frame
             action = innermost_library_frame.f_code.co_name
@@ -357,10 +359,13 @@ class Preemptor:
         if self._events_left <= 0 or sys.getprofile() is not None or thread in self._ignored:
             return
         if self._watches_loops:
-            # The profile function sees only the functions that start later, so trace the running ones here.
+            # To preempt a loop, its frame must be traced. The profile function arranges that for each
+            # function that starts later. Do it here for those that are already running.
             for frame, _ in walk_stack(sys._getframe()):
                 if ORIGINS[frame.f_globals.get("__name__")] == TESTED:
                     self._watch_loops(thread, frame)
+            # Python calls the trace function of a frame only while its thread has one too, so install one
+            # that does nothing.
             sys.settrace(_enable_frame_tracing)
         sys.setprofile(self._profile_function(thread))
 
@@ -388,7 +393,8 @@ class Preemptor:
                     # Only lines of the code under test are sites, so use the line that calls the library.
                     self._visit(thread, caller, "enter-" + frame.f_code.co_name)
             elif event == "return" and ORIGINS[frame.f_globals.get("__name__")] == SIMULATOR:
-                # Outside a simulation, this would be the return of a built-in function such as ``time.time``.
+                # A function of the simulator returns. It stands in for a built-in function such as
+                # ``time.time``, after which CPython could switch threads.
                 caller = frame.f_back
                 if caller is not None and ORIGINS[caller.f_globals.get("__name__")] == TESTED:
                     self._visit(thread, caller, "after-call")
@@ -397,9 +403,10 @@ class Preemptor:
 
     @contextmanager
     def ignoring_code(self, thread: Preemptible | None) -> Iterator[None]:
-        """Suspend ``watch_code`` for the calling thread in the body, so that only calls can preempt it.
+        """In the body, preempt the calling thread only at its calls of locks, queues, files and sockets.
 
-        This is meant for imports, which would use up the run's budget of profile events.
+        To preempt a thread elsewhere, ``watch_code`` installs a profile function. That is slow, so a run
+        handles only a limited number of profile events. An import would use them up, and so runs in here.
         """
         # There is nothing to suspend for a Trio task, in a run that watches no code, or in a nested use.
         if thread is None or self._events_left <= 0 or thread in self._ignored:
@@ -478,8 +485,9 @@ class Preemptor:
     def _key_at_own_line(self, frame: FrameType, key: _SiteKey) -> _SiteKey:
         """Move the site ``key`` from a third-party package to the line of the user's code that has called it.
 
-        The package's line, which ``frame`` is executing, becomes a part of the action. The key stays as it is
-        if ``frame`` is the user's own code, or if the stack has no such code.
+        A key consists of a file, a line, and an action such as "acquire". The result has the user's file and
+        line. The package's line, which ``frame`` is executing, becomes a part of its action. The key stays as
+        it is if ``frame`` is the user's own code, or if the stack has no such code.
         """
         own_frame = self.own_frame(frame)
         if own_frame is None or own_frame is frame:
@@ -499,7 +507,8 @@ class Preemptor:
             site.due = self._next_due(site)
             if fault is None and len(self.fired) < _PREEMPTIONS_MAX:
                 fault = self._choose(thread, site, thread_visits, action)
-        # Even a scheduled stall is dropped on the test's own host, and once the test waits for healing.
+        # A stall is a long preemption that counts as a fault. It is dropped, even if the schedule has it, on
+        # the host of the test function itself, and once the test has begun to wait for the end of all faults.
         if fault is not None and fault.is_stall and not self._can_stall(thread):
             return None
         return fault
@@ -547,14 +556,16 @@ class Preemptor:
             milliseconds = int(shortest_ms * (longest_ms / shortest_ms) ** fraction)  # log-uniform
             return _Length(kind, microseconds=1000 * milliseconds)
         if Preempt.DELAYS in self._mode:
-            # A log-uniform delay between 5 µs and 5 ms, as if the operating system had run something else.
+            # Delay the thread, as if the operating system had run something else. The length is log-uniform:
+            # as ``fraction`` goes from 0 to 1, it falls from 5 ms to a thousandth of that.
             return _Length(microseconds=int(_DELAY_MICROSECONDS * _DELAY_RANGE**-fraction))
         if is_call and self._uniform(f"disk/{visit}") < 0.5 and _is_in_file_call():
             # Even a healthy disk takes time, so half of the preemptions in file calls are short sleeps. A
             # thread that polls for a file lock, as SQLite does, sleeps between its attempts. It can therefore
             # interrupt this thread only if some time passes.
             return _Length(microseconds=int(_DELAY_MICROSECONDS * fraction))
-        # No time passes. The other threads run first, and then up to two more times.
+        # No time passes. All other runnable threads run until they wait, and this repeats for 0, 1 or 2 extra
+        # rounds.
         return _Length(rounds=int(fraction * _ROUNDS))
 
     def _chooses_stall(self, visit: str) -> bool:
@@ -598,10 +609,10 @@ class Preemptor:
     def _next_due(self, site: _Site) -> int:
         """Return the number of the next visit of ``site`` that the seed preempts.
 
-        Visit n is preempted with the probability rate / n. After visit v, the probability p that no visit up
-        to m is preempted is therefore about (v / m) ** rate. This method draws p uniformly and computes m = v
-        * p ** (-1 / rate), which is inverse transform sampling. The visits in between then need no random
-        numbers.
+        Visit n is to be preempted with the probability rate / n. Instead of drawing a random number at each
+        visit, this method draws the length of the gap, by inverse transform sampling. After visit v, the
+        probability that no visit up to m is preempted is about ``p = (v / m) ** rate``. So it draws p
+        uniformly, and solves for m: ``m = v * p ** (-1 / rate)``.
         """
         probability = max(self._uniform(f"{site.name}/{site.visits}"), 1e-6)  # the bound keeps m finite
         start = site.visits or 0.5  # v in the formula; with 0, the result would always be the first visit
@@ -620,7 +631,9 @@ class Preemptor:
             if fault.kind == STALL_PROCESS:
                 # The process's other threads check this before each of their turns.
                 self.stalled_until[thread.process] = end
-        extra_rounds = fault.duration  # for a preemption, this field is a count and not a time
+        # During any preemption, all other runnable threads run until they wait. In a ``Preemption``,
+        # ``duration`` is not a time, but how many more times that happens.
+        extra_rounds = fault.duration
         thread.preempted_at = fault.site  # the watchdog reads this if the run hangs meanwhile
         thread.give_way(self._wait, delay_ns, extra_rounds)
         thread.preempted_at = None
@@ -667,9 +680,12 @@ def _may_switch(frame: FrameType, action: str) -> bool:
     is_in_finalizer = any(caller.f_code.co_name == "__del__" for caller, _ in walk_stack(sys._getframe()))
     if is_in_finalizer:
         return False
-    # The site of a call such as "acquire" lies at its start or its end, where the simulator expects a switch.
+    # An action without one of the prefixes ``_IN_CODE`` is a call, such as "acquire". The simulator offers a
+    # preemption only at the start or the end of such a call, where its state is consistent.
     if not action.startswith(_IN_CODE):
         return True
+    # The site is inside Python code. That is safe unless the simulator has called this code in the middle of
+    # its own work.
     return not _is_in_callback(frame)
 
 

@@ -53,6 +53,8 @@ async def _wait(file: Any, condition: Literal["readable", "writable"]) -> None:
     is_ready = getattr(description, condition)
     open_descriptors = current_kernel().descriptors
 
+    # Trio lets only one task wait for each condition of a descriptor. To enforce that, the ``RunVar``
+    # ``_WAITING`` holds the set of all waits in progress in this run.
     waits_in_progress = _WAITING.get(set())
     _WAITING.set(waits_in_progress)  # this matters only for the first wait of a run, which creates the set
     this_wait = (number, condition)

@@ -59,8 +59,9 @@ def adopt(child: Process, descriptors: Iterable[int]) -> None:
         kernel.pass_on(descriptor, child)
     parent_state.children.append(child)
 
-    # From now on, the end of either process affects the other. The parent may have these hooks already, from
-    # an earlier child, so the function serves as a key that keeps it from being registered twice.
+    # When either process ends, it must now close the descriptors that it shares, and notify its relatives.
+    # The parent may have these hooks already, from an earlier child. ``on_end`` is a dictionary of callbacks,
+    # so using the function as the key keeps it from being registered twice.
     for process in (parent, child):
         process.before_end = partial(_close_shared_descriptors, process)
         process.on_end.setdefault(_notify_relatives, partial(_notify_relatives, process))

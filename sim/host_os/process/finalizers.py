@@ -114,7 +114,7 @@ def _class_attribute(kind: type, name: str) -> object:
 def _role_of(kind: type) -> _Role:
     """Return which kind of cleanup the instances of a class need when their simulated process ends.
 
-    The result is "" if they need none. The table at the top of this module describes the other kinds.
+    The result is "" if they need none. It is "destructor" if freeing an instance runs a program's code.
     """
     bases = kind.__mro__
     # A marker needs no cleanup. It gets a role so that the scan for objects with a role also finds it.
@@ -132,7 +132,8 @@ def _role_of(kind: type) -> _Role:
         return ""
     if _is_program_code(destructor):
         return "destructor"
-    # The built-in destructor of all file classes calls ``close``, which a program can override.
+    # All file classes derive from the built-in base class of ``io.IOBase``. Its destructor calls ``close``,
+    # which a program can override.
     is_file_class = io.IOBase.__base__ in bases
     if is_file_class and _is_program_code(_class_attribute(kind, "close")):
         return "destructor"
@@ -244,7 +245,10 @@ def _wrap_callback(reference: weakref.ref[Any], owner: Process | None) -> None:
 
 
 def _needs_wrapper(callback: Any) -> bool:
-    """Return whether the callback of a weak reference may run a program's code, and is not wrapped yet."""
+    """Return whether the callback of a weak reference may run a program's code, and is not wrapped yet.
+
+    The wrapper, a ``_Callback``, makes a callback run on behalf of the process that has registered it.
+    """
     function = callback
     while type(function) in (partial, MethodType):  # find the function inside
         function = function.func if type(function) is partial else function.__func__
@@ -298,7 +302,8 @@ def _has_cleanup(item: Any) -> bool:
     module = str(frame.f_globals.get("__name__"))
     if module.startswith((*_INFRASTRUCTURE, "contextlib")):  # the code is not the program's
         return False
-    # This looks at the whole function, and not at where it is suspended, so it errs on the side of True.
+    # Each ``except`` and ``finally`` block begins with the opcode ``_BEGINS_HANDLER``. This searches the
+    # whole function for it, wherever the function is suspended, so it errs on the side of True.
     opcodes = frame.f_code.co_code[::2]  # each instruction has an opcode byte and an argument byte
     return _BEGINS_HANDLER in opcodes
 
@@ -440,7 +445,9 @@ class Owners(trio.abc.Instrument):
             # A weak reference needs no record, because the wrapper of its callback remembers the owner.
             _wrap_callback(item, owner)
         elif role == "frame":
-            # A generator or coroutine matters only if closing it runs a program's code, or causes a warning.
+            # ``item`` is a generator or coroutine. It matters only if closing it can run a program's
+            # ``except`` or ``finally`` block, or if it has not started, so that Python would warn that it was
+            # never awaited.
             if _has_cleanup(item) or _is_unstarted_coroutine(item):
                 self._objects_of(owner).add(item)
         else:
@@ -485,7 +492,9 @@ class Owners(trio.abc.Instrument):
             is_by_engine: The engine has collected, to bound the memory of a long run. So also free the
                 unused objects of each live process, on behalf of that process.
         """
-        self._switch_owner(self._owner)  # the youngest generation is empty now, and needs a first marker
+        # The owner of a new object is found from the marker before it in the collector's youngest generation.
+        # The collection has emptied that generation, so create a new marker for the same owner.
+        self._switch_owner(self._owner)
         for owner, owned in list(self._owned.items()):
             owned.hold_only_garbage()
             if is_by_engine and owner is not None and owner.alive:
@@ -494,7 +503,9 @@ class Owners(trio.abc.Instrument):
     def _assign_new_objects(self) -> None:
         """Record which process has created each new object, so that ``_owned`` is up to date.
 
-        The objects then leave the collector's youngest generation, so that they are not read a second time.
+        Python lists new objects in the garbage collector's youngest generation, in order of creation. A
+        *marker* is an object in that list which names the process that has created the objects after it.
+        This method reads the list and then empties it, so that no object is read a second time.
         """
         if Kernel.is_disposable:  # the real process exits after this run, so it need not free any garbage
             self._read_youngest_generation()
@@ -510,7 +521,11 @@ class Owners(trio.abc.Instrument):
             self._is_assigning = False
 
     def has_work_at_exit(self) -> bool:
-        """Return whether ``finalize_at_exit`` may have anything to do for the calling process."""
+        """Return whether ``finalize_at_exit`` may have anything to do for the calling process.
+
+        That is so if the process has created a ``weakref.finalize``, a log handler, an object with a
+        destructor, or a buffered file. To find out, this first records the owners of all new objects.
+        """
         self._assign_new_objects()
         owned = self._objects_of(current_process())
         if owned.finalizers:
@@ -532,6 +547,7 @@ class Owners(trio.abc.Instrument):
         owned = self._objects_of(process)
         for finalizer in reversed(owned.finalizers):  # the newest first, as in CPython
             run_handler(partial(_call_exit_finalizer, finalizer))
+        # Flush and close only this process's log handlers. The function takes them as weak references.
         logging.shutdown([weakref.ref(handler) for handler in owned.find("log handler")])
         if is_alone:
             for item in owned.find("destructor"):
@@ -587,6 +603,7 @@ def _flush_files(files: list[Any], *, is_alone: bool) -> None:
     # Newest first, so that a text file is flushed before the binary buffer into which it writes.
     for file in reversed(files):
         with suppress(OSError, ValueError):  # it is closed, has no descriptor, or cannot be written
+            # Simulated descriptors start at ``FIRST_DESCRIPTOR``. A file with a lower one is real.
             is_simulated = file.fileno() >= FIRST_DESCRIPTOR
             if not is_simulated or not file.writable():
                 continue
@@ -659,8 +676,9 @@ def is_silenced(problem: object) -> bool:
         return True
     is_about_open_resource = isinstance(problem, ResourceWarning)
     process = _caller()
-    # The caller is the simulator itself. ``_AFTER_DEATH`` is true while it runs the finalizers of a dead
-    # process, and then every problem is hidden.
+    # If the caller belongs to no process, it is the simulator itself. While the simulator runs the finalizers
+    # of a dead process, ``_AFTER_DEATH`` is true, and every problem is hidden. At other times, only warnings
+    # about unclosed files and sockets are.
     if process is None:
         return _AFTER_DEATH.get() or is_about_open_resource
     if process.alive:

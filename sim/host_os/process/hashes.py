@@ -60,7 +60,8 @@ def _number(item: object) -> None:
     if key in _hashes:  # the ``__init__`` of a subclass has assigned it, and is now calling that of its base
         return
     hash_value = next_hash(type(item).__qualname__)
-    # Python can reuse the ``id`` once the object is freed, so a weak reference removes the entry then.
+    # Python can reuse the ``id`` once the object is freed, so the callback of a weak reference removes the
+    # entry then. The callback receives that reference, which ``pop`` takes as its unused default.
     forget = partial(_hashes.pop, key)
     _hashes[key] = (hash_value, weakref.ref(item, forget))
 
@@ -102,7 +103,7 @@ def numbering(initialize: Callable[..., None]) -> Callable[..., None]:
 
     @wraps(initialize)
     def __init__(self: object, /, *args: Any, **options: Any) -> None:
-        if is_guarded_thread():
+        if is_guarded_thread():  # the caller is inside a simulation
             _number(self)
         initialize(self, *args, **options)
 

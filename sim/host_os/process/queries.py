@@ -55,7 +55,10 @@ def resource_usage(who: int, /) -> Any:
 
 
 def of_process(result: Callable[[], object]) -> Callable[[int], object]:
-    """Return a stand-in for a query whose argument is a PID. It raises ``OSError`` for an unknown one."""
+    """Return a stand-in for a query whose argument is a PID, such as ``os.sched_getaffinity``.
+
+    The stand-in returns ``result()`` for every process, and raises ``OSError`` for an unknown PID.
+    """
 
     def query(pid: int, /) -> object:
         _require_process(pid)

@@ -195,6 +195,9 @@ def _members(caller: Process, group: int) -> list[Process]:
     """Return the processes of a process group on the caller's host. The group 0 is the caller's own.
 
     The caller comes last, so that a signal that kills it has already reached the others.
+
+    Raises:
+        ProcessLookupError: The group has no process.
     """
     kernel = current_kernel()
     group = group or kernel.state(caller).group
@@ -358,7 +361,8 @@ async def run_as_main(function: Callable[..., Awaitable[T]], *args: Any) -> T:
     """
     main = _TrioMain()
     # ``waiters`` is a dictionary that serves as an ordered set. While ``main`` is in it, each signal calls
-    # ``main.fire``, which starts a task that runs the handlers.
+    # ``main.fire``, which starts a task that runs the handlers. If a handler raises, that task appends the
+    # exception to ``main.errors``, and cancels ``main.scope``.
     main.state.signalled.waiters[main] = None
     try:
         with main.scope:
@@ -367,7 +371,7 @@ async def run_as_main(function: Callable[..., Awaitable[T]], *args: Any) -> T:
             result = await function(*args)
     finally:
         del main.state.signalled.waiters[main]
-    # The cancel scope has absorbed the cancellation, so raise the handler's exception in its place.
+    # If a handler has raised, the scope has absorbed the cancellation, and ``result`` may be unset.
     if main.errors:
         raise main.errors.pop(0)
     return result

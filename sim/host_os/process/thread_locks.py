@@ -168,8 +168,9 @@ class LockTable:
         # a fault that starts here can kill the thread.
         if kernel.due_faults and thread.can_be_preempted():
             start_due_faults()
-        # A loop that polls a lock or queue never blocks, so virtual time would stand still. ``charge`` makes
-        # the thread sleep after many such calls.
+        # A loop that polls a lock or queue never blocks, so virtual time would not advance. ``charge`` counts
+        # the calls, and makes the thread sleep once they exceed ``free_calls``. A release is not counted,
+        # because a loop cannot poll with it.
         if call != "release" and thread.can_be_preempted():
             thread.charge(free_calls=_FREE_ACQUISITIONS)
         if thread.is_preemptible:  # the run has preemptions, and the thread is not alone on its host
@@ -361,7 +362,10 @@ class LockTable:
         return chain[-1]
 
     def _hurry(self, hold: _Hold) -> None:
-        """Run a preempted holder now, until it releases its lock or waits. The caller is a Trio task."""
+        """Resume the preempted thread that has the lock of ``hold``, until it releases that lock or waits.
+
+        Only a Trio task may call this, because only Trio's thread can give another thread the turn.
+        """
         assert hold.thread is not None
         # This tells ``released`` to stop the holder again as soon as it has released this lock.
         self._wanted = hold.lock
@@ -406,6 +410,7 @@ class LockTable:
             # A Trio task holds the lock, and a task never waits for one.
             if hold.thread is None:
                 break
+            # If the holder awaits nothing, or joins a thread, ``held`` has no entry, and the chain ends.
             awaited_lock = self.awaited.get(hold.thread)
             hold = self.held.get(awaited_lock)
         return chain
@@ -462,7 +467,8 @@ class LockTable:
     def _is_certain(self, thread: HostThread) -> bool:
         """Return whether the wait of ``thread`` can be ended only by the one thread that it waits for.
 
-        If that is true for all threads of a cycle, the cycle is a deadlock.
+        ``thread`` is part of a cycle of threads that wait for each other, so a lock that it awaits is held by
+        another thread of that cycle. If the result is true for all these threads, the cycle is a deadlock.
         """
         subject = self.awaited[thread]
         if type(subject) is not _Lock:  # it is a joined thread, or an ``RLock``, which only its holder frees
@@ -474,6 +480,8 @@ class LockTable:
         acquiring_function = hold.code
         if acquiring_function is None:  # a ``with`` statement has acquired it
             return True
+        # The holder has called ``acquire``. Check whether the function that did so is still running, and is
+        # inside a ``try`` statement whose ``finally`` block calls ``release``.
         for frame in _stack(hold.thread):
             if frame.f_code is acquiring_function and _releases_in_handler(frame):
                 return True
@@ -524,6 +532,7 @@ def _releases_in_handler(frame: FrameType) -> bool:
     """
     bytecode: Any = dis.Bytecode(frame.f_code)
     raised_at = frame.f_lasti  # the offset of an instruction
+    # The exception passes through each handler at most once, so their number bounds the loop.
     handlers_max = len(bytecode.exception_entries)
     for _ in range(handlers_max):
         instructions = _exception_handler_at(bytecode, raised_at)
@@ -673,8 +682,10 @@ def _take(
     process = CURRENT_PROCESS.get(None) if thread is None else thread.process
     frame = tested_frame(caller)  # the innermost frame of the code under test
     file = frame.f_globals.get("__file__")
-    # A ``with`` statement is sure to release the lock. For a plain ``acquire``, keep the function, in which
-    # the deadlock check looks for a ``finally`` block that releases it.
+    # The deadlock check needs to know whether the holder is sure to release the lock. That is assumed for a
+    # ``with`` statement, which includes a call from the ``__enter__`` method of a wrapper, and for the lock
+    # that ``Condition.wait`` takes back. For a plain ``acquire``, keep the calling function, in which the
+    # check looks for a ``finally`` block that releases the lock.
     is_in_with = is_with or use is _RESTORING or caller.f_code.co_name == "__enter__"
     code = None if is_in_with else frame.f_code
     table.held[lock] = _Hold(lock, thread, process, file, frame.f_lineno, code)
@@ -694,7 +705,8 @@ def _wait_for_lock(table: LockTable, lock: Any, use: _Use, seconds: float | None
         return False
     real_acquire = _acquire_lock if type(lock) is _Lock else _acquire_reentrant
     # If the run has neither created this lock nor recorded a holder, a thread outside the simulation may hold
-    # it. That thread needs real time to release it, so first wait briefly in real time.
+    # it. That thread needs real time to release it, so first wait briefly in real time. This is not needed
+    # for the lock on which ``Condition.wait`` sleeps, because the caller has just created it.
     is_simulated_lock = use is _SIGNAL or lock in table.held or lock in table.created
     if not is_simulated_lock:
         was_acquired = real_acquire(lock, timeout=_FOREIGN_SECONDS)
@@ -730,7 +742,7 @@ def _acquire_method(kind: type) -> Callable[..., Any]:
         use = _use_by(caller)
         if use is _REAL_USE:  # the caller is outside the simulation
             return real_acquire(self, blocking, timeout)
-        seconds = None
+        seconds = None  # the timeout in virtual time; None for no limit, and 0 for no wait
         if timeout != _NO_TIMEOUT:
             # Let CPython validate the arguments, on a new lock, which is free and so cannot block.
             _acquire_lock(_thread.allocate_lock(), blocking, timeout)
@@ -820,6 +832,7 @@ def _acquire_restore(self: Any, state: Any) -> None:
     if _use_by(caller) is not _REAL_USE:
         # Only the real method can restore ``state``, but it would block in real time. So first acquire the
         # lock in virtual time and release it again. No other thread can run before the real method takes it.
+        # ``is_with`` makes the deadlock check assume that the caller will release the lock later.
         _acquire(self, caller, _RESTORING, seconds=None, is_with=True)
         if not self._is_owned():  # the process has died during the wait
             return

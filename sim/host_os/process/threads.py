@@ -40,7 +40,12 @@ def _start_host_thread(
     on_exit: Callable[[outcome.Outcome[Any]], object],
     main: threading.Thread | None,
 ) -> HostThread:
-    """Start a simulated thread in the calling process. The arguments are those of ``HostThread``."""
+    """Start ``thread`` as a simulated thread of the calling process.
+
+    Args:
+        on_exit: Receives the thread's return value or exception when it ends.
+        main: The main thread of the program, or None to make ``thread`` the main thread.
+    """
     kernel = current_kernel()
     process = system_call()
     return HostThread(kernel, process, kernel.state(process), thread, on_exit, main)
@@ -107,7 +112,7 @@ def submit(executor: ThreadPoolExecutor, /, *args: Any, **options: Any) -> Futur
             refuse(
                 "ThreadPoolExecutor.submit", "its threads are real; create the executor inside the program"
             )
-        _check_owner(worker)
+        _check_owner(worker)  # raises ``Escape`` if another process has started it
     return _real_submit(executor, *args, **options)
 
 
@@ -118,7 +123,7 @@ def join(thread: threading.Thread, timeout: float | None = None) -> None:
         raise RuntimeError("cannot join thread before it is started")
     if thread is threading.current_thread():
         raise RuntimeError("cannot join current thread")
-    _check_owner(thread)
+    _check_owner(thread)  # raises ``Escape`` if another simulated process has started it
     kernel = current_kernel()
     target = kernel.threads.get(id(thread))
     if target is None:  # it has ended

@@ -104,8 +104,9 @@ def enable(kernel: Kernel, trampolines: Path) -> None:
     if not _trampolines:
         _load_trampolines(trampolines)
     kernel.singleton(_Redirection).is_enabled = True
-    # The libraries are also redirected before each new connection. That is not enough, because a program may
-    # use a connection from an earlier run without opening a new one.
+    # The libraries are also redirected before each new connection. But a program may use a connection from an
+    # earlier run without opening a new one, and ``_find`` can report that mistake only if libpq's calls reach
+    # this module. So redirect the libraries that are already loaded now.
     _redirect_libraries(kernel)
 
 
@@ -186,7 +187,8 @@ def _redirect_libraries(kernel: Kernel) -> None:
 def _find(descriptor: int) -> Socket:
     """Return the socket of one of libpq's descriptors. Raise EBADF if it is not open in this run."""
     if descriptor in _owners:
-        # Fail the run if the connection belongs to another process or to an earlier run.
+        # ``_owners`` has the creator of each socket that libpq has not closed, in any run. Fail the run if
+        # that is another process, or belongs to an earlier run.
         _owners[descriptor].check(current_process(), "a PostgreSQL connection")
     if descriptor not in _state().sockets:
         raise os_error(errno.EBADF)
@@ -200,7 +202,7 @@ def _socket(family: int, kind: int, protocol: int) -> int:
     must not close a socket of the current run.
     """
     kernel = current_kernel()
-    descriptor = next(_numbers)
+    descriptor = next(_numbers)  # this counter is shared by all runs, and is never reset
     # Create an ordinary socket, and move it to that descriptor.
     temporary_descriptor = Socket(family, kind, protocol).detach()
     kernel.install(descriptor, kernel.find(temporary_descriptor))
@@ -222,7 +224,10 @@ def _close(descriptor: int) -> int:
 
 
 def _connect(descriptor: int, address: int, size: int) -> int:
-    """Stand in for ``connect``. ``address`` points to a ``struct sockaddr`` of ``size`` bytes."""
+    """Stand in for ``connect``. ``address`` points to a ``struct sockaddr`` of ``size`` bytes.
+
+    The socket is an IPv4 or a Unix socket. On failure this raises ``OSError``, which libpq gets as an errno.
+    """
     connection = _find(descriptor)
     raw = ctypes.string_at(address, size)
     if connection.family == socket.AF_INET:
@@ -493,10 +498,11 @@ def _call_deferring_signals(stand_in: Callable[..., int], args: tuple[Any, ...])
     try:
         return stand_in(*args)
     except ProcessDied:
-        # ``ProcessDied`` cannot pass through libpq either. The driver would see only a connection error,
-        # which the killed program could handle. So ``_raise_died_in`` makes the Python code that has called
-        # libpq raise it once libpq returns. If the process was dead before the call, its thread is already
-        # unwinding.
+        # The process has been killed, but ``ProcessDied`` cannot pass through libpq either. The driver would
+        # see only a connection error, and the killed program could handle that and continue. So
+        # ``_raise_died_in`` makes the Python code that has called libpq raise ``ProcessDied`` once libpq
+        # returns. That is unnecessary if the process was dead before the call, because its thread is then
+        # already unwinding its stack.
         if was_alive:
             caller_of_libpq = sys._getframe(2)  # frame 1 is the ``callback`` that libpq has called
             _raise_died_in(caller_of_libpq)

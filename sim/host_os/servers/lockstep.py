@@ -128,15 +128,18 @@ class RealServer:
         self._data = data
         #: Releases what ``start`` has acquired.
         self._resources = ExitStack()
-        #: False if a method has raised while the server had the turn.
+        #: All processes of the server wait, so the simulator has the turn. This stays False if a method
+        #: raises while the server runs.
         self._is_idle = False
         #: The server still has the turn with which it was started.
         self._is_starting = False
-        #: The offset of the server's monotonic clock from that of its host, in ns.
+        #: How far the server's monotonic clock is ahead of its host's, in ns. The server's start advances
+        #: only its own clock.
         self._offset_ns = 0
-        self._shared: _Shared
-        self._process: subprocess.Popen[bytes]  # the first one
-        self._hangup: int  # a pipe whose other end only the server's processes hold
+        # ``start`` sets the remaining attributes.
+        self._shared: _Shared  # the memory that the server also maps
+        self._process: subprocess.Popen[bytes]  # the server's first process, which starts the others
+        self._hangup: int  # a pipe that becomes readable when all of the server's processes have exited
         self._address: str  # of its Unix socket
 
     def start(self, library: Path, seed: int, wall_ns: int) -> None:
@@ -163,7 +166,8 @@ class RealServer:
         with TemporaryFile() as memory, library.open("rb") as code:
             memory.truncate(ctypes.sizeof(_Shared))
             self._shared = _Shared.from_buffer(mmap.mmap(memory.fileno(), 0))
-            # The map holds a descriptor, which is closed only when the last reference is gone.
+            # ``mmap`` keeps its own copy of the descriptor until the map is freed. ``_shared`` refers to the
+            # map, so ``stop`` has to delete that attribute.
             self._resources.callback(delattr, self, "_shared")
             _initialize(self._shared, seed, wall_ns)
             self._spawn(directory, library=code.fileno(), memory=memory.fileno())
@@ -184,8 +188,8 @@ class RealServer:
         for _ in range(_TIMERS_MAX):
             self._require_alive()
             if self.kind.is_ready(self._data.path):
-                # The start has advanced the server's monotonic clock. From now on, that clock is the host's
-                # plus this offset, so that it never goes back.
+                # Starting has advanced the server's monotonic clock, but not the host's. ``set_clocks`` adds
+                # this offset to the host's reading, so that the server's clock cannot go back.
                 self._offset_ns = self._shared.monotonic
                 return
             self._skip_to_next_timer()
@@ -344,8 +348,9 @@ class RealServer:
         # a process has crashed if it has really ended, but still has another state there.
         if self._process.poll() is not None:
             return bool(self._shared.processes[_MAIN_SLOT].state != _EXITED)
-        # A child that ends while it has the turn stays a zombie, because its parent needs the turn to reap
-        # it.
+        # The first process is alive, so check the one that has the turn. If that has ended, it is still a
+        # zombie, because its parent would need the turn to reap it. The two states below are those of a
+        # process that has not announced its exit.
         running = self._shared.processes[self._shared.running]
         return _is_zombie(running.real_pid) and running.state in (_WAITING, _RUNNABLE)
 
@@ -367,7 +372,8 @@ class RealServer:
             self._finish_starting()
         if self._is_idle and self._process.poll() is None:
             self._request_exit()
-        # This ends a server that was busy or has not reacted. Linux then kills its children.
+        # This ends a server that was busy or has not reacted. Linux then kills its children too, because
+        # ``lockstep.c`` sets PR_SET_PDEATHSIG in each of them.
         self._process.kill()
         self._process.wait()
 

@@ -194,7 +194,7 @@ class Relay:
         Such a crash ends ``serve`` and the simulated connections, but not the real server or its connections.
         """
         while self._connections:
-            self._set_clocks()
+            self._set_clocks()  # the server reacts to the disconnection, and must do so at the current time
             oldest = self._connections.pop(0)
             oldest.disconnect()
 

@@ -127,7 +127,7 @@ def random_call(rng: random.Random, at: int, node: int) -> ClientCall:
     """Return a random call. Most are appends to one key, whose value then shows the order of all of them."""
     (operation,) = rng.choices(OPERATIONS, _OPERATION_WEIGHTS)
     key = KEYS[1] if rng.random() < _P_SECOND_KEY else KEYS[0]
-    loses_responses = rng.random() < _P_LOSE_RESPONSES
+    loses_responses = rng.random() < _P_LOSE_RESPONSES  # the client then gets no response until it retries
     client = rng.randint(1, CLIENTS)
     return ClientCall(
         at=at, node=node, client=client, operation=operation, key=key, loses_responses=loses_responses
@@ -164,7 +164,8 @@ class LabChoices(RandomChoices):
         # ``voters`` is the size of the first configuration, or 0 if all nodes are members.
         member_count = settings.voters or settings.nodes
         first_candidate = rng.randint(1, member_count)
-        # HURRY lets a timer expire early, so the run does not begin by waiting for an election timeout.
+        # HURRY makes the node's timer expire, whatever its ``amount``. It happens in the first microsecond,
+        # so that the run does not begin by waiting for an election timeout.
         actions = [Action(ActionKind.HURRY, at=1, node=first_candidate, amount=1)]
         actions_per_kind = rng.choice((4, 12))  # a quiet run or a busy one
         for _ in range(actions_per_kind * len(self._lab_kinds)):
@@ -179,7 +180,8 @@ class LabChoices(RandomChoices):
         node_count = self.settings.nodes
         kind = rng.choice(self._lab_kinds)
         if kind == LabAction.REPLAY:
-            # Any other node may be the sender. IDs start at 1, and wrap around after the last one.
+            # Choose any other node as the sender: start at the ID after ``node``, and skip a random number of
+            # IDs. They start at 1 and wrap around, and the number is too small to reach ``node`` again.
             skipped_nodes = rng.randrange(node_count - 1)
             sender = (node + skipped_nodes) % node_count + 1
             # This delivers the last message that the sender had sent to ``node`` by the time ``sent_by``.
@@ -187,7 +189,8 @@ class LabChoices(RandomChoices):
         if kind == LabAction.CALL:
             return random_call(rng, at, node)
         if kind == LabAction.REPEAT:
-            # This delivers a delayed copy of one of the clients' recent writes.
+            # This delivers a delayed copy of one of the clients' recent writes. ``writes_ago`` counts back
+            # from the latest one, and ``node_count`` only serves as a small limit.
             return Repeat(at=at, node=node, writes_ago=rng.randint(1, node_count))
         # This requests that ``node`` adds the server, or removes it if it is a member.
         return Reconfigure(at=at, node=node, server=rng.randint(1, node_count))
@@ -201,8 +204,8 @@ class LabChoices(RandomChoices):
     def elected(self, now: int, leader: int) -> tuple[Action, ...]:
         """Return the actions that react to the election of a leader.
 
-        Besides the faults of the base class, these are up to 3 requests or old messages, which reach the new
-        leader while its first entries are in flight.
+        Besides the faults of the base class, these are up to 3 requests or old messages. They reach the new
+        leader within 3 network latencies, so that its first entries are likely to be still in flight.
         """
         reactions = list(super().elected(now, leader))
         if not self._lab_kinds:

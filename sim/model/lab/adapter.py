@@ -186,8 +186,8 @@ class Incarnation:
         if snapshot.last_index:  # the initial snapshot at index 0 is only a placeholder
             snapshot_meta = raft.SnapshotMeta(snapshot.last_index, snapshot.last_term, snapshot.members)
         # A snapshot holds only committed and applied entries, so the commit index and the applied index start
-        # at its end. The configuration is left empty, because the lab's rules check quorums against the
-        # servers' disks.
+        # at its end. ``configuration`` is the core's record of the members, for its quorums. It stays empty,
+        # because the lab's rules check quorums themselves, with the members in the student's log.
         return RaftState(
             config=replace(config, voters=self.members),
             configuration=_NO_VOTERS,
@@ -205,6 +205,7 @@ class Incarnation:
         """Create the server from its saved state. ``max_log_entries`` is 0 if there is no limit."""
         others = tuple([peer for peer in self._servers if peer != self.me])
         server_io = ServerIo(self._send, self._respond, self._save, self._reset_timer)
+        # ``_guarded`` calls the student's constructor, and reports an exception as a ``RuleViolation``.
         server = self._guarded(server_class, self.me, others, server_io)
         self.server = server
         # The constructor sets up an empty server, so overwrite its persistent attributes with those on disk.
@@ -212,7 +213,7 @@ class Incarnation:
         server.voted_for = self.saved.vote
         server.snapshot = self.saved.snapshot
         server.log = self.saved.log.copy()
-        server.commit_index = server.snapshot.last_index
+        server.commit_index = server.snapshot.last_index  # a snapshot holds only committed entries
         # Without a limit, the server keeps its default, which is larger than the log of any run.
         server.max_log_entries = max_log_entries or server.max_log_entries
         # Real servers share no memory, so the instance gets its own copies of mutable class attributes.
@@ -228,10 +229,16 @@ class Incarnation:
             return True
         if self._ticks < state.config.election_ticks:  # the shortest timeout; saves computing the random one
             return False
+        # The timeout is a hash of the term and of the number of timeouts so far, so it is the same on every
+        # tick until one of them changes.
         return self._ticks >= election_timeout(state.config, state.current_term, self._election_timeouts)
 
     def expire_timer(self) -> None:
-        """Fire the heartbeat timer of a leader, or the election timer of any other server."""
+        """Fire the heartbeat timer of a leader, or the election timer of any other server.
+
+        This also counts the timeouts since the server last sent a message. The rules use these counts to
+        report a leader that sends no heartbeats, and a member that never starts an election.
+        """
         self._ticks = 0
         if self.state.role == _LEADER:
             # Count this heartbeat as missed for every member. ``_send`` resets the count of each receiver.
@@ -260,7 +267,8 @@ class Incarnation:
             self.call("on_message", sender, self._guarded(deepcopy, message))
             return
         self.call(handler, sender, message)
-        # The student's server need not track its leader, but the checks and the trace need to know it.
+        # The student's server need not track its leader, but the checks and the trace need to know it. Only a
+        # leader sends these two requests. ``in_memory`` still has the term from before the handler.
         is_from_leader = handler in ("on_append_entries", "on_install_snapshot")
         if is_from_leader and message.term >= self.in_memory.term:
             if self._known_leader != (message.term, sender):
@@ -279,7 +287,8 @@ class Incarnation:
 
         # The peer's ``echo`` proves that it had received the message that this server sent in that step.
         # Unless the peer is in a later term, it still accepted this server's term then. A leader needs such
-        # confirmations before it responds to a read.
+        # confirmations before it responds to a read. Only the lab's own classes of messages, the keys of
+        # ``_HANDLERS``, are known to have a term.
         is_from_later_term = kind in _HANDLERS and message.term > self.in_memory.term
         if envelope.echo > self.confirmed_steps[sender] and not is_from_later_term:
             self.confirmed_steps[sender] = envelope.echo
@@ -369,6 +378,8 @@ class Incarnation:
         # The server has shown that it is active, so the counts of timeouts without a message start again.
         self.missed_heartbeats[to] = 0
         self.idle_timeouts = 0
+        # The envelope records the current step, and the step of the newest message from the receiver. The
+        # latter proves that this server has received that message, which the check of a leader's reads needs.
         self.outbox.append(Envelope(self.me, to, message, self._host.steps, self._newest_received[to]))
 
     def _respond(self, request: Request, result: str) -> None:
@@ -378,6 +389,7 @@ class Incarnation:
         try:
             self._host.responding(self, request, result)
         except RuleViolation as violation:
+            # Raise it after the handler has returned, so that the student's code cannot catch it.
             self._defer(violation)
 
     def _save(self) -> None:
@@ -390,7 +402,7 @@ class Incarnation:
         # For speed, the snapshot and the whole log are checked only if the snapshot is new. Otherwise, the
         # loop below checks only the entries that have changed.
         check_attributes(server, self._servers, deep=server.snapshot is not saved.snapshot)
-        self._check_atomic_compaction()
+        self._check_atomic_compaction()  # a new snapshot and the shortened log must be saved together
         unchanged_count = _common_length(saved.log, server.log)
         for entry in server.log[unchanged_count:]:
             check_entry(entry, self._servers)
@@ -405,6 +417,7 @@ class Incarnation:
         server = self.server
         before_handler = self.in_memory  # it is updated only when the running handler has returned
         has_newer_snapshot = server.snapshot.last_index > before_handler.snapshot.last_index
+        # ``log`` must hold only the entries after the snapshot, so a newer snapshot has to change it.
         if has_newer_snapshot and server.log and server.log == before_handler.log:
             text = f"n{self.me} saves a new snapshot, but its log still has the entries that it covers"
             self._defer(RuleViolation("compaction", text))
@@ -522,7 +535,8 @@ class Incarnation:
         elif self._known_leader.term == server.current_term:
             # A leader of an earlier term does not count. The core uses 0 for "no leader" and for "no vote".
             leader_id = self._known_leader.server
-        # The configuration is left empty, because the lab's rules check quorums against the servers' disks.
+        # ``_NO_VOTERS`` is an empty configuration. The core's quorums are not needed, because the lab's rules
+        # check quorums themselves, with the members in the student's log.
         return RaftState(
             self.state.config,
             _NO_VOTERS,
@@ -547,7 +561,7 @@ class Incarnation:
         if base_index < log.base_index:
             text = f"n{self.me} replaces its snapshot at index {log.base_index} with one at {base_index}"
             raise RuleViolation("old snapshot", text)
-        if log.term_at(base_index) != snapshot.last_term:
+        if log.term_at(base_index) != snapshot.last_term:  # ``term_at`` is -1 beyond the end of the log
             # The old log lacks the snapshot's last entry, so the snapshot replaces all of it.
             log = empty_log(base_index, snapshot.last_term)
             old_entries = []

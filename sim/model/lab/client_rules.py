@@ -49,7 +49,10 @@ class ClientRules:
         self._appended.add((node, index, request))
 
     def committed(self, request: Request) -> None:
-        """Execute the next request in the committed log, unless it is a duplicate."""
+        """Execute the next request in the committed log, unless it is a duplicate.
+
+        The result of every operation, including a write, is the key's value afterward.
+        """
         # A retry can be committed again, but only the first execution counts.
         if request in self._results:
             return
@@ -69,8 +72,8 @@ class ClientRules:
         read = _Read(
             step=step,
             term=node.state.current_term,
-            committed=len(self._invariants.committed),
-            configuration=len(node.configurations) - 1,
+            committed=len(self._invariants.committed),  # the highest index that any server has committed
+            configuration=len(node.configurations) - 1,  # the position of its current members in that list
         )
         self._reads.setdefault((node, request), read)  # a retry keeps the moment of the first attempt
 
@@ -117,7 +120,7 @@ def _check_read(node: Incarnation, request: Request, read: _Read) -> None:
     it has applied every entry that was committed when the get arrived.
 
     Args:
-        read: The moment at which the get arrived at this server.
+        read: The server's term, and the highest index committed on any server, when the get arrived.
     """
     _check_leadership_confirmed(node, request, read)
     response = _responds(node, request)
@@ -135,11 +138,12 @@ def _check_leadership_confirmed(node: Incarnation, request: Request, read: _Read
     """Check that a majority has replied to messages that the server sent after a get had arrived."""
     confirmed_by = [node.me]
     # ``confirmed_step`` is the step in which the server sent the newest message that the peer is known to
-    # have received. ``read.step`` is the step in which the get arrived.
+    # have received. ``read.step`` is the step in which the get arrived. The list is indexed by server ID.
     for peer, confirmed_step in enumerate(node.confirmed_steps):
         if confirmed_step >= read.step:
             confirmed_by.append(peer)
-    # The members may have changed while the get was pending. A majority of any of those sets suffices.
+    # ``configurations`` lists every set of members that the server has had, and ``read.configuration`` is the
+    # position of the one at the get's arrival. A majority of that set or of any later one suffices.
     configurations = node.configurations[read.configuration :]
     if not any(is_majority(confirmed_by, members) for members in configurations):
         raise RuleViolation(

@@ -91,6 +91,7 @@ class Clients:
 
 def _check_no_repeated_write(request: Request, result: str, calls_on_key: Sequence[Call]) -> None:
     """Raise ``RuleViolation`` if ``result`` contains the unique value of a write twice, as in "3;7;3;"."""
+    # Each written value ends with a semicolon, which ``split`` removes. Put it back for the comparison below.
     values = [f"{value};" for value in result.split(";")]
     if len(set(values)) == len(values):
         return

@@ -40,7 +40,7 @@ class ElectionRules:
 
     def __init__(self, *, strict: bool, crashes: bool) -> None:
         self._strict = strict  # report a broken rule before it causes damage
-        self._crashes = crashes  # servers must save their votes
+        self._crashes = crashes  # the run can crash servers, so they must save their votes
         self._votes: dict[tuple[int, int], int] = {}  # by voter and term, the candidate
         # By candidate, the term of the election in which it is collecting votes. The entry is removed if its
         # election timeout expires without starting a new term.
@@ -59,7 +59,8 @@ class ElectionRules:
         """Check RequestVote at the moment when a server sends it. It must describe the server's log."""
         # Requesting votes implies that the server has voted for itself.
         self._check_vote(node, node.me, request.term)
-        # The handler is still running, so only the student's own attributes are current.
+        # ``node.state`` is updated only after the handler, which is still running. So read the student's own
+        # attributes. Its ``log`` holds only the entries after the snapshot.
         log = node.server.log
         snapshot = node.server.snapshot
         last_index = snapshot.last_index + len(log)
@@ -130,7 +131,7 @@ class ElectionRules:
             if node.state.current_term == before.current_term and _may_have_leader(before):
                 return  # a server that trusts its leader may ignore the candidate's term
         else:
-            # It is AppendEntries or InstallSnapshot from the current leader.
+            # It is AppendEntries or InstallSnapshot, and its term is not stale, so its sender is the leader.
             self._check_follower(node, message, timer_reset)
         if message.term > before.current_term:
             _check_term_adopted(node, message)
@@ -202,6 +203,8 @@ class ElectionRules:
             # This solution does reset its timer, so from now on a missing reset is a mistake.
             self._resets_timer = True
         else:
+            # This raises if the solution resets its timer elsewhere. Otherwise, it requires the server to
+            # ignore its next timeout.
             self._missed_reset(node, f"for {type(request).__name__} from its leader")
 
     def _missed_reset(self, node: Incarnation, occasion: str) -> None:
@@ -234,7 +237,12 @@ class ElectionRules:
             raise RuleViolation("election start", f"{text}; the members are {names(node.members)}")
 
     def changed(self, node: Incarnation, before: RaftState, persistent_before: Persistent) -> None:
-        """Check the term, the vote and the role of a server after a step that changed its state."""
+        """Check the term, the vote and the role of a server after a step that changed its state.
+
+        Args:
+            before: The server's state before the step.
+            persistent_before: Its term, vote, snapshot and log at that time, in the student's format.
+        """
         after = node.state
         term = after.current_term
         if term != before.current_term:
@@ -260,6 +268,7 @@ class ElectionRules:
             is_own_message = type(received.message) not in MESSAGES
             has_won_pre_vote = is_own_message and bool(vote_request_receivers)
             if not has_won_pre_vote:
+                # The server has adopted the sender's term, so it must have dropped its vote of the old term.
                 _check_vote_cleared(node, received.sender)
                 return
         # A timeout or a successful PreVote has raised the term, so the server has started an election.
@@ -286,7 +295,8 @@ def _check_election_start(node: Incarnation, before: RaftState, vote_request_rec
         raise RuleViolation("election start", f"{text}, but its term was {before.current_term}")
     if after.role == _FOLLOWER:
         raise RuleViolation("election start", f"{text}, but remains a follower")
-    # A server outside its own configuration may campaign, but its own vote does not count.
+    # A server that is not a member of its own configuration may campaign too. Its own vote does not count
+    # then, so only a member must vote for itself.
     if after.voted_for != node.me and node.me in node.members:
         raise RuleViolation("election start", f"{text}, but does not vote for itself")
     omitted = set(node.members) - vote_request_receivers - {node.me}
@@ -301,7 +311,8 @@ def _check_elected(node: Incarnation, before: RaftState, persistent_before: Pers
     if before.role == _FOLLOWER:
         text = f"n{node.me} becomes leader of term {term}, but was not a candidate"
         raise RuleViolation("not candidate", text)
-    # The new leader may already have appended a change, so use the configuration from before the step.
+    # The new leader may already have appended a membership change in this step. It was elected by the members
+    # from before that, so read them from its earlier log and snapshot.
     members = members_in(persistent_before.log, persistent_before.snapshot)
     voters = set(node.votes_received.get(term, ()))
     if node.state.voted_for == node.me:
@@ -326,7 +337,7 @@ def _check_stale_request(node: Incarnation, before: RaftState, request: Any, tim
     if type(request) is RequestVote:
         replies = node.sent(VoteReply)
         has_accepted = any(reply.vote_granted for reply in replies)
-        may_ignore = _may_have_leader(before)
+        may_ignore = _may_have_leader(before)  # a server that trusts a leader need not reply to candidates
     else:
         replies = node.sent(AppendReply)
         has_accepted = any(reply.success for reply in replies)

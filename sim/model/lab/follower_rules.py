@@ -108,7 +108,7 @@ class FollowerRules:
         log = node.state.log
         replies = node.sent(AppendReply)
         if any(reply.success and reply.match_index >= index for reply in replies):
-            _check_stored(node, index, term)
+            _check_stored(node, index, term)  # it has acknowledged the snapshot, so it must have that entry
         elif index <= before.commit_index and log.base_index == before.log.base_index:
             # The follower has ignored a snapshot that it does not need. It must still acknowledge it, or the
             # leader would keep sending it.
@@ -116,6 +116,8 @@ class FollowerRules:
             raise RuleViolation("snapshot reply", text)
         _check_log_after_snapshot(node, before.log, index, term)
 
+        # Record what the snapshot proves about this leader's log. Then check that the follower commits and
+        # acknowledges no more than the leader's requests have proved.
         known = self._requests[node.me, request.term]
         known.add_snapshot(index)
         _check_limits(node, before, replies, known)
@@ -127,7 +129,8 @@ def _check_log_after_snapshot(node: Incarnation, old_log: Log, index: int, term:
     By figure 13, a log that has that entry keeps what follows it, and any other log is discarded.
     """
     log = node.state.log
-    # A follower may also ignore the snapshot. It then keeps its old log, which is no mistake.
+    # A log's ``base_index`` is the last index of its snapshot. A follower may ignore the new snapshot and
+    # keep its old log, so only one that has installed it must discard its entries.
     has_installed = log.base_index == index
     if _holds(old_log, index, term):
         if log.last_index != old_log.last_index:
@@ -170,8 +173,15 @@ def _check_rejection(
 def _check_limits(
     node: Incarnation, before: RaftState, replies: list[AppendReply], known: _LeaderRequests
 ) -> None:
-    """Check that the follower acknowledges and commits only entries that it knows to match the leader's."""
-    known.matched = max(known.matched, before.commit_index)  # committed entries match in any case
+    """Check that the follower acknowledges and commits only entries that it knows to match the leader's.
+
+    Args:
+        before: The follower's state before the request.
+        known: The follower's knowledge from the leader's requests, including this one. ``known.matched``
+            is the highest index up to which they prove that the two logs are equal.
+    """
+    # The leader has every committed entry, so the logs also match up to the follower's old commit index.
+    known.matched = max(known.matched, before.commit_index)
     commit_index = node.state.commit_index
     # A new commit index is limited by the leader's, and by the prefix that is known to match.
     if commit_index > before.commit_index:
@@ -202,6 +212,8 @@ def check_removal(node: Incarnation, before: RaftState, first: int) -> None:
             # The follower has put another entry at that index, instead of only shortening its log. The check
             # of the Log Matching property covers that entry and all that follow it.
             return
+        # The follower has only shortened its log. That is justified if the request fails the consistency
+        # check in a way which proves that the leader does not have the removed entry.
         if _is_refuted_by_rejection(before.log, first, request):
             return
     raise RuleViolation("truncation", f"n{node.me} removes entry {first}, which no request conflicts with")
@@ -219,7 +231,8 @@ def _is_refuted_by_rejection(log: Log, index: int, request: AppendEntries) -> bo
     # the entries after it can be the leader's either.
     if index >= request.prev_log_index:
         return True
-    # Terms in the leader's log never decrease, so it has no earlier entry with a term above prev_log_term.
+    # The entry is before ``prev_log_index``. The leader has ``prev_log_term`` at that index, and the terms in
+    # a log never decrease. So an earlier entry with a higher term cannot be the leader's.
     return log.term_at(index) > request.prev_log_term
 
 
