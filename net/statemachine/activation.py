@@ -60,6 +60,7 @@ class Activation(Transaction):
         writes.append((SCHEMAS, definition.name.encode(), encode(schema)))
         writes += _delete_replaced_fields(definition.name, plan)
 
+        # This replaces ``scope.definition`` by a copy that reads the rows as ``schema`` describes them.
         self._switch_to(schema, plan)
         outcome = self._upgrade(self.scope.definition, plan)
         # The deletions come first, because ``upgrade`` may write the same rows again.
@@ -91,11 +92,16 @@ class Activation(Transaction):
             )
 
         contents = contents_of(self.scope.rows, self.scope.definition.name, old)
+        # ``stored`` lists the conversions that old values still need. It has an entry for each field, and
+        # gets one for the events and one for the timers if the leader must rewrite those too.
         stored |= _stored_events_and_timers(declared, old, contents)
         return replace(
             declared,
             stored=stored,
+            # The conversions of all earlier classes, so that a later deployment can recognize a new one.
             past_conversions=tuple(sorted({*old.conversions, *old.past_conversions})),
+            # The types of all events and timer arguments that may be stored, whichever class wrote them. A
+            # later class must be able to read these.
             stored_events=merged_events(declared, old, contents),
             stored_commands=merged_commands(declared, old, contents),
         )
@@ -150,6 +156,8 @@ class Activation(Transaction):
                 # A field without a row reads as the initial value of whichever class is active. Store that
                 # value now, so that a later class with another one does not change the state.
                 fields[name] = self.load(name)
+        # The stored rows of the unreadable fields are about to be deleted. ``replaced`` makes ``finish``
+        # write their new values even if those have the same encoding as the old ones.
         return self.finish(result=b"", fields=fields, replaced=plan.unreadable)
 
     def _check_not_renamed(self, added: str, plan: Plan) -> None:
@@ -190,7 +198,8 @@ class Activation(Transaction):
         command_bytes_max = activation_bytes_max / _MOVE_FACTOR
         too_large = f"the table {name} is too large for a dict: keep it a tercet.Table"
 
-        # Reject a table that is far too large without reading it. If the field is a dict, this group is
+        # Reject a table that is far too large without reading it. Rows take more space than the same items in
+        # a dict, so their size is compared with the higher limit. If the field is a dict, this group is
         # empty.
         table_rows = self.scope.rows[f"{definition.name}.{stored.row}"]
         if table_rows.size > activation_bytes_max:
@@ -214,6 +223,7 @@ class Activation(Transaction):
         # ``_check_not_renamed`` allows a field to be deleted if ``upgrade`` has looked at it.
         self.read_fields += (name,)
         stored = self.plan.before[name]
+        # These steps are from earlier deployments, so the value has the form that the previous class saw.
         return self._read_plain(stored, stored.steps)
 
     def _read_plain(self, stored: Stored, steps: Sequence[Step]) -> Any:
@@ -228,17 +238,23 @@ class Activation(Transaction):
             return converter.apply(stamp, as_plain(data))
 
         if stored.shape.kind != TABLE:
+            # The row exists, because the activation that added the field has stored its initial value.
             return read(rows[machine][stored.row.encode()])
         table = rows[f"{machine}.{stored.row}"]
         return {decode_key(key): read(row) for key, row in table.scan()}
 
 
 def _delete_replaced_fields(machine: str, plan: Plan) -> list[Write]:
-    """Return the writes that delete the old rows of the unreadable and the moved fields."""
+    """Return the writes that delete the old rows of the unreadable and the moved fields.
+
+    A moved field, which changes between a dict and a table, loses no data: the same activation writes its
+    items again in the new form.
+    """
     writes: list[Write] = []
     for field in (*plan.unreadable, *plan.moved):
         row = plan.before[field].row
-        # Delete the field in both forms. The value None deletes a row, and the key None a whole group.
+        # The field is stored in one of two forms, and deleting the other has no effect. The value None
+        # deletes a row, and the key None a whole group.
         writes.append((machine, row.encode(), None))  # an ordinary field
         writes.append((f"{machine}.{row}", None, None))  # a table
     return writes

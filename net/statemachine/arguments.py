@@ -38,7 +38,8 @@ def _with_sorted_sets(value: Any) -> Any:
         return [_with_sorted_sets(item) for item in value]
     if isinstance(value, dict):
         return {key: _with_sorted_sets(item) for key, item in value.items()}
-    # A Pydantic model is encoded as a dict of the fields that the caller has given.
+    # A Pydantic model is encoded as a dict of the fields that the caller has given. A Pydantic dataclass also
+    # counts as a model, but msgspec encodes it like any other dataclass.
     if is_model(type(value)) and not is_dataclass(value):
         return _with_sorted_sets(model_as_given(value))
     # What remains is either a record, such as a dataclass, or a single value without parts.
@@ -49,7 +50,7 @@ def _with_sorted_sets(value: Any) -> Any:
     # These setters also work on frozen classes.
     assign: Any = msgspec.structs.force_setattr if isinstance(value, msgspec.Struct) else object.__setattr__
     for name in names:
-        if hasattr(value, name):
+        if hasattr(value, name):  # a field with ``init=False`` may never have been assigned
             assign(record, name, _with_sorted_sets(getattr(value, name)))
     return record
 

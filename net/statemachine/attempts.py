@@ -181,10 +181,13 @@ class Attempts:
 
         last = self._load(suspected, now)
         if last is None:
+            # The log has no attempt yet. But a call or a timer becomes a suspect only after an unrecorded
+            # attempt has failed, and ``unlogged_failures`` counts that one.
             return self._attempt_or_give_up(suspected, now, count=0, failures=suspected.unlogged_failures)
         if last.is_given_up:
-            # Equal calls share one row. If its rejection applies only to another request, whose leader never
-            # responded, then this request still gets an attempt.
+            # Equal calls of different requests share one row. If the call was given up only because a member
+            # did not respond, the rejection applies only to the request that this member was running. Any
+            # other request still gets an attempt.
             if last.blames_other_request(suspected):
                 return self._attempt_for_all_requests(suspected, last, now)
             return Decision.GIVE_UP
@@ -224,6 +227,7 @@ class Attempts:
         unlikely, so if the new attempt fails too, that counts against all requests with an equal call.
         """
         for_all_requests = replace(suspected, request=_ALL_REQUESTS)
+        # Restart the failures at the number with which every suspect begins.
         failures = suspected.unlogged_failures
         return self._attempt_or_give_up(for_all_requests, now, count=last.count, failures=failures)
 
@@ -237,6 +241,8 @@ class Attempts:
             failures: The number of attempts that have stopped a member so far.
             blamed: The request that is rejected if the suspect is given up.
         """
+        # A call can end the process just after it has returned, which its member does not report as a
+        # failure. So there is also a higher limit on all attempts.
         if failures >= FAILURES_MAX or count >= ATTEMPTS_MAX:
             # Store the rejection, so that retries get it too. Such a row names no member.
             rejection = Attempt(
@@ -260,7 +266,8 @@ class Attempts:
     def take_written(self) -> bool:
         """Return whether an attempt was written since the last call.
 
-        The leader clears ``replicating`` when the entry with that attempt has taken effect.
+        The leader calls this once for each entry, to learn whether that entry contains the attempt. If so, it
+        clears ``replicating`` when the entry has taken effect.
         """
         has_written = self._has_written
         self._has_written = False

@@ -270,8 +270,10 @@ def _declare_field(cls: type, name: str, annotation: Any, assigned: Any) -> None
 def _empty_container(cls: type, field: str, kind: Any) -> Any:
     """Return the initial value of a field without a default, whose annotation is ``kind``.
 
-    Only a dict, list, set or ``Table`` can do without a default. Any other type raises ``TypeError``.
+    Only a dict, list, set or ``Table`` can do without a default. Any other type raises ``TypeError``. For a
+    ``Table``, the result is None, which stands for an empty one.
     """
+    # The annotation may be a string that cannot be evaluated yet, so its text is matched.
     match = _CONTAINER.match(str(kind))
     if match is None:
         raise TypeError(f"{cls.__name__}.{field} needs an initial value: {field}: {kind} = ...")

@@ -242,6 +242,7 @@ def _check_assignment(name: str, where: str, members: Mapping[str, Any]) -> None
     Args:
         members: All attributes of the state machine class.
     """
+    # Fields and properties are descriptors, so their classes have ``__get__``.
     is_field_or_property = hasattr(type(members.get(name)), "__get__")
     if is_field_or_property:
         return

@@ -65,6 +65,7 @@ class StoredModels(msgspec.Struct):
             self.index = set()
         while self.reads:
             decode, data = self.reads.pop()
+            # This adds the key of each model in the value to ``index``. Its result is not needed.
             _equality_key(decode(data), model_keys=self.index)
         # The keys of the models nested in ``model`` are not needed, so they go into a throwaway set.
         return _equality_key(model, model_keys=set()) in self.index
@@ -181,6 +182,7 @@ def check_models(
         stored: The models that the call has read from the state. They are exempt, because their validators
             may have become stricter since they were stored.
     """
+    # ``stored`` is false if the call has read no values, so that no model can be exempt.
     exempt = stored if stored else None
     # To find an exempt model, ``StoredModels`` must decode again all values that the call has read. Most
     # values are valid anyway, so first validate without exemptions.
@@ -216,6 +218,7 @@ def check_round_trip(value: Any, decoded: Any, what: str, *, convert: bool = Fal
         convert: Allow a built-in value to be decoded as another type, such as a tuple as a ``list[int]``.
     """
     try:
+        # ``_difference`` raises ``RecursionError`` itself beyond ``NESTING_MAX`` levels.
         difference = _difference(value, decoded, convert, NESTING_MAX)
     except RecursionError:
         raise TypeError(f"{what} is nested more than {NESTING_MAX} levels deep") from None
@@ -262,6 +265,7 @@ def _difference(value: Any, decoded: Any, convert: bool, levels: int) -> _Differ
     if kind is not type(decoded):
         # Python's typing rules allow an int where a float is declared.
         is_widened = kind is int and type(decoded) is float and value == decoded
+        # If the type may change, as from a tuple to a list, the two values are not compared any further.
         is_converted = convert and kind in _CONVERTIBLE
         return None if is_widened or is_converted else _Difference(value, decoded)
     if kind in EXACT_IN_JSON:  # a shortcut for None, bool, int and str
@@ -371,6 +375,7 @@ def _parts(value: Any) -> Sequence[Any] | None:
     names = field_names(value)
     if names is None:
         return None
+    # A field may never have been assigned, such as a dataclass field with ``init=False``. It counts as None.
     return [getattr(value, name, None) for name in names]
 
 

@@ -97,6 +97,7 @@ def contents_of(rows: Rows, machine: str, active: Schema) -> Contents:
         if newest is not None and msgspec.msgpack.decode(newest) >= oldest_retained:
             contents.events.append(name)
     for command in active.stored_commands:
+        # A timer holds its arguments either as a JSON array (by position) or as an object (by name).
         if has_timers(rows, machine, command, by_name=False):
             contents.timers_by_position.append(command)
         if has_timers(rows, machine, command, by_name=True):
@@ -179,7 +180,8 @@ def _check_renames(schema: Schema, active: Schema) -> str:
         if new_name == former_name or is_already_renamed:
             continue
         # ``row`` is the name under which a field was first stored. If it differs from ``new_name``, the
-        # stored field got that name by an earlier rename, so ``formerly`` is not reported as ignored.
+        # stored field got that name by an earlier rename. ``formerly`` may describe that very rename, as
+        # after a rollback, so it is not treated as a mistake.
         is_name_taken = new_name in active.stored and active.stored[new_name].row == new_name
         if is_name_taken and former_name in active.stored:
             return (
@@ -205,6 +207,8 @@ def _check_fields(candidate: Candidate, active: Schema, contents: Contents) -> s
     """Return why a class can neither read nor convert the stored fields; "" if it can."""
     schema = candidate.schema
     plan = Plan(schema, active)  # tells what becomes of each stored field
+    # The activation moves a table into a dict before it runs ``upgrade``, so this check applies even to a
+    # class that has one.
     reason = _check_tables_fit_in_dicts(plan, contents, candidate.writes_max)
     if reason:
         return reason
@@ -282,8 +286,9 @@ def merged_events(schema: Schema, active: Schema, contents: Contents) -> dict[st
             # The events stay, so keep their shape for the check of a later class that has them again.
             shapes[name] = stored
             continue
-        # The merger accepts any change of a type that has a conversion. A conversion up to the active version
-        # applies only to older stored values, so it does not cover the present change and is left out.
+        # The merger accepts any change of a type that has a conversion. But the class may still declare
+        # conversions from earlier deployments, which cannot handle a change that this deployment makes. So
+        # pass it only the conversions to versions after the active one.
         declared = schema.events[name].with_conversions_after(active.version)
         try:
             shapes[name] = merger.merge(name, stored, declared)
@@ -304,6 +309,7 @@ def _check_omitted_event(name: str, schema: Schema, active: Schema) -> None:
     """
     remedy = f"List {name} in the attribute events of the class while they are retained"
     added = [other for other in schema.events if other not in active.stored_events]
+    # If the active class already lacks the event, the events that are added now are not new names for it.
     is_removed_by_this_deployment = name in active.events
     if is_removed_by_this_deployment and added:  # this looks like a rename
         raise Mismatch(
@@ -329,8 +335,9 @@ def merged_commands(schema: Schema, active: Schema, contents: Contents) -> dict[
 
     The result becomes ``Schema.stored_commands``. Raises ``Mismatch`` if a timer would be unreadable.
 
-    A pending timer holds the arguments for a command in the form of the class that has set it. So the new
-    class must be able to read those, unless it lacks the command altogether.
+    A pending timer holds the arguments for a command in the form of the class that has set it. If the new
+    class has that command, it must be able to read those arguments. It may also lack the command, as after a
+    rollback, unless it brings a conversion that the arguments might need.
 
     Args:
         schema: The new class. Its ``commands`` have the parameters that it declares.
@@ -345,13 +352,14 @@ def merged_commands(schema: Schema, active: Schema, contents: Contents) -> dict[
         if not is_used_by_timers:
             continue
         if command not in schema.commands:
-            _check_omitted_command(command, schema, active)
+            _check_omitted_command(command, schema, active)  # raises if the arguments might need converting
             # Without their command, these timers fail and are eventually suspended, but they stay stored.
             # Keep the shape of their arguments for the check of a later class that has the command again.
             shapes[command] = stored
             continue
-        # The merger accepts any change of a type that has a conversion. A conversion up to the active version
-        # applies only to older stored values, so it does not cover the present change and is left out.
+        # The merger accepts any change of a type that has a conversion. But the class may still declare
+        # conversions from earlier deployments, which cannot handle a change that this deployment makes. So
+        # pass it only the conversions to versions after the active one.
         declared = schema.commands[command].with_conversions_after(active.version)
         try:
             shapes[command] = _merge_parameters(merger, command, stored, declared, contents)
@@ -405,6 +413,8 @@ def _merge_parameters(merger: Merger, command: str, old: Shape, new: Shape, cont
     """
     is_called_by_position = command in contents.timers_by_position
     is_called_by_name = command in contents.timers_by_name
+    # The parts of a shape have keys such as "0:first". Work with the plain names, in the same order, and
+    # restore the positions at the end.
     merged = _by_name(new)
     new_names = list(merged)
     always_given = set()  # the new parameters for which every timer has an argument

@@ -166,7 +166,7 @@ def _lost_data(shape: Shape, old: dict[str, Any], new: Any, version: int) -> str
     if not omitted:
         return ""
     for name in omitted:
-        encoded_default = shape.parts[name].default
+        encoded_default = shape.parts[name].default  # None if it has no default, so any old value is lost
         if name in old and encode(old[name]) != encoded_default:
             return f"does not return the attribute {name}, whose value would be lost"
 
@@ -197,6 +197,8 @@ def _normalize_records(shape: Shape, data: Any, outer: Outer) -> None:
     shape, outer = resolve(shape, data, outer)
     if shape.is_record:
         outer = (*outer, shape)
+        # A record is stored either as a dict or as an array. If a conversion has returned the other form, the
+        # record is left as it is.
         if isinstance(data, dict) and not shape.is_array:
             _normalize_dict_record(shape, data)
         elif isinstance(data, list) and shape.is_array:
@@ -216,9 +218,9 @@ def _normalize_dict_record(shape: Shape, record: dict[str, Any]) -> None:
     for name in _unknown_attributes(shape, record):
         if missing and not shape.conversions:
             # The record has an unknown attribute and lacks a declared one, which suggests a rename, but its
-            # class has no conversion that could have handled that. A deployment normally rejects such a
-            # class. It does not compare nested records if an enclosing record has a conversion, so the
-            # mistake shows only here.
+            # class has no conversion that could have handled that. The check of a deployment normally rejects
+            # such a class. But that check skips everything inside a record that has a conversion, so for a
+            # nested record, the mistake shows only here.
             raise TypeError(
                 f"a nested record has the attribute {name}, but not {min(missing)}: rename or remove "
                 "it in the conversion of the enclosing class"
@@ -361,8 +363,9 @@ class StampedCodec(Codec):
 
     def check(self, value: Any, data: bytes, stored: StoredModels | None = None) -> bytes:
         """Return ``data``, the encoding of ``value``. Raises ``TypeError`` unless it decodes to ``value``."""
-        # The base codec does the check. It understands neither the stamp nor the hidden attributes in
-        # ``data``.
+        # The base codec does the check, but understands neither the stamp nor the hidden attributes in
+        # ``data``. The stamp is a prefix that can be cut off. Hidden attributes are inside the records, so
+        # the value must be encoded again without them.
         if self._has_hidden:
             base_encoding = self._base.encode(value)
         else:
@@ -403,13 +406,14 @@ class StampedCodec(Codec):
             replaced: The plain data that is stored in the same position; None if there is none.
         """
         shape, outer = resolve(shape, data, outer)
-        # ``source`` is the stored plain data from which the hidden attributes are copied. It is the replaced
-        # data, provided that has the same type, unless the call has read this record from the state.
+        # ``source`` is the stored plain data from which the hidden attributes are copied. By default, that is
+        # the replaced data, unless it has another type and so cannot be an earlier form of this value.
         source = replaced if type(replaced) is type(data) else None
         if shape.is_record:
             outer = (*outer, shape)
+            # If the call has read this record from the state, use the data from which it was decoded.
             source = self._origin_of(value, default=source)
-            if isinstance(data, dict):
+            if isinstance(data, dict):  # a record that is stored as an array has no hidden attributes
                 _copy_hidden_attributes(shape, source=source, target=data)
 
         typed_children = _typed_children(shape, data, value)
@@ -437,10 +441,15 @@ class StampedCodec(Codec):
         return dict(enumerate(old))
 
     def _has_moved(self, elements: list[_Child], stored_list: list[Any]) -> bool:
-        """Return whether a record that the call has read is now at another index than in ``stored_list``."""
+        """Return whether a record that the call has read is now at another index than in ``stored_list``.
+
+        ``elements`` are those of the new list, each with its index as ``key``. The caller has checked that
+        the two lists have the same length.
+        """
         for element in elements:
             stored_here = stored_list[element.key]
-            # A record that the call has created has no origin. The default makes it count as not moved.
+            # The origin of a record is the stored plain data from which it was decoded. A record that the
+            # call has created has none, and the default makes it count as not moved.
             if self._origin_of(element.value, default=stored_here) != stored_here:
                 return True
         return False
@@ -453,7 +462,8 @@ def _copy_hidden_attributes(shape: Shape, source: dict[str, Any] | None, target:
             continue
         if source and name in source:
             target[name] = source[name]
-        elif part.default is not None:  # the default is stored as msgpack
+        # The default is stored as msgpack, so None means that there is none. The attribute is then left out.
+        elif part.default is not None:
             target[name] = as_plain(part.default)
 
 
@@ -489,7 +499,7 @@ def _typed_children(shape: Shape, data: Any, value: Any) -> list[_Child]:
 
 
 def _attributes_of_object(shape: Shape, parts: list[tuple[Any, Shape]], record: Any) -> list[_Child]:
-    """Look up attributes in a decoded record, such as a dataclass.
+    """Return the key, the shape and the value of some attributes of a decoded record, such as a dataclass.
 
     Args:
         parts: For each attribute, its key or index in the plain form of the record, and its shape.
@@ -517,6 +527,8 @@ def _remove_hidden_attributes(shape: Shape, data: Any, outer: Outer) -> None:
         outer = (*outer, shape)
         for name, part in shape.parts.items():
             if part.is_hidden:
+                # ``data`` is a dict here, because a record that is stored as an array cannot have hidden
+                # attributes.
                 data.pop(name, None)
     for key, part in children(shape, data):
         _remove_hidden_attributes(part, data[key], outer)

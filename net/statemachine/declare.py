@@ -249,7 +249,8 @@ class Field:
     def __get__(self, machine: Any, owner: type) -> Any:
         """Decode the value on first access and cache it in the instance."""
         if machine is None:
-            # The field is accessed on the class, as in ``Counter.value``. Inside a call, that is a mistake.
+            # The field is accessed on the class, as in ``Counter.value``, which gives the initial value.
+            # A command or query that does so almost certainly wants the current value instead.
             if is_in_call():
                 raise TypeError(
                     f"{owner.__name__}.{self.name} is only the initial value: use self.{self.name}"

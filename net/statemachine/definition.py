@@ -161,8 +161,9 @@ class Function:
         if not data.isascii():
             # This raises unless the JSON is valid UTF-8. A ``msgspec.Raw`` in the result can hold any bytes.
             data.decode()
-        # Unequal values are not always an error, as with NaN. ``check_round_trip`` compares them part by
-        # part, and raises an error that names the difference.
+        # If the decoded result is equal, it is accepted without comparing types. An unequal one is not always
+        # an error, because NaN differs from itself. ``check_round_trip`` allows for that, and otherwise
+        # raises an error that names the difference.
         if decoded != result:
             check_round_trip(result, decoded, what)
         if self._validate_result is not None:
@@ -246,7 +247,11 @@ class Function:
 
 
 def _parameters_of(function: Callable[..., Any]) -> list[Parameter]:
-    """Return the parameters of a method without ``self``. Raises ``TypeError`` for one like ``*args``."""
+    """Return the parameters of a method without ``self``.
+
+    A caller may pass any argument by name, so this raises ``TypeError`` for ``*args``, ``**kwargs`` and
+    positional-only parameters.
+    """
     parameters = list(signature(function).parameters.values())[1:]
     for parameter in parameters:
         if parameter.kind not in (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY):
@@ -356,6 +361,7 @@ class Definition:
             self.methods[name] = Function(value)
         elif isinstance(value, Field):
             self._add_field(name, self._hints[name], value.default)
+            # ``formerly`` is "" for a field that was not renamed, and "" is never among the former names.
             if value.formerly in self._former_names.values():
                 raise TypeError(f"{self.machine.__name__}: two fields have formerly={value.formerly!r}")
             if value.formerly:
@@ -496,7 +502,7 @@ class Definition:
 
     def _add_table(self, name: str, kind: Any, default: Any, where: str) -> None:
         """Register a field of the type ``Table[key, value]``. ``where`` names it in error messages."""
-        if default is not None:
+        if default is not None:  # a ``Table`` that is declared without an initial value has the default None
             raise TypeError("a Table has no initial value; fill it in a command")
         if not get_args(kind):
             raise TypeError("declare its key and value, as in tercet.Table[str, int]")

@@ -210,6 +210,7 @@ def _has_passed_user_code(problem: BaseException) -> bool:
     quote a stored value. Such an exception has passed through the method's frame, and must be reported as a
     bug in the method.
     """
+    # A traceback has only the frames from the ``raise`` up to the handler, which is in this package.
     frames = walk_tb(problem.__traceback__)
     return any(frame.f_globals.get("__package__") != __package__ for frame, _ in frames)
 
@@ -220,7 +221,11 @@ def _sanitized(text: str) -> str:
 
 
 def _encode_declared(problem: Rejected) -> str:
-    """Return the JSON form of a declared error; "" for ``Rejected`` itself."""
+    """Return the JSON form of a declared error; "" for ``Rejected`` itself.
+
+    Raises ``TypeError``, ``ValueError`` or ``RecursionError`` if the arguments and attributes of the error
+    cannot be sent. The caller quotes the message in a sentence about them, hence "they have".
+    """
     # A plain ``Rejected`` needs no more than the message that the failure already has.
     if type(problem) is Rejected:
         return ""

@@ -202,6 +202,8 @@ class Evaluator:
         for definition in batch.activations:
             yield from self._activate(batch, definition)
         is_timer_due = self.next_timer is not None and self.next_timer <= now
+        # ``waiting_timers`` has the state machines whose timer or rewrite could not run until an earlier
+        # entry had taken effect. ``next_timer`` does not cover those.
         if is_timer_due or self.waiting_timers:
             yield from self._run_timers_and_rewrites(batch)
         if self.lifecycle.has_work:
@@ -210,6 +212,7 @@ class Evaluator:
 
         # The first request is served even if the timers have closed the batch, so they cannot starve it.
         for progress in batch.requests:
+            # The leader removes this many requests from its queue afterward.
             batch.started += 1
             yield from self._serve(batch, progress, sessions)
             if batch.is_closed:
@@ -395,6 +398,7 @@ class Evaluator:
 
         failure = self._commit(batch, call, outcome)
         if failure is not None:
+            # Nothing was written. Retry after a pause, with one value per call.
             rewriter.slow_down(until=self.time.elapsed + _BLOCKED_SECONDS)
             return
         assert isinstance(outcome, Outcome)
@@ -406,8 +410,10 @@ class Evaluator:
         """Run the due timers of a state machine in order, until one must wait or the entry is full."""
         now = self.time.elapsed
         if machine not in self._overdue:
-            # These are the first timers under this leader. The previous one may have stopped in one of them.
+            # This leader fires timers of this state machine for the first time. The previous leader may have
+            # crashed in one of those that are due, so record their attempts before they run.
             self._suspect_timers(machine)
+        # Timers fire in order, so none runs while the first one waits, for example for free space.
         if self._blocked_until.get(machine, 0.0) > now:
             return
         scope = self._scope(machine)
@@ -421,8 +427,8 @@ class Evaluator:
             if not is_handled:
                 return
             if suspected is not None:
-                # The previous leader can have run only a bounded number of timers. After that many, timers
-                # run without the cost of recording their attempts.
+                # ``remaining`` starts at the most timers that the previous leader can have run in entries
+                # that were lost. When it reaches 0, timers run without the cost of recording their attempts.
                 self._overdue[machine].remaining -= 1
             if batch.is_closed:
                 return
@@ -504,9 +510,9 @@ class Evaluator:
         An earlier leader may have run them and crashed in one. Its last entries would then be lost, so the
         log does not show which timers it has run.
         """
-        # That leader's clock may have been ahead by the tolerance, so slightly later timers are included. It
-        # can have run at most as many timers as fit into the entries that a leader replicates at the same
-        # time.
+        # That leader's clock may have been up to ``TOLERANCE_SECONDS`` ahead, so slightly later timers are
+        # included. It had at most ``ENTRIES_IN_FLIGHT`` unfinished entries, which limits how many timers it
+        # can have run without a trace in the log.
         self._overdue[machine] = _OverdueTimers(
             latest_due=self.time.elapsed + TOLERANCE_SECONDS,
             remaining=ENTRIES_IN_FLIGHT * TIMERS_PER_ENTRY,
@@ -519,6 +525,8 @@ class Evaluator:
         has an attempt of it without an outcome.
         """
         overdue = self._overdue[machine]
+        # ``remaining`` counts down from the most timers that an earlier leader can have run in entries that
+        # were lost. Once it is 0, this leader has got past all of those.
         was_due_for_earlier_leader = overdue.remaining > 0 and timer.due <= overdue.latest_due
         if not was_due_for_earlier_leader and not self._rows[machine + ATTEMPTS]:
             # The state machine has no recorded attempts at all, so there is no need to compute the hash that
@@ -538,6 +546,7 @@ class Evaluator:
             is_given_up: The timer may have stopped members, so it is suspended without further retries.
         """
         if failure.is_declared:  # the command has raised ``Rejected``
+            # The caller has already removed the timer's row, and it is not stored again.
             consequence = "has ended"
         else:
             now = self.time.elapsed
@@ -732,6 +741,7 @@ class Evaluator:
         if rejection is not None:
             return rejection
         if options.held is not None:
+            # The call requires a lock. Make the entry have no effect if that is lost before it is applied.
             self._add_fence(batch, options.held)
 
         call = Transaction(scope, function, calls.arguments[0])
@@ -759,7 +769,11 @@ class Evaluator:
         return result
 
     def _change_subscription(self, batch: Batch, progress: Progress, options: Options) -> bytes | Failure:
-        """Open, acknowledge or remove a named subscription, and return its position as JSON."""
+        """Open, acknowledge or remove a named subscription, and return its position as JSON.
+
+        The request may require a lock (``options.held``). It fails if the caller has already lost that lock,
+        and its entry has no effect if the lock is lost before the entry is applied.
+        """
         assert options.subscription is not None
         if progress.has_lost_lock:
             return NOT_HELD
@@ -898,10 +912,10 @@ def _without_skipped(
             ``first_position``.
         skipped: The positions of the calls that have an outcome without having run.
     """
+    # Calls without a session have no sequence numbers, so the first list is then empty.
     if not skipped:
         return calls.sequences[first_position : len(outcomes)], outcomes[first_position:]
     positions = [position for position in range(first_position, len(outcomes)) if position not in skipped]
-    # Calls without a session have no sequence numbers.
     sequences = [calls.sequences[position] for position in positions] if calls.session else []
     return sequences, [outcomes[position] for position in positions]
 

@@ -241,7 +241,8 @@ def _canonical(arguments: str) -> bytes:
 def _mismatch(call: KeyedCall, record: _Record) -> Failure:
     """Return the failure of a call whose key belongs to another request.
 
-    The caller may be a retry from a changed program, so the message must not suggest another key.
+    The call may be a retry from a program that has changed since the first call. With another key, its
+    command could be applied twice, so the message must not suggest one.
     """
     other = "other arguments" if record.method == call.method else f"the command {record.method}"
     if record.outcome is None:

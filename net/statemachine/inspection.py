@@ -326,8 +326,8 @@ def _describe_timer(timer: Timer, shift: float) -> rpc.InspectedTimer:
     """
     name = shorten(timer.name)
     arguments, are_arguments_cut = preview_json(timer.arguments)
-    # A timer may have an arbitrarily long delay, so its due time is capped below at the last date that can be
-    # displayed.
+    # A timer may have an arbitrarily long delay. The response reports at most ``_LAST_MS``, the last date
+    # that can be displayed.
     due_unix_ms = (timer.due - shift) * 1000
     return rpc.InspectedTimer(
         name=name,

@@ -121,6 +121,7 @@ class Lifecycle:
         if operation is None or operation.id != request.id:
             self._start(request, user, free_bytes)
         elif operation.kind == "import" and not operation.is_deleting:
+            # An import accepts rows only after the leader has deleted those that the name had before.
             self._import(request, operation, free_bytes, time_shift)
         return self._progress(request)
 
@@ -254,6 +255,7 @@ class Lifecycle:
         is_active = name.encode() in self._rows[SCHEMAS]
         if not is_active or row_count == 0:
             return False
+        # When a class creates a state machine, the leader stores a digest of its initial rows.
         initial_digest: bytes | None = self._rows[INITIAL].get(name.encode())
         if initial_digest is None:
             return True  # it was imported or renamed, and not created by a class, so all its rows are data
@@ -304,6 +306,8 @@ class Lifecycle:
             for key, value in writes.put.items():
                 self._store_imported_row(name, group, key, value)
 
+        # The client sets ``is_last`` only after it has verified the checksum at the end of the file, so
+        # having all rows is not enough to make the state available.
         has_all_rows = request.offset + len(request.rows) == request.row_count
         if has_all_rows and request.is_last:
             self._finish(name, operation)
@@ -402,6 +406,7 @@ class Lifecycle:
                 self._rows.write(group, key, value=None)
                 if target is not None:
                     self._rows.write(target + suffix, key, value)
+                    # A deletion puts no value into the entry, so only the number of deleted rows is limited.
                     moved_bytes += len(key) + len(value)
                 count += 1
                 if count == ROWS_MAX or moved_bytes >= _MOVED_BYTES:

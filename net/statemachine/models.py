@@ -120,8 +120,11 @@ def reader(decoder: Any, kind: Any, *, validate: bool = False) -> Callable[..., 
 def _reject_unsupported_parts(kind: Any) -> None:
     """Raise ``TypeError`` if a type contains a class that msgspec cannot store completely."""
     for part in walk(type_info(kind)):
+        # msgspec describes a class that it does not know as a ``CustomType``. That includes ``object``, which
+        # needs no decoding of its own.
         if isinstance(part, types.CustomType) and part.cls is not object:
             raise TypeError(_unsupported(part.cls))
+        # msgspec describes an attrs class as a ``DataclassType`` too.
         if isinstance(part, types.DataclassType) and hasattr(part.cls, "__attrs_attrs__"):
             for field in part.fields:
                 if field.name.startswith("_"):  # msgspec does not encode it
@@ -162,6 +165,8 @@ def _unsupported(cls: Any) -> str:
     """Return the error message for a class that cannot be encoded."""
     name = getattr(cls, "__name__", cls)
     if is_model(cls):
+        # A model is normally replaced by a generated Struct. msgspec sees the model itself only if it is
+        # inside one of these classes, in which ``wire_type`` replaces nothing.
         holders = "NamedTuple, TypedDict, attrs class or generic dataclass"
         return f"the model {name} cannot be in a {holders}: put it in a model or a plain dataclass"
     return (
@@ -259,7 +264,7 @@ def _model_fields(cls: Any) -> dict[str, Any]:
     Only fields are stored, so this raises ``TypeError`` if the model can hold any other state.
     """
     name = cls.__name__
-    if not cls.__pydantic_complete__:
+    if not cls.__pydantic_complete__:  # an annotation names a class that was defined after the model
         _resolve_forward_references(cls)
     private = getattr(cls, "__private_attributes__", None)
     if private:

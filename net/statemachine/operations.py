@@ -110,8 +110,9 @@ def logged_changes(payload: bytes) -> Iterator[tuple[str, dict[str, object]]]:
     writes = decode_writes(payload).groups.get(OPERATIONS)
     if writes is None:
         return
-    # An operation's row is written when it starts, changes its phase or is taken over. A "renamed" row is not
-    # logged, because the "rename" row of the new name covers it.
+    # The leader writes the row of an operation when it starts, when it has deleted the earlier rows of its
+    # name (``is_deleting`` becomes false), and when a repeated command takes it over. A renaming has two
+    # rows: "rename" under the new name is logged, and "renamed" under the former one is not.
     for name, data in writes.put.items():
         operation = _decode(data)
         fields: dict[str, object] = {"machine": name.decode()}

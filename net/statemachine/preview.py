@@ -173,6 +173,7 @@ class _Reader:
         header_start = self._offset
         kind, length_bytes, fixed_length = _FORMATS[self._data[header_start]]
         body_start = header_start + 1 + length_bytes
+        # Either the first byte implies the length (``fixed_length``), or the following bytes hold it.
         length = fixed_length + int.from_bytes(self._data[header_start + 1 : body_start])
         self._offset = body_start
         if kind == "array":

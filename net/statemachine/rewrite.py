@@ -107,6 +107,7 @@ def converted_events(
     """
     schemas = groups.get(SCHEMAS) or Group()
     schema_row = schemas.get(machine.encode())
+    # The active version, and the steps that the rewrite has not yet applied to all events.
     unfinished = _EventSteps(version=0, steps=()) if schema_row is None else _event_steps(schema_row)
     position = position_of(groups, machine, EVENTS)
     # ``next_key`` is None when a pass over all events has ended. ``is_retry`` is set in the later passes,
@@ -179,6 +180,8 @@ class Rewriter:
         target = min(self._due, key=lambda target: self._due[target])
         position = self._start_of_next_batch(target)
         suspected = self._as_suspect(scope.definition, target, position)
+        # After this leader has recorded an attempt of its own, it requests the same batch again. So a
+        # recorded attempt is from an earlier leader only if this leader has not seen the batch before.
         is_new_to_this_leader = suspected != self._last_suspect
         if suspected is not None and is_new_to_this_leader and attempts.has(suspected):
             # An earlier leader has attempted a batch at this position and left no outcome, so one of the next
@@ -238,10 +241,11 @@ class Rewriter:
         """
         now = batch.scope.time.elapsed
         target = batch.target
-        self._suspect_batches_left -= 1
+        self._suspect_batches_left -= 1  # only the first batches of a leader are suspects
         self._adapt_batch_size(seconds)
         # ``now`` is the time before the batch ran. Adding twice its duration leaves a pause as long as the
-        # batch itself, so that the calls of clients get at least half of the time.
+        # batch itself, so that the calls of clients get at least half of the time. Even very short batches
+        # start at least ``_SECONDS`` apart.
         self.paused_until = now + max(2 * seconds, _SECONDS)
 
         encoded_position = outcome.result
@@ -374,7 +378,10 @@ class Rewrite(Transaction):
             raise TypeError(f"it would have {len(converted):,} bytes, more than --max-request-bytes")
 
     def _codec(self) -> StampedCodec:
-        """Return the codec of the target, which must be a field."""
+        """Return the codec of the target, which must be a field.
+
+        Only a field with steps is rewritten, and such a field always has a ``StampedCodec``.
+        """
         definition = self.scope.definition
         if self.target in definition.tables:
             codec = definition.tables[self.target].value
@@ -387,6 +394,7 @@ class Rewrite(Transaction):
         """Return whether a row of the target needs no step."""
         if is_field(self.target):
             return self._codec().is_current(data)
+        # An event or a timer has no stamp. The version of the class that wrote it determines its steps.
         steps = self.scope.definition.active.stored[self.target].steps
         if self.target == EVENTS:
             event = _decode_event(data)
@@ -412,7 +420,8 @@ class Rewrite(Transaction):
         text = convert_json(steps, definition.conversions, event.type, event.version, event.data)
         if len(text.encode()) > EVENT_BYTES_MAX:
             raise TypeError(f"it would have more than {EVENT_BYTES_MAX:,} bytes as JSON")
-        # Check that the class can read the result, because the old form is about to be overwritten.
+        # Check that the class can read the result, because the old form is about to be overwritten. The class
+        # has this event, because a deployment cannot remove one that still needs a conversion.
         decode_event, _with_validators = event_readers(definition.events[event.type])
         decode_event(text.encode())
         return encode(replace(event, data=text, version=definition.schema.version))
@@ -424,6 +433,7 @@ class Rewrite(Transaction):
         definition = self.scope.definition
         timer = _decode_timer(data)
         arguments = _converted_arguments(definition, timer)
+        # The active class may lack the command, as after a rollback. The timer then stays stored unchecked.
         if timer.method in definition.methods:
             # Check that the command can read the result, because the old form is about to be overwritten.
             definition.methods[timer.method].read_stored(arguments)

@@ -175,9 +175,9 @@ class Plan:
         for name, stored in self.before.items():
             try:
                 if name in schema.fields:
-                    # The merger accepts any change of a type that has a conversion. A conversion up to the
-                    # active version applies only to older values, so it does not cover the present change and
-                    # is left out.
+                    # The merger accepts any change of a type that has a conversion. But the class may still
+                    # declare conversions from earlier deployments, which cannot handle a change that this
+                    # deployment makes. So pass it only the conversions to versions after the active one.
                     declared = schema.fields[name].with_conversions_after(active.version)
                     self.after[name] = self._carry_over(name, stored, declared)
                 else:
@@ -234,6 +234,8 @@ class Plan:
 
         Raises ``Mismatch`` if the new class cannot read its items.
         """
+        # The activation decodes the items as their declared type and writes them again, which would lose
+        # hidden attributes. So the new class may not lack any.
         dict_shape = self._merger.merge(name, _as_dict(stored.shape), _as_dict(new), can_hide=False)
         # A step applies to one stored row, which is either the value of one item of a table, or the whole
         # dict.
@@ -287,9 +289,9 @@ class Merger:
             Mismatch: Such values cannot be read.
         """
         if old.kind == UNION and not new.conversions:
-            # A stored value may have any alternative of the old union, so ``new`` must be able to read each
-            # of them. Each merge continues from the previous result, which collects the hidden attributes of
-            # all.
+            # A stored value may have any alternative of the old union. No conversion handles it, so ``new``
+            # must be able to read each of them. Each merge continues from the previous result, which collects
+            # the hidden attributes of all.
             merged = new
             for alternative in old.parts.values():
                 merged = self.merge(path, alternative, merged, can_hide=can_hide)
@@ -398,8 +400,8 @@ def _as_dict(shape: Shape) -> Shape:
     if kind == TABLE:
         kind = "dict"
     elif kind == INT_KEY:
-        # Normally, an int in a key must stay an int. Here it may become a float like any other int, because
-        # moving the items between a table and a dict encodes each key again.
+        # ``INT_KEY`` marks an int in a key, which normally cannot become a float as other ints can. Here it
+        # may, because moving the items between a table and a dict encodes each key again.
         kind = "int"
     return replace(shape, kind=kind, parts={name: _as_dict(part) for name, part in shape.parts.items()})
 

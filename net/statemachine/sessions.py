@@ -235,6 +235,8 @@ class Sessions:
         session.floor = max(session.floor, calls.first_pending)
 
         # Delete the oldest rows of results that the client no longer needs, or that exceed the limit.
+        # Deleting a row raises the floor above its commands, so a retry of one fails instead of running
+        # again.
         while session.rows:
             last_sequence_in_oldest_row, _key, _sequences = session.rows[0]
             may_be_retried = last_sequence_in_oldest_row >= session.floor
@@ -261,6 +263,7 @@ class Sessions:
     def _index(self, session: _Session, key: bytes, row: _Results, size: int) -> None:
         """Add a row of results with ``size`` bytes to its session and to the totals of its user."""
         last_sequence = max(row.sequences)
+        # A row can be deleted once the floor is above its last number, so the heap is ordered by that.
         heappush(session.rows, (last_sequence, key, row.sequences))
         session.row_of |= dict.fromkeys(row.sequences, key)
         session.user.commands += len(row.sequences)
@@ -291,9 +294,12 @@ class Sessions:
 
     def _enforce_limits(self, user: _User) -> None:
         """Close the oldest sessions and drop the oldest outcomes until a user is within all limits."""
+        # ``commands`` counts the commands that all sessions of the user remember. Closing a session forgets
+        # its commands.
         while len(user.sessions) > SESSIONS_MAX or user.commands > COMMANDS_MAX:
             self._close_oldest(user)
         while user.result_bytes > RESULT_BYTES_MAX:
+            # ``result_sizes`` has the rows that still hold outcomes, the oldest first.
             key, size = user.result_sizes.popitem(last=False)
             user.result_bytes -= size
             # Keep the row with its sequence numbers, so that a retry fails instead of running again.
