@@ -280,6 +280,6 @@ def _observations(world: SimulatedWorld, setup: Setup, plan: TestPlan) -> Simula
         has_commands=world._kernel.has_commands,
         fired=world._fired(),
         trusted=world._trusted(),
-        # The world records a call site (``site``) only for writes and syncs, so one shows the use of a file.
+        # ``activity`` has both network and file operations. Only the latter have a ``site``.
         uses_files=any(io.site is not None for io in activity),
     )

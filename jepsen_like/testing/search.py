@@ -322,7 +322,8 @@ class Search:
                 # A run that has called ``data.draw`` cannot be shrunk: each attempt would draw other values.
                 return failure if failure.has_drawn else self._shrink(failure)
 
-        # The summary counts only the runs that ``hypothesis.assume`` has not discarded.
+        # The test has checked something if ``hypothesis.assume`` has accepted the baseline or a run of this
+        # search. The summary counts only accepted runs, so its count has grown in the latter case.
         has_valid_run = not self._baseline.is_rejected or self._summary.runs > runs_before
         if not has_valid_run:
             _reject_unchecked_test()
@@ -381,6 +382,8 @@ class Search:
         allowance = left_in_stage * self._crash_share()  # a fraction of the whole budget
         allowance_end = budget.spent + allowance
 
+        # The crashes and the failing file calls share the allowance. If there are calls to fail, reserve a
+        # part of it for them.
         crash_allowance = allowance
         if call_fault_kinds and self._baseline.uses_files:
             crash_allowance *= 1 - _FAILED_CALL_SHARE
@@ -402,7 +405,7 @@ class Search:
             sweep = _CrashSweep(
                 stage._replace(crash=kind),
                 points,
-                run=self._count,
+                run=self._count,  # runs a plan, and counts the run in the summary and the budget
                 budget=budget,
                 allowance=allowance / len(points_by_kind),
                 shard=self._shard,
@@ -417,6 +420,8 @@ class Search:
 
     def _crash_points_by_kind(self, stage: Stage) -> dict[str, list[CrashPoint]]:
         """Return the points to try for each kind of crash that the stage allows and that has any."""
+        # ``stage.crash`` is the kind of crash that this stage tries at crash points, such as "kill". The user
+        # may have excluded that kind, so the last line keeps only those in ``stage.kinds``.
         by_kind = {stage.crash: self._points}
         if stage.crash == "kill":
             # On a host with several programs, also kill only the one that makes the call. The others keep
@@ -512,7 +517,8 @@ class Search:
         """Make one random run for each seed, and return the first failure."""
         placer = self._placer(stage)
         for seed in seeds:
-            # ``stream`` derives a random generator from the seed. Half of the runs use PCT.
+            # ``stream`` derives a random generator from the seed. The runs with odd seeds schedule their
+            # tasks by random priorities (``pct``, probabilistic concurrency testing).
             plan = self._plan(stage, placer, seed, stream(seed, "schedule"), pct=seed % 2 == 1)
             result = self._count(plan)
             if result.error is not None:
@@ -750,7 +756,12 @@ class _CrashSweep:
     def _crash_at_each(
         self, sequences: Iterator[tuple[CrashPoint, ...]], share: float = 1.0
     ) -> Iterator[SimulationResult]:
-        """Make a run for each sequence of points, until this share of the allowance has been spent."""
+        """Make a run for each sequence of points, until this share of the allowance has been spent.
+
+        Each sequence has the points at which one run crashes: a single point, or a point and a second one in
+        the recovery from it. ``share`` is a fraction of the allowance, and includes what the earlier runs of
+        this sweep have spent.
+        """
         while self._has_allowance(share):
             points = next(sequences, None)
             if points is None:
@@ -886,7 +897,7 @@ def shrink(
     else:
         # The file system is irrelevant. "common" is the default, which the plan's text omits.
         shrinker.try_plan(replace(shrinker.smallest.plan, file_system="common"))
-    # Prefer the ordinary task scheduler, if the failure does not need PCT.
+    # ``pct`` schedules tasks by random priorities. Prefer the ordinary scheduler, if the test still fails.
     if shrinker.smallest.plan.pct:
         shrinker.try_plan(replace(shrinker.smallest.plan, pct=False))
     return shrinker.smallest
@@ -960,7 +971,8 @@ class _Shrinker:
         self._delta_debug(runs=_SHRINK_RUNS + _SHRINK_RUNS_PER_PREEMPTION * preemption_count)
 
         size_before = len(self.smallest.plan.schedule)
-        # This pass makes several runs for each fault, so it is skipped if many preemptions are left.
+        # ``_with_fewer_faults`` leaves out each fault in turn, and varies the seed and the timing. That takes
+        # several runs for each fault or preemption, so it is skipped if many preemptions are left.
         while len(self.smallest.preemptions) <= _PREEMPTIONS_TO_MOVE:
             has_shrunk = self.try_variants(_with_fewer_faults)
             if not has_shrunk:
@@ -994,7 +1006,8 @@ def _with_simpler_triggers(plan: TestPlan) -> Iterator[TestPlan]:
     for fault in plan.schedule:
         if not fault.event:  # it has no trigger
             continue
-        # Remove the delay after the event, count events from the start, or wait for half as many.
+        # A triggered fault starts ``lag`` ms after the ``count``-th ``event`` since the time ``at``. So
+        # lowering any of these three numbers makes it start earlier.
         variants = [
             replace(fault, lag=0),
             replace(fault, at=0),

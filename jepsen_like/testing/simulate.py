@@ -327,6 +327,8 @@ class DecoratedTest:
         error = self._error_with_report(runner, failure)
         self._list_failures(failures, error)
         error = error.with_traceback(_trim_traceback(error))
+        # The runs may share one interpreter, so the real cause may be state that an earlier run has left,
+        # such as a global variable. In that case, report the leak, and chain the failure to it.
         leak = self._find_leaked_state(runner, failure, summary)
         if leak is not None:
             raise leak from error
@@ -395,7 +397,8 @@ class DecoratedTest:
             return reproduction
 
         # A real server, such as PostgreSQL, is not fully deterministic. Try a few times to get a run that
-        # fails just like the original.
+        # fails just like the original. If ``_should_repeat`` has declined, ``reproduction`` is the original,
+        # so the loop ends without a run.
         tries = 1
         while tries < _SERVER_TRIES:
             if reproduction.result.error and reproduction.result.repeats(failure):
@@ -410,7 +413,8 @@ class DecoratedTest:
         """Return whether to repeat a failing run for its report. Only a test with ``@given`` may skip it."""
         if not _is_called_by_given():
             return True
-        # Many examples fail while Hypothesis shrinks the data, and repeating each one would be slow.
+        # In a search, as opposed to a replay, many examples fail while Hypothesis shrinks their data.
+        # Repeating the run of each would be slow.
         if self.replay is None:
             return False
         # A run that has called ``data.draw`` would draw other values the second time.
@@ -439,7 +443,7 @@ class DecoratedTest:
         if self.session is not None and self.session.fork_server.is_needed:
             hash_seeds = str(self.session.fork_server.hash_seed)
         else:
-            hash_seeds = _hash_seeds()
+            hash_seeds = _hash_seeds()  # a range of seeds to try, if Python has drawn an unknown one
         return f"pytest '{self._test_id()}' --tercet-replay '{plan}' --tercet-hash-seed {hash_seeds}"
 
     def _save_artifacts(
@@ -729,6 +733,7 @@ def _synchronous_wrapper(test: AsyncTest, simulation: DecoratedTest) -> Callable
         __tracebackhide__ = True
         settings = getattr(run, "_hypothesis_internal_use_settings", None) or hypothesis.settings()
         simulation.hypothesis_seed = getattr(run, "_hypothesis_internal_use_seed", None)
+        # ``args`` covers only the first parameters, if any. The others are passed by name.
         positional = dict(zip(parameter_names, args, strict=False))
         simulation.run(test, positional | fixtures, settings)
 

@@ -64,8 +64,9 @@ def stages_for(
     if baseline.uses_files and has_power_cuts:
         stages = _stages_with_power_cuts(kinds, weakest_file_system)
     else:
-        # The test either uses no files or has no power cuts, so one stage suffices. Its weight is the sum of
-        # the weights of the three stages in ``_stages_with_power_cuts``.
+        # The test either uses no files or has no power cuts, so one stage suffices, which kills the programs
+        # at their crash points. Its weight, 9, is the sum of the three weights in
+        # ``_stages_with_power_cuts``, so the stage without faults below gets a similar share in both cases.
         stages = [Stage("faults", kinds, weakest_file_system, weight=9, crash="kill")]
     if kinds and baseline.has_threads:
         # Look for races between threads first. A test that starts commands (simulated processes) takes
@@ -76,7 +77,12 @@ def stages_for(
 
 
 def _stages_with_power_cuts(kinds: tuple[str, ...], weakest_file_system: FileSystem) -> list[Stage]:
-    """Return up to three stages for a test whose files a power cut can damage, the mildest faults first."""
+    """Return up to three stages for a test whose files a power cut can damage, the mildest faults first.
+
+    The ``weight`` of a stage is its relative share of the search, and ``crash`` is the kind of fault that it
+    tries at each crash point. The file system "common" has the guarantees of ext4 and XFS, and "posix" only
+    the weaker ones of POSIX.
+    """
     stages = []
     without_power_cuts = tuple(name for name in kinds if name not in POWER_CUTS)
     if without_power_cuts:

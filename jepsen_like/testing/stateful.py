@@ -146,6 +146,8 @@ class ClusterMachine(RuleBasedStateMachine):
     async def _serve(self, _: SimulatedWorld) -> None:
         """As the world's main task, run each function from ``run`` and send back its result or error."""
         async with trio.open_nursery() as self._nursery:
+            # ``_next_request`` deliberately blocks the whole event loop until a rule calls ``run``, so that
+            # no virtual time passes between rules. It returns None when the simulation is to stop.
             while request := self._next_request():
                 result: outcome.Outcome[object]
                 try:

@@ -57,6 +57,7 @@ def _choices(knob: str) -> tuple[int, ...]:
         "permissions of state machines follow their models, also at their limits."
     ),
     options={"machines": tuple(map(definition_of, (Gate, Feed, Bell)))},
+    # Each run draws one of the listed values for each of these limits. A repeated value is more likely.
     knobs={
         **{knob: _choices(knob) for knob in VISIBLE_KNOBS},
         "net.statemachine.evaluator.ENTRY_BYTES": (20, 20, 300, 256 << 10),

@@ -82,6 +82,7 @@ _FAILING_WAYS: Final = ("refuse", "removed", "missing", "fenced")
     ),
     hosts=2,
     options={"machines": (definition_of(Journal),)},
+    # Each run draws one of the listed values for each of these limits. A repeated value is more likely.
     knobs={
         "net.client.rpc.batcher.BYTES_MAX": (500, 64 << 10, 64 << 10),
         "net.client.rpc.batcher.BATCH_CALLS_MAX": (3, 5, 256),
@@ -198,7 +199,7 @@ class _CallModel:
         self.proxy.ignored_method = ""
         cancellations: Sequence[float | None] = _CANCEL_SECONDS
         if fault == "lost responses":
-            self.proxy.losses_left = 3
+            self.proxy.losses_left = 3  # an arbitrary limit on the responses that the proxy loses
         elif fault == "no response":
             # The next batch gets no response. Each of its calls is either never cancelled (None), or
             # cancelled after 50 ms, which is well after the batch was sent.
@@ -380,7 +381,8 @@ class _CallModel:
 
         The query randomly names its method by object or by string, and is sometimes only serializable.
         """
-        # Sometimes the query gets no response, so that the client must retry it.
+        # A query is sent as the RPC "Call". In a third of the cases, the proxy drops the next response to
+        # that RPC, so that the client must retry the query. With "", it drops none.
         self.proxy.ignored_method = self.rng.choice(("", "", "Call"))
         tokens = list(self.possible_runs)
         is_serializable = self.rng.random() < 0.3
@@ -426,10 +428,12 @@ class _CallModel:
         db: Any = self.db
         misuses: dict[str, tuple[type[Exception], Any]] = {
             "a name without a method": (TypeError, partial(db.call, "journal")),
+            # A call that names its method by a string may pass positional or keyword arguments, but not both.
             "mixed arguments by name": (TypeError, partial(db.call, "journal.credit", 1, padding="")),
             "a key that is no str": (TypeError, partial(db.call, Journal.time, idempotency_key=1)),
             "an empty key": (ValueError, partial(db.call, Journal.time, idempotency_key="")),
             "held without a handle": (TypeError, partial(db.call, Journal.time, held="lock")),
+            # Only the client of a member that is embedded in the program offers this method.
             "leadership() without a member": (RuntimeError, db.leadership),
         }
         for what, (expected, misuse) in misuses.items():

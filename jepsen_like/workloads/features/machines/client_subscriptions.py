@@ -124,7 +124,9 @@ class _NamedModel:
         await self._check_usage_errors()
         await self._start_consumers()
         for _ in range(_ROUNDS):
-            # The consumers may be offline or lose responses while these events are emitted.
+            # The consumers may be offline or lose responses while these events are emitted. ``disturbing``
+            # would by default also compact the history of the keys, which does not affect the events of a
+            # state machine.
             async with self.group.disturbing(*self.group.participants, compacts=False):
                 await _post(self.feature, self.progress, count=self.rng.choice((1, 3, 6, 13)))
             await self.group.pause()
@@ -210,7 +212,7 @@ class _NamedModel:
 
     async def _receive_stories(self, events: NamedSubscription[Story]) -> None:
         """Receive stories in order and acknowledge some, until this consumer abandons or loses its turn."""
-        position = events.position or 0
+        position = events.position or 0  # never None, because the caller has entered the subscription
         self._record_start(position)
         while True:
             try:
@@ -283,6 +285,7 @@ class _NamedModel:
             LeaseLost, Conflict: The check has passed. ``_consume`` catches these, and begins a new turn.
         """
         feature = self.feature
+        # The keys of the subscription's lock are below this prefix, so deleting them evicts the consumer.
         lock_prefix = f"machine/journal/{method_of(_NAME)}/"
         await feature.expect_ok("delete", partial(feature.db.delete, prefix=lock_prefix), key=lock_prefix)
         await events.acknowledge(position)
@@ -345,7 +348,8 @@ async def _check_delivery(group: ClientGroup, progress: _Progress) -> None:
     await group.until("the start of a subscription", lambda: all(reader.has_begun for reader in readers))
 
     for _ in range(_ROUNDS):
-        # The client may be offline or lose responses while these events are emitted.
+        # The client may be offline or lose responses while these events are emitted. ``disturbing`` would by
+        # default also compact the history of the keys, which does not affect the events of a state machine.
         async with group.disturbing(participant, compacts=False):
             await _post(feature, progress, count=feature.rng.choice((1, 3, 6)))
         await group.pause()
@@ -362,10 +366,10 @@ class _Reader:
         self.feature = group.feature
         self.db = group.participants[0].db  # the client under test
         self.progress = progress  # has the number of the last event
-        self.since = since  # where the first subscription starts
-        self.wants_comments = self.feature.rng.random() < 0.4  # it subscribes to both classes
-        self.position = 0  # the last event that it has received, or its start
-        self.has_begun = False  # ``position`` is set
+        self.since = since  # the first subscription starts after this event; None means the newest one
+        self.wants_comments = self.feature.rng.random() < 0.4  # whether it also subscribes to ``Comment``
+        self.position = 0  # the number of the last event received, or of the one after which it has started
+        self.has_begun = False  # whether the first subscription has started, and has set ``position``
 
     def _next_event_number(self) -> int:
         """Return the number of the next event that this reader must receive."""
@@ -449,6 +453,7 @@ async def _check_incompatible_class(group: ClientGroup) -> None:
     try:
         event = await anext(events)
     except Rejected:
+        # The subscription skips comments, so its position may have passed those before the story.
         position = events.position or 0
         feature.check(position < _next_story(since), f"an undecodable event was skipped up to {position}")
     else:

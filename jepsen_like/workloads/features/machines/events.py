@@ -121,7 +121,8 @@ class _Model:
     async def _read_state(self) -> None:
         """Read the range of the retained events and the positions of the subscriptions."""
         feature = self.feature
-        # Asking for the events up to 0 emits none, and returns the number of the newest event.
+        # ``Feed.post`` emits events until the newest has at least the number ``last``, and returns the number
+        # of the newest. With 0, it therefore only reads that number.
         response = await expect_ok(feature, "Call", self._post_request(last=0))
         self.last = int(response.result)
         summary = await expect_ok(feature, "Inspect", rpc.InspectRequest(machine="feed"))

@@ -263,6 +263,7 @@ class _Model:
             The new count and the ticket, or the ``Undone`` that the call has raised.
         """
         arguments = (client, token, delay, undo)
+        # ``_add_twice`` sends raw requests and expects a result, so it cannot make a call that raises.
         sends_twice = not undo and self.rng.random() < 0.25
         try:
             if sends_twice:
@@ -291,6 +292,8 @@ class _Model:
         """
         client = self.feature.client
         request = rpc.CallRequest(machine="meter", method="add", arguments=arguments)
+        # The request that opens a session names the first method to be called, so ``request`` serves for
+        # both. The client may retry the opening (``idempotent``), because a spare session does no harm.
         opened = await client.call(OPEN_SESSION, request, rpc.OpenSessionResponse.FromString, idempotent=True)
         # Both attempts have the same sequence number in a new session, which marks them as the same call.
         request.session.MergeFrom(rpc.Session(id=opened.id, sequences=[1], first_pending=1))
@@ -306,6 +309,8 @@ class _Model:
         await self.feature.concurrently(send, send)
         if not results:
             raise OutcomeUnknown(f"both attempts of call {token} have failed")
+        # If both attempts have succeeded, either result will do. ``verify`` compares it with the call's
+        # event.
         return results[-1]
 
     async def verify(self) -> None:
@@ -348,7 +353,7 @@ class _Model:
         # No timer fires while the cluster has an alarm, such as NOSPACE for a full database, so the wait
         # below would be in vain. An alarm also fails every command. So first cancel a timer that does not
         # exist: during an alarm, that call raises and ends this iteration.
-        unused_token = 0
+        unused_token = 0  # the tokens of calls start at 1
         cancel_nothing = partial(self.feature.db.call, Meter.cancel, self.client, unused_token)
         await self.feature.expect_ok("cancel", cancel_nothing)
         while any(client == self.client for client, _token in self.timers):
@@ -362,7 +367,7 @@ class _Model:
         self.last_event_time = change.time
         if change.kind in ("added", "moved"):
             self.timers[change.client, change.token] = change.due
-        else:
+        else:  # the timer has fired or was cancelled
             self._end_timer(change)
         if change.kind == "added" and change.client == self.client:
             self._record_applied_call(change)
@@ -384,7 +389,7 @@ class _Model:
                 raise Indeterminate(str(gap)) from gap
         if scope.cancelled_caught:
             next_event = f"event {self.last_event + 1}; {len(self.timers)} timers are set"
-            await time_out(feature, waiting_for=next_event)
+            await time_out(feature, waiting_for=next_event)  # always raises ``Indeterminate``
         return event
 
     async def _check_gap_is_justified(self, gap: EventsLost) -> None:
@@ -410,6 +415,8 @@ class _Model:
         text = f"call {token} was applied twice: it returned {self.added.get(token)} and {result}"
         invoked_at = self.invoked_at.get(token, 0)  # lets the report show the call
         check(token not in self.added, text, invoked_at, violates="exactly-once")
+        # Events are received only while this client has no call in flight. So a call that has neither
+        # succeeded nor had an unknown outcome was rejected.
         may_have_been_applied = token in self.results or token in self.unknown
         check(may_have_been_applied, f"rejected call {token} was applied")
         self.added[token] = result

@@ -340,7 +340,8 @@ class _Check:
             request = rpc.EventsRequest(machine="fragile_b", after=self._last_event - _JOBS)
             response = await expect_ok(feature, "Events", request)
             jobs = [event.data for event in response.events]
-        # A value whose conversion fails has no JSON.
+        # For a value whose conversion fails, the response has an empty string instead of JSON. Such a value
+        # counts as not converted.
         return [json.loads(job)["conversions"] if job else 0 for job in jobs]
 
 
@@ -400,6 +401,9 @@ def _stalled_caller_writes(feature: FeatureClient) -> tuple[bytes, bytes]:
         Two consecutive parts. The first has reads whose responses fill the memory that a member allows one
         connection. The second has the requests that the member must handle in that state.
     """
+    # This workload lowers the memory for the responses of one connection to 12,000 bytes. The eight queries
+    # alone return twice that, so the exact counts do not matter. The exports add responses that the member
+    # streams.
     export_request = rpc.ExportRequest(machine="fragile_b").SerializeToString()
     large_query = _encode_call("repeat", text="x", times=_RESULT_BYTES)
     reads = [("/tercetpb.Machines/Export", export_request)] * 5
@@ -413,5 +417,7 @@ def _stalled_caller_writes(feature: FeatureClient) -> tuple[bytes, bytes]:
 
     # The client announces an HTTP/2 flow-control window of 0, so the member must keep all response data.
     data = grpc_without_window(reads + later_calls, feature.client.metadata)
+    # This splits the data between the headers and the message of the first later call. The member cannot run
+    # a call without its message, so both later calls still wait for the second part.
     start_of_later_calls = data.index(small_command)
     return data[:start_of_later_calls], data[start_of_later_calls:]

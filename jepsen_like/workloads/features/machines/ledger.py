@@ -257,7 +257,8 @@ def _change_fields(state: Any, seed: int, rng: Random) -> list[str]:
     state.statement = Statement(amounts=[seed % 7, 1])
     toggled_mark = rng.randrange(4)
     state.marks ^= {toggled_mark}
-    # The note keeps its value, or gets one that is hard to store faithfully, such as 1.0 after 1.
+    # The note keeps its value, or gets one that is hard to store faithfully: one of ``NOTES``, such as 1.0
+    # after 1, or ``_MIXED``, which nests values that JSON lacks, such as bytes.
     other_notes = rng.sample(list(NOTES.values()), k=2)
     state.note = rng.choice((state.note, _MIXED, *other_notes))
     return observations

@@ -121,7 +121,8 @@ class _Model:
     def all_steps(self, rng: Random) -> Iterator[Step | None]:
         """Yield the endless steps for ``run_steps``. Each iteration moves the state to another release.
 
-        The state begins in the first release. Once it has reached the last one, a new state begins.
+        The state begins in the first release, and ``SUCCESSORS`` lists the releases to which it can move from
+        each. Once it has reached the last release, which has no successors, a new state begins.
         """
         self.rng = rng
         comparisons = (self.compare, self._compare_events, self._compare_stored)
@@ -133,6 +134,7 @@ class _Model:
                 yield from self._move(next_release)
                 edits = self._plan_edits()
                 yield partial(self._edit, edits=edits)
+                # Each iteration makes two of the three comparisons, in a random order.
                 yield from rng.sample(comparisons, k=2)
                 yield END_OF_ITERATION
 
@@ -153,7 +155,9 @@ class _Model:
 
     def _move(self, release: Any) -> Iterator[Step]:
         """Yield the steps that move the state to the name of another release, which activates that class."""
-        # This generator resumes only after a step has completed, so ``exported`` is current below.
+        # An import needs the export. A renaming does not, but ``run_lifecycle`` also uses the export to check
+        # other operations. This generator resumes only after a step has completed, so ``exported`` is current
+        # below.
         yield self._export
         if self.rng.random() < 0.6:
             request = import_request(self.exported, release.machine_name, random_operation_id(self.rng))
@@ -163,8 +167,9 @@ class _Model:
         self.release = release
 
     def _rename(self, old_name: str, new_name: str) -> Iterator[Step]:
-        """Yield the steps that rename the state machine, check that its old name is gone, and free that."""
+        """Yield the steps that rename the state machine, and then check and delete its old name."""
         renaming_id = random_operation_id(self.rng)
+        # The new name may still have an earlier state, which ``replace`` deletes first.
         renaming = Manage(kind=Manage.RENAME, id=renaming_id, machine=new_name, source=old_name, replace=True)
         yield partial(finish, request=renaming)
         call_of_old_name = rpc.CallRequest(machine=old_name, method="read")
@@ -268,6 +273,7 @@ class _Model:
         fields = json.loads(fields_json)
         for field, expected in self._expected_fields().items():
             feature.check_equal(f"{self.name}.{field}", fields[field], expected)
+        # Each timer that fires appends an entry to the field ``shipped``.
         self._compare_fired_timers(feature, fields["shipped"])
 
     def _compare_fired_timers(self, feature: FeatureClient, shipped: list[list[Any]]) -> None:
@@ -296,6 +302,7 @@ class _Model:
         JSON lacks the two attributes that later releases have added: the colors, and the height of a box.
         """
         expected = ItemModel(price).plain(self.release.machine_version, has_color=False)
+        # Copies are compared only from version 2 on, where the box in the model is a width and a height.
         for item in (expected, expected["inner"]):
             width, _height = item["box"]
             item["box"] = [width]
@@ -311,7 +318,12 @@ class _Model:
             await self._check_subscription_stops(feature, broken_event=first_event + broken_keys[0])
 
     async def _wait_for_converted_events(self, feature: FeatureClient, first_event: int) -> None:
-        """Read and check the events from the number ``first_event`` on, until a response has all of them."""
+        """Read and check the events of all items repeatedly, until a response has all of them.
+
+        Args:
+            first_event: The number of the event for the item with key 0. The events for the other items
+                follow it in the order of their keys, so the n-th event of a response matches ``prices[n]``.
+        """
         request = rpc.EventsRequest(machine=self.name, after=first_event - 1)
         async for _ in polling_rounds(feature, waiting_for="the converted events"):
             response = await expect_ok(feature, "Events", request)
@@ -336,10 +348,12 @@ class _Model:
         It must neither deliver nor skip the event with the number ``broken_event``, but raise ``Rejected``.
         """
         start = broken_event - 1
-        # A subscription selects its events by the name of their class, so look that name up first.
+        # A subscription selects its events by the name of their class, so look that name up first. Unlike a
+        # subscription, the raw request also returns a broken event, with an error instead of its data.
         response = await expect_ok(feature, "Events", rpc.EventsRequest(machine=self.name, after=start))
         if not response.events:  # a short retention has dropped the event
             return
+        # The class needs no fields, because the subscription must never decode an event.
         event_class = make_dataclass(response.events[0].type, fields=[])
 
         events: Subscription[Any] = feature.db.subscribe(self.name, event_class, since=start)
@@ -397,7 +411,8 @@ class _Model:
         # A timer that is due soon and has not failed must fire under this release, so wait for it.
         if any(self._is_due_soon(int(timer.name)) and not timer.failures for timer in timers):
             await self._wait_for_due_timers(feature)
-        # Update ``fired`` only now, so that a timer that has fired since ``Inspect`` is not missed.
+        # ``compare`` reads the keys of the fired timers into ``fired``. It must run after the ``Inspect``
+        # above. In the opposite order, a timer that fires between the two would be in neither set.
         await self.compare(feature)
         all_keys = set(range(_TIMERS))
         feature.check_equal("the timers that are set or have fired", stored_keys | self.fired, all_keys)
@@ -410,9 +425,10 @@ class _Model:
             return
         feature.check(not timer.failures, f"a timer of {self.name} has failed: {timer.error}")
         if any(other_price in BROKEN for other_price in self.prices):
-            # If any item is broken, the rewrite may never complete, so ``_wait_for_rewrite`` waits only until
-            # the number of visited rows equals the number of stored rows. A visited timer that fires lowers
-            # only the latter. The wait can thus end before this timer is converted.
+            # This timer may legally be unconverted. With a broken item, the background conversion may never
+            # complete, so the caller has waited only until it had visited as many rows as are stored. When a
+            # timer fires after its visit, its row is deleted but still counts as visited. The two numbers can
+            # therefore be equal although some rows have not been visited.
             return
         # The timer's command is ``ship(key, item)``. Some timers pass these by name, others by position.
         arguments = json.loads(timer.arguments)
@@ -426,7 +442,7 @@ class _Model:
     async def _wait_for_due_timers(self, feature: FeatureClient) -> None:
         """Wait until all timers have fired that have a short delay and an item that can be converted."""
         due = {key for key in range(_TIMERS) if self._is_due_soon(key) and self.prices[key] not in BROKEN}
-        await feature.clock.sleep(0.2)  # the longest of the short delays
+        await feature.clock.sleep(0.2)  # the longest delay for which ``_is_due_soon`` is true
         async for _ in polling_rounds(feature, waiting_for="the imported timers"):
             await self.compare(feature)  # updates ``fired``
             if due.issubset(self.fired):

@@ -73,7 +73,8 @@ def _schema(steps: tuple[Step, ...] = (), changes: dict[str, Any] | None = None,
     """
     schema = definition_of(StockC).schema
     all_fields = schema.fields | fields
-    # An import accepts a schema only if it also describes how the rows of each field are stored.
+    # An import accepts a schema only if it also describes how the rows of each field are stored. Steps are
+    # numbered from 1 by their ``stamp``, and a field has the stamp of its last step, or 0 without steps.
     stored = {
         name: Stored(row=name, shape=shape, stamp=len(steps), steps=steps)
         for name, shape in all_fields.items()
@@ -119,7 +120,12 @@ def random_operation_id(rng: Random) -> int:
 
 
 def import_request(exported: rpc.ExportResponse, machine: str, operation_id: int) -> Manage:
-    """Return the request that starts an import of ``exported`` under the name ``machine``."""
+    """Return the request that starts an import of ``exported`` under the name ``machine``.
+
+    The request has no rows; later requests send those. With ``replace``, the cluster first deletes any state
+    that the name already has. ``time_shift`` is how far ``ResetTime`` had set the replicated time back when
+    the state was exported.
+    """
     return Manage(
         kind=Manage.IMPORT,
         id=operation_id,
@@ -232,6 +238,7 @@ async def _check_rejections_during_import(feature: FeatureClient, request: Manag
     """Send a random sample of requests that must fail, while the import of ``request`` is unfinished."""
     rng = feature.rng
     candidates = [*_invalid_operations(feature, request), *_uses_of_unavailable_machine(request.machine)]
+    # The sizes of this sample and of the next are arbitrary. Each request is checked independently.
     rejections = rng.sample(candidates, k=4)
     # The members run a class under the name "stock_c", so the cluster must also reject an import to that name
     # whose schema this class cannot read. ``_changed`` copies a request with other field values.
@@ -249,12 +256,17 @@ def _invalid_operations(feature: FeatureClient, request: Manage) -> list[_Reject
     """Return ``Manage`` requests that must fail while the import of ``request`` is unfinished."""
     name = request.machine
     other_name = f"{name}-2"
+    # A part is a request that carries rows of an import. These two have randomly chosen malformed rows.
     invalid_part = _changed(request, rows=feature.rng.choice(_INVALID_ROWS))
     another_invalid_part = _changed(request, rows=feature.rng.choice(_INVALID_ROWS))
-    # Each of these has a new ID, so the cluster cannot take it for a repetition of ``request``.
+    # Each of the following has a new ID, so the cluster cannot take it for a repetition of ``request``.
+    # ``has_started`` claims that the cluster already knows the ID, which is false.
     part_of_unknown_import = _changed(request, id=unique_number(feature), has_started=True)
+    # A new ID may take over the unfinished import only if it has the same checksum.
     import_of_other_data = _changed(request, id=unique_number(feature), checksum="other")
+    # A state machine cannot be renamed before its import is complete.
     renaming = Manage(kind=Manage.RENAME, id=unique_number(feature), machine=other_name, source=name)
+    # This import announces a size that exceeds the database's quota.
     oversized_import = _changed(request, id=unique_number(feature), machine=other_name, size=_OVERSIZED_BYTES)
     return [
         _Rejection("Manage", invalid_part, Status.INVALID_ARGUMENT),

@@ -222,6 +222,8 @@ async def _send_probe(
     response = await send(feature, probe.method, probe.request, user_client)
     if response == AUTH_FAILED:
         raise Indeterminate("the member has not applied the new user yet")
+    # ``probe.needs`` has the permission that the request needs for each key. WRITE does not include READ, nor
+    # the reverse, so the granted permission must be the same.
     is_permitted = all(granted.get(key) == permission for key, permission in probe.needs.items())
     # Any other error means that the request has passed the check of permissions.
     was_accepted = response != PERMISSION_DENIED

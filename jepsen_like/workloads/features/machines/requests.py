@@ -168,6 +168,8 @@ async def run_steps(feature: FeatureClient, all_steps: Callable[[Random], Iterat
         shared[key] = _StepCursor(upcoming=all_steps(own_rng))
     cursor: _StepCursor = shared[key]
 
+    # ``END_OF_ITERATION`` is None. So ``unfinished`` is None both in a new cursor and after a completed
+    # iteration, and this call then begins with the next step. Any other value is an interrupted step.
     if cursor.unfinished is None:
         cursor.unfinished = next(cursor.upcoming)
     while cursor.unfinished is not END_OF_ITERATION:
@@ -210,9 +212,10 @@ class _PollingRounds(AsyncIterator[None]):
 async def time_out(feature: FeatureClient, *, waiting_for: str) -> NoReturn:
     """Give up a wait by raising ``Indeterminate``, with a message that names the cause.
 
-    The final iteration must complete, unless its error reports a full database. A full database stops the
-    leader's background work, so it may be the cause of this timeout. This therefore first writes a key: if
-    the database is full, that write raises ``Indeterminate`` with the database's own message.
+    In a workload's final iteration, ``Indeterminate`` fails the run, unless its message reports a full
+    database. A full database stops the leader's background work, so it may be the cause of this timeout. This
+    therefore first writes a key: if the database is full, that write raises ``Indeterminate`` with the
+    database's own message.
     """
     await feature.expect_ok("put", partial(feature.client.put, f"g/{feature.kind}/space".encode(), b""))
     raise Indeterminate(f"timed out while waiting for {waiting_for}")

@@ -423,7 +423,8 @@ async def _enter_with_key(feature: FeatureClient, arguments: _EnterArguments) ->
     """
     token, size = arguments
     # A retry may come from a program that writes the same arguments differently. These two forms differ in
-    # the order of the keywords and of the set's elements, and in the type of the sequence.
+    # the order of the keywords, in the type of the sequence, and in the order of the set's elements. (0 and 8
+    # collide in a small hash table, so Python iterates over them in the order of their insertion.)
     by_method = partial(feature.db.call, Gate.enter, token=token, size=size, tags=({8, 0},))
     by_name = partial(feature.db.call, "gate.enter", tags=[{0, 8}], size=size, token=token)
     send = feature.rng.choice((by_method, by_name))
@@ -465,6 +466,7 @@ async def _check_key_after_failure(feature: FeatureClient, auth: AuthStatus) -> 
         f"returned {response}"
     )
     if failure_kind == _CRASH:
+        # A response without a failure has the default code, OK.
         feature.check(response.failure.code == Status.OK, text)
     elif not response.result:
         feature.check(response.failure.code == Status.INVALID_ARGUMENT, text)
@@ -522,7 +524,8 @@ def _check_user_totals(feature: FeatureClient, user_row: rpc.MachineRow, records
     """Check that a user's row has the number and size of that user's records, and that both are in bounds."""
     key_count = len(records)
     total_size = sum(record.outcome_size for record in records)
-    # A user's keys are numbered consecutively, so the row stores a range instead of a count.
+    # The cluster numbers a user's keys consecutively, and drops the oldest first. So the row stores the
+    # number of the oldest key and the number after that of the newest, instead of a count.
     first_number, _first_with_outcome, end_number, stored_size = msgpack.decode(user_row.value)
     stored_count = end_number - first_number
     what = "the number and size of the keys"
@@ -560,6 +563,7 @@ async def check_fencing(feature: FeatureClient, late_deletion_probability: float
 
     if not response.result:  # the deletion has won
         feature.check_equal("the failure of a fenced call", response.failure.cause, _Failure.NOT_HELD)
+        # This query follows the retry, so it shows that neither attempt has run the command.
         await _check_last_run(feature, token, expected_serial=_NEVER_RAN)
         return
 

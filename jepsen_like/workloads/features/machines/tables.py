@@ -41,7 +41,9 @@ _DELAYS: Final = (0.0, 0.0, 0.0, 0.0, 0.001, 0.004)
         "`Inspect` shows the same items. Includes `exactly-once`."
     ),
     options={"machines": (definition_of(Ledger), definition_of(Meter))},
+    # Each run draws one of the listed values for each of these limits. A repeated value is more likely.
     knobs={
+        # A table is stored in a tree. With small nodes, even a few rows need several levels.
         "core.group.NODE_MAX": (3, 4, 8),
         # The leader merges the writes of several commands into one log entry of up to this size. The values
         # in ``sim.faults.knobs`` are so small that one program fills an entry, so this workload also draws
@@ -109,6 +111,9 @@ class _Model:
 
     async def _run_and_compare(self, feature: FeatureClient, seed: int, ending: str) -> int:
         """Run a program on the cluster, and check that it reads the same as on a copy of the model's state.
+
+        Args:
+            ending: The action of the command after the program, such as "commit" or "roll back".
 
         Returns:
             The number of commands that the cluster had applied before it ran the program.
@@ -198,6 +203,7 @@ async def _call_ledger(feature: FeatureClient, seed: int, since: int, ending: st
 def _compare_fields(feature: FeatureClient, fields: list[Any], state: Any) -> None:
     """Compare the length of each table and the value of ``note``, as ``Inspect`` shows them, with a state."""
     by_name = {field.name: field for field in fields}
+    # ``KEYS`` has an entry for each field that is a table.
     lengths = {name: field.item_count for name, field in by_name.items() if name in KEYS}
     expected_lengths = {name: len(getattr(state, name)) for name in KEYS}
     feature.check_equal("the inspected counts", lengths, expected_lengths)

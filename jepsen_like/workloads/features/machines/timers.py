@@ -180,6 +180,8 @@ class _TimerCheck:
         broken = self.stored["broken"]
         # Each failure schedules a retry, except for the one that suspends the timer.
         retry_count = broken.failures - 1 if broken.is_suspended else broken.failures
+        # Each retry has moved the due time later, so the time from ``arm`` to the current due time includes
+        # the backoffs of all retries.
         delay = self._due_time("broken") - self.armed_at
         text = f"a timer was retried without backoff: {broken}"
         self.feature.check(delay >= _BACKOFF_SECONDS * retry_count, text)

@@ -91,6 +91,8 @@ class _ReceivedResults(msgspec.Struct):
     pause_ms=50,
     summary="A new state machine version takes effect atomically on all members, under load.",
     hosts=2,
+    # The members start with the class in ``options``. This fault restarts them one by one, and each then runs
+    # the class in ``upgrade``.
     faults={"rolling-restart": 0},
     options={"machines": (definition_of(Tally),)},
     upgrade={"machines": (definition_of(TallyNext),)},
@@ -141,6 +143,8 @@ async def _add(feature: FeatureClient, received: _ReceivedResults) -> None:
         feature.check(not feature.is_final, f"a call was rejected: {result}")
         raise Indeterminate(str(result))
 
+    # ``before`` has the highest and the lowest result that any client had received before this call. Both
+    # start at 0, so ``highest`` is the latest result of version 1, and ``lowest`` that of version 2.
     has_version_2_answered = before.lowest < 0
     continues_version_1 = result > before.highest and not has_version_2_answered
     continues_version_2 = result < before.lowest
