@@ -79,7 +79,7 @@ class ThreadTable:
         self.on_thread_killed: Callable[[], object] = lambda: None  # called after the thread has unwound
         #: Returns a context manager that gives a thread the test runner's thread-local state.
         self.inherit: Callable[[], AbstractContextManager[object]] = nullcontext
-        #: The nemesis is injecting a fault, possibly in a program's thread, which must then keep its turn.
+        #: A fault is being injected. That can happen in a program's thread, which must then keep its turn.
         self.is_injecting_fault = False
         #: Activates the modules of a process, since a command has its own copies. This happens automatically
         #: before each step of a task, so only code that runs a thread outside its own task has to call it.
@@ -135,7 +135,8 @@ class HostThread:
         self._returned = False  # ``thread.run`` has ended
         self._catches = 0  # how many ``ProcessDied`` errors have been raised in the thread
 
-        #: The calls since virtual time last advanced, by the ``free_calls`` argument of ``charge``.
+        #: ``charge`` has a separate limit for each kind of call. This maps each limit to the number of such
+        #: calls since virtual time last advanced.
         self._calls: dict[int, int] = {}
         self._counted_at = -1  # the virtual time in ns to which ``_calls`` refers
         #: The virtual time in ns since which the thread has not blocked, except in the sleeps of ``charge``.
@@ -158,8 +159,9 @@ class HostThread:
         """Add the new thread to the tables of the kernel and of its process, and start its Trio task."""
         kernel = self.kernel
         kernel.threads[id(self.thread)] = self
+        # These two dictionaries serve as ordered sets. When the process ends, it calls ``die`` on each member
+        # of ``waiting``.
         self.state.threads[self.thread] = None
-        # When a process ends, it calls ``die`` on each key of this dictionary.
         self.process.waiting[self] = None
         # The task inherits the context, and thus belongs to the process: a pause of the host stops it.
         self._context.run(kernel.nursery.start_soon, self._drive, on_exit)
@@ -188,6 +190,8 @@ class HostThread:
         # The real thread always starts as a daemon, so that Python can exit even if the thread is frozen.
         is_daemon = thread.daemon
         thread._daemonic = True
+        # Make the thread run ``_main``, which calls the original ``run`` once it has the turn. It gets Trio's
+        # run loop so that it can wake Trio tasks.
         thread.run = partial(self._main, thread.run, current_run_loop())
         with escape_guard.harness():  # outside this block, starting a real thread is forbidden
             _start_real_thread(thread)
@@ -252,6 +256,8 @@ class HostThread:
         del self.process.waiting[self]
         self.kernel.preemptor.remove(self)
         if not self.process.alive:
+            # The locks that the dead process still holds could otherwise block others forever. This callback
+            # releases them.
             self.kernel.on_thread_killed()
 
     async def _wait_while_stalled(self) -> None:
@@ -309,9 +315,10 @@ class HostThread:
             Whether the thread will never run again, because it has returned or is frozen.
         """
         kernel = self.kernel
-        # From here on, system calls are made for this thread, and the guard against real ones applies to it.
+        # From here on, simulated system calls treat this thread as their caller.
         kernel.thread = self
         kernel.turns += 1
+        # The guard that rejects real system calls applies to one thread at a time, the one with the turn.
         escape_guard.hand_over(self.thread.ident or 0)
         try:
             self._resumed.release()  # wakes the thread
@@ -445,6 +452,7 @@ class HostThread:
         scope = trio.CancelScope()
         self._giving_way = scope
         try:
+            # ``_within`` awaits the function inside ``scope``, which ``hurry`` can cancel.
             self.call(_within, scope, function, args)
         finally:
             self._giving_way = None
@@ -485,7 +493,9 @@ class HostThread:
         """Let virtual time pass for a thread that has made many calls without blocking; see ``charge``."""
         engine = self.kernel.sim.engine
         self._calls.clear()
+        # The longer the thread has gone without blocking, the longer it sleeps.
         seconds = polling_charge(busy_ns=engine.now - self._busy_since)
+        # This is a plain sleep: the condition never holds, so only the timeout ends the wait.
         self.give_way(partial(until, NEVER_READY, seconds, queues=()))
         # The thread still counts as busy. Without this, ``charge`` would see that time has advanced, and
         # conclude that the thread has blocked.
@@ -561,8 +571,9 @@ def _interrupt_handlers_of_program(innermost: FrameType) -> None:
 def _interrupt_handler(frame: FrameType, event: str, _: object) -> Any:
     """Raise ``ProcessDied`` at the next line that a frame executes. This is a trace function.
 
-    The frame is about to catch ``ProcessDied``, so that line is in its ``except`` block, where the same
-    ``try`` statement cannot catch the error again.
+    It is installed for a killed program that keeps catching ``ProcessDied``, just before that is raised once
+    more. So the frame's next line is in its ``except`` block, where the same ``try`` statement cannot catch
+    the error again. For other events, the function returns itself, so that Python continues tracing.
     """
     if event == "line":
         raise ProcessDied

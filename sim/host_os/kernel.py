@@ -96,6 +96,7 @@ class Description:
             return
         # The caller is the running simulated thread, or else a Trio task, whose context names its process.
         caller = CURRENT_PROCESS.get(None) if kernel.thread is None else kernel.thread.process
+        # A caller that belongs to no process, such as the simulator itself, may use any description.
         if caller is self.process or caller is None:
             return
         if not escape_guard.is_guarded_thread():  # the caller is a real thread outside the simulation
@@ -233,6 +234,7 @@ class Kernel(ThreadTable):
         """
         if not self.state(process).runs_command:
             return False
+        # A failed assertion is no ordinary error, so it always fails the test.
         if isinstance(error, AssertionError):
             return False
         if not isinstance(error, Exception | SystemExit):  # such as the exception of ``pytest.fail``
@@ -262,7 +264,9 @@ class Kernel(ThreadTable):
         description.
         """
         self.descriptors[descriptor] = description
-        if description.sharers:  # any of several processes may be duplicating its descriptor
+        # ``sharers`` is empty unless a child has inherited the description. If one has, the process that is
+        # duplicating the descriptor need not be ``description.process``.
+        if description.sharers:
             holder = current_process()
         else:
             holder = description.process
@@ -291,7 +295,9 @@ class Kernel(ThreadTable):
             return None
         if not description.sharers:  # no child has inherited it, which is the common case
             return description
-        if description.is_finalizing:  # Python is flushing a freed file object, which any process may cause
+        # Python is flushing a file object that has been freed. That runs in whichever process has triggered
+        # the garbage collection, so it does not matter whether the caller has the descriptor open.
+        if description.is_finalizing:
             return description
         # The caller is the running simulated thread, or else a Trio task, whose context names its process.
         caller = CURRENT_PROCESS.get(None) if self.thread is None else self.thread.process
@@ -420,9 +426,10 @@ def system_call() -> Process:
 
     thread.charge()  # raises if the process is dead, and sleeps after many calls at one virtual time
     if thread.is_preemptible:
-        # The preemptor decides separately for each line of code whether to preempt there. In a whole
-        # application (a command), most calls come from the same few lines of a library, such as an ORM.
-        # ``by_own_line`` makes it also distinguish the lines of the application that lead to those calls.
+        # The preemptor treats each line of code that makes a call as a separate place to preempt. In a whole
+        # application (a command), most calls come from the same few lines of a library, such as an ORM, so
+        # they would all count as one place. With ``by_own_line``, each line of the application that leads to
+        # such a call is a place of its own.
         caller = sys._getframe(1)
         kernel.preemptor.at_call(thread, caller, "call", by_own_line=thread.state.runs_command)
     # As in CPython, only the main thread runs signal handlers.
@@ -469,7 +476,8 @@ def report_io(event: str, call: str, path: str, faults: tuple[str, ...] | None =
         armed_faults.remove(kind)  # each fault affects one call
         if kind in ERROR_OF_FAULT:
             raise disk_error(ERROR_OF_FAULT[kind])
-        # The only kind of fault without an errno is the short write.
+        # The only kind of fault without an errno is the short write. Record it as ``disk_error`` records the
+        # others, because ``explains_exit`` excuses only a process that has had a disk error.
         kernel.state(process).has_disk_error = True
         return True
     return False

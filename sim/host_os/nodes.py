@@ -149,7 +149,8 @@ class Directory(Node):
         if self.real is None:
             return list(self.entries)
         with harness():  # allows access to the real file system
-            # A real name that has been looked up is in ``entries``, unless a program has removed it since.
+            # ``_covered`` has the real names that have been looked up or hidden. For those, only ``entries``
+            # shows whether they still exist, because a program may have removed them.
             real_names = set(os.listdir(self.real)) - self._covered
             # Sorting keeps the run independent of the order in which the real file system lists names.
             return sorted(real_names | set(self.entries))
@@ -209,6 +210,7 @@ def _real_node(path: str) -> Node | None:
         if node.kind == stat.S_IFLNK:
             node.fill(os.fsencode(os.readlink(path)))
         elif node.kind == stat.S_IFDIR:
+            # Only a directory keeps its real link count. ``Directory.mount`` gives any other node one link.
             node.links = status.st_nlink
         else:
             node.contents.size = status.st_size

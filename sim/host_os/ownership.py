@@ -65,10 +65,11 @@ class Owner:
 
 
 def _is_shared_use() -> bool:
-    """Return whether the simulator, and not the program, has made the caller use the resource.
+    """Return whether the caller is inside a log handler or a finalizer, which may belong to another process.
 
-    All processes share the loggers, so a record of one reaches the handlers of the others. They also share
-    the heap, so one can release the last reference to another one's object.
+    Simulated processes share the loggers, so a record of one reaches the handlers of the others. They also
+    share the heap, so one can release the last reference to another one's object. Real processes share
+    neither, so the program is not at fault if such code uses another process's resource.
     """
     for frame, _ in walk_stack(sys._getframe()):
         function = frame.f_code.co_name

@@ -616,6 +616,8 @@ def _replacement(original: Any, stand_in: Any, is_method: bool) -> Any:
     else:
         replacement = _replacement_for_all_calls(original, stand_in)
     update_wrapper(replacement, original, updated=())  # copies the name and docstring, but no ``__dict__``
+    # Unlike a built-in function, a Python function becomes a method if a program stores it in a class. The
+    # wrapper ``_Function`` prevents that.
     return replacement if is_method else _Function(replacement)
 
 
@@ -625,6 +627,8 @@ def _replacement_for_all_calls(
     """Return a function that passes each call in the simulation to ``stand_in``, others to ``original``."""
 
     def replacement(*args: Any, **options: Any) -> Any:
+        # The caller is outside the simulation if no run is in progress, or if its thread is not the one that
+        # is executing the run.
         if Kernel.current is None or not is_guarded_thread():
             return original(*args, **options)
         return stand_in(*args, **options)
@@ -640,9 +644,10 @@ def _replacement_for_some_calls(
     All other calls go to ``original``. This is for functions such as ``os.read`` and ``open``, which must
     still work on real descriptors, and for the test runner.
     """
-    # The predicates in ``_MAY_USE_REAL_FILES`` are false only for calls that may use the real disk: those of
-    # the test runner or the import system, and those on a real descriptor. For such a call, ``harness``
-    # suspends the guard that would forbid the access.
+    # A call that ``applies`` rejects goes to ``original``, where a guard normally forbids access to the real
+    # disk. But the predicates in ``_MAY_USE_REAL_FILES`` reject only calls that are entitled to that disk:
+    # those of the test runner or the import system, and those on a real descriptor. So for these predicates,
+    # ``original`` runs inside ``harness``, which suspends the guard.
     real_call_context = harness if applies in _MAY_USE_REAL_FILES else nullcontext
 
     def replacement(*args: Any, **options: Any) -> Any:
@@ -698,7 +703,8 @@ class _Patches:
     """
 
     def __init__(self) -> None:
-        #: The attributes to replace. Each value is the replacement, or a ``_Fresh`` that creates it.
+        #: The attributes to replace. Each value is the replacement or, for a variable that gets a new value
+        #: in every run, a ``_Fresh`` that creates that value.
         self.rows: list[_Attribute] = []
         #: The owner, the name and the previous value of each attribute that the latest run has replaced.
         self._saved: list[tuple[Any, str, Any]] = []
@@ -718,7 +724,8 @@ class _Patches:
         for names, stand_in in STAND_INS.items():
             for name in names.split():
                 self._unresolved[name] = stand_in
-        # A system call that is neither simulated nor known to be harmless is rejected.
+        # A system call that is neither simulated nor known to be harmless gets a stand-in that fails the
+        # test. Like a key of ``STAND_INS``, the first argument of ``_refused`` has names separated by spaces.
         unlisted_names = " ".join(unlisted_calls(self._unresolved))
         self._unresolved |= _refused(unlisted_names, _REAL_SYSTEM)
 
@@ -826,7 +833,8 @@ class _Patches:
             installed_value = vars(original.owner).get(original.name)
             if id(installed_value) in replacement_ids:
                 setattr(original.owner, original.name, original.value)
-        # Do the same for the copies in other modules, such as those of ``from time import sleep``.
+        # Do the same for the copies that ``resolve`` has found in other modules, such as those of ``from time
+        # import sleep``.
         _rebind(self._search_result.references, self._originals)
 
     @contextmanager
@@ -973,6 +981,7 @@ def installed(kernel: Kernel) -> Iterator[None]:
 
     with ExitStack() as stack:
         stack.callback(_run_cleanups, kernel)
+        # Programs can change settings of the real process, such as its environment and ``sys.stdout``.
         stack.enter_context(environment.restored_settings())
         # Subclasses of the file and SQLite classes that were defined before the run must be simulated too.
         restore_subclasses = file_objects.adopt_subclasses()
@@ -980,6 +989,7 @@ def installed(kernel: Kernel) -> Iterator[None]:
         stack.enter_context(sqlite.simulated_subclasses())
         # The watchdog ends a run in which a thread waits for something real, or computes forever.
         stack.enter_context(watch(kernel, loop))
+        # Make ``datetime.now`` and ``time.time`` read the clock of the caller's simulated host.
         stack.enter_context(environment.host_dates())
         yield
 
@@ -991,6 +1001,7 @@ def _create_loop_thread(kernel: Kernel) -> LoopThread:
     be removed, so the test's own thread must not get it.
     """
     loop = LoopThread(kernel)
+    # The engine passes the function that runs Trio to ``launch``, which by default simply calls it.
     kernel.sim.engine.launch = loop.run
     kernel.allow_real = loop.barrier.allow
     return loop
@@ -1018,6 +1029,9 @@ async def _running(kernel: Kernel, barrier: Barrier) -> AsyncIterator[None]:
     with engine.exit_stack() as outer_stack:
         _install_stand_ins(outer_stack, kernel, barrier)
         with engine.exit_stack() as inner_stack:
+            # For the duration of the body: hide uvloop, whose I/O cannot be simulated; record the test's
+            # mocks, to undo them before the stand-ins are removed; and track which process creates each
+            # object, so that no finalizer of this run is left for a later run.
             inner_stack.enter_context(_without_uvloop())
             inner_stack.enter_context(mocking.undone_afterwards())
             inner_stack.enter_context(finalizers.current_owners().tracking())

@@ -135,6 +135,7 @@ class _Mirror:
             self.file.truncate(size)
         self.extent = max(self.extent, size)
         self.file.truncate(self.extent)
+        # Mark the maps that reach beyond the end of the simulated file, so that using them fails the test.
         self._check_maps()
 
     def _check_maps(self) -> None:
@@ -172,10 +173,12 @@ class _Mirror:
         """
         file_size = self.inode.size
         end = min(end, span.offset + span.length, file_size)
-        # Widen the range to whole disk sectors, but stay within the map's start and the file's end.
+        # Widen the range to whole disk sectors, but not beyond the file's end. A map starts at a page
+        # boundary, which is also a sector boundary.
         sectors_start = max(start - start % SECTOR, span.offset)
         sectors_end = min(_round_up(end, SECTOR), file_size)
         has_changed = False
+        # Compare the range in pieces, to limit the memory that a large file needs.
         for offset in range(sectors_start, end, _COMPARED_BYTES):
             size = min(_COMPARED_BYTES, sectors_end - offset)
             if self._copy_changed_sectors(offset, size):
@@ -185,7 +188,8 @@ class _Mirror:
     def _copy_changed_sectors(self, offset: int, size: int) -> bool:
         """Compare ``size`` bytes at ``offset`` in the real and the simulated file, and update the latter.
 
-        Only the disk sectors that differ are written. Return whether there were any.
+        ``offset`` must be the start of a disk sector. Only the sectors that differ are written. Return
+        whether there were any.
         """
         self.file.seek(offset)
         new = self.file.read(size)
@@ -305,6 +309,7 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
     def __new__(cls, fileno: int, length: int, *args: Any, **options: Any) -> Any:
         """Create a map. For a simulated file, that is a real map of the file's mirror."""
         is_in_simulation = Kernel.current is not None and is_guarded_thread()
+        # Collect the optional arguments by name, whether they were passed by position or by keyword.
         arguments = dict(zip(("flags", "prot", "access", "offset"), args, strict=False)) | options
         is_shared = _is_shared_and_writable(arguments)
         if not is_in_simulation:
@@ -322,6 +327,7 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
         # The descriptor is simulated. Make the checks of Linux, and then map the mirror instead of the file.
         file = find(fileno)
         if not isinstance(file, OpenFile) or file.inode is None:  # a pipe, a socket or a directory
+            # Linux cannot map these. The errno differs for a length of 0, which is invalid in itself.
             raise os_error(errno.ENODEV if length else errno.EINVAL)
         offset = arguments.get("offset", 0)
         length = _length_of_map(length, offset, file.inode.size)
@@ -418,6 +424,8 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
         try:
             _RealMap.resize(self, length)
         finally:
+            # Record the length that the map has now. ``reload`` then restores the real file to ``extent``
+            # bytes, which must cover the whole map.
             mirror.spans[id(self)] = _Span(self._offset, len(self), self._is_shared)
             mirror.extent = max(mirror.extent, self._offset + len(self))
             mirror.reload()
@@ -463,7 +471,9 @@ def _accessor(name: str) -> Any:
         mirror = None
         if is_store and self._is_shared:
             mirror = self._begin_call()
-        # A closed map is left to the real method, which raises ``ValueError``.
+        # If the file has been truncated below the map, a real access could kill the process with SIGBUS. That
+        # is not simulated, so fail the test. A closed map is left to the real method, which raises
+        # ``ValueError``.
         if self._extends_past_file and not self.closed:
             refuse("mmap", "the file has become shorter than its map, so Linux can send SIGBUS")
         if mirror is None:  # the call does not change a simulated file

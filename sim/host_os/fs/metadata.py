@@ -129,7 +129,10 @@ def access(
     effective_ids: bool = False,
     follow_symlinks: bool = True,
 ) -> bool:
-    """Stand in for ``os.access``."""
+    """Stand in for ``os.access``.
+
+    ``effective_ids`` is ignored, because the simulated file system has only one user ID for all calls.
+    """
     try:
         node = look_up(parse(path), dir_fd, follow_symlinks)
     except OSError:

@@ -58,7 +58,8 @@ def current_file_system() -> FileSystem:
     if isinstance(mounted, FileSystem):
         return mounted
     kernel = current_kernel()
-    # The constructor stores the new file system in ``machine.disk.mounted``.
+    # The constructor stores the new file system in ``machine.disk.mounted``. Its last argument lets the file
+    # system find out which of its files the host's processes have open.
     file_system = FileSystem(machine, kernel.durations, lambda: _open_nodes(kernel, machine))
     # A run can start with the files that the host had in an earlier run.
     if machine.name in kernel.saved_files:
@@ -100,6 +101,7 @@ def parse(path: Any) -> str:
     if type(path) is str and path.isascii():  # the fast path
         text = path
     else:
+        # Encoding accepts bytes and path objects too, and rejects a string that no file name can represent.
         text = os.fsdecode(os.fsencode(path))
     if "\0" in text:
         raise ValueError("embedded null byte")

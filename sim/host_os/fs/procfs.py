@@ -91,7 +91,7 @@ class ProcDirectory(Directory):
 def _files_of_host(caller: Process) -> dict[str, str]:
     """Return the text of each file directly in ``/proc``, by name."""
     uptime_seconds = machine_of(caller).clock.wall_ns() / SECOND - _BOOT_TIME
-    process_count = len(caller.host.children) + 1
+    process_count = len(caller.host.children) + 1  # ``children`` omits the host's main process
     return {
         "cpuinfo": "".join(f"processor\t: {number}\n\n" for number in range(CPU_COUNT)),
         # The three load averages, the running and total tasks, and the latest PID.
@@ -113,6 +113,7 @@ def _meminfo() -> str:
 
 def _stat_of_host(uptime_seconds: float) -> str:
     """Return the text of ``/proc/stat`` for a host whose CPUs have been idle since its boot."""
+    # The uptime is computed from the host's wall clock, so it is negative if that clock is set far back.
     idle_ticks = max(round(uptime_seconds * _TICKS_PER_SECOND), 0)
     # The fourth number is the idle time. The first line has the sums over all CPUs.
     lines = [f"cpu  0 0 0 {idle_ticks * CPU_COUNT} 0 0 0 0 0 0"]

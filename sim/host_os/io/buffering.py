@@ -99,6 +99,8 @@ def _locked(base: type) -> type:
     namespace["__slots__"] = ()
     namespace["__repr__"] = describe
     namespace["__reduce_ex__"] = reduce
+    # With this metaclass, ``isinstance`` also accepts the instances of ``base``, such as the buffer of
+    # ``sys.stdout``, as instances of the new class.
     return StandInType(base.__name__, (base,), namespace)
 
 
@@ -114,7 +116,7 @@ def add_layers(raw: Any, mode: str, size: int, *, is_duplex: bool = False, **tex
 
     Args:
         mode: As for ``open``. With a "b", there is no text layer.
-        size: Of the buffer, in bytes.
+        size: The size of the buffer in bytes.
         is_duplex: Reads and writes are separate streams, as those of a socket are.
         text_options: For ``io.TextIOWrapper``. The default encoding is UTF-8.
     """

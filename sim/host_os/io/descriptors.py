@@ -189,7 +189,9 @@ def read(descriptor: int, size: int) -> bytes:
     if size < 0:
         raise os_error(errno.EINVAL)
     is_pipe_or_socket = bool(description.file_type)
-    if size == 0 and is_pipe_or_socket:  # for a file, even an empty read goes on to check for errors
+    # A read of 0 bytes never waits. On a pipe or socket it simply succeeds. On a file it still reaches
+    # ``description.read``, which checks for errors.
+    if size == 0 and is_pipe_or_socket:
         return b""
     if size > 0:
         _wait("os.read", description, description.readable)
@@ -396,6 +398,8 @@ def dup2(fd: int, fd2: int, inheritable: bool = True) -> int:
         description = None
     else:
         description = find(fd)
+    # The simulator issues descriptor numbers in sequence. A number that it has not issued is either real, or
+    # would later be issued for something else, so ``fd2`` cannot be such a number.
     if description is None or not kernel.was_issued(fd2):
         refuse(f"os.dup2({fd}, {fd2})", "both numbers must be of descriptors that the simulation has opened")
     if fd == fd2:
@@ -519,6 +523,7 @@ def _set_status_flags(description: Description, flags: int) -> None:
     added_flags = flags & ~description.flags
     if added_flags & (_O_ASYNC | _O_DIRECT):
         _refuse_control(_F_SETFL, flags)
+    # A description keeps O_NONBLOCK in ``blocking``, and all other flags in ``flags``.
     description.blocking = not flags & _O_NONBLOCK
     description.flags &= ~os.O_APPEND
     description.flags |= flags & os.O_APPEND
@@ -539,6 +544,7 @@ def control_device(descriptor: Any, request: int, argument: Any = 0, mutate_flag
     # These ask for the settings and size of a terminal, and no simulated descriptor is one.
     if request in (_TCGETS, _TIOCGWINSZ):
         raise os_error(errno.ENOTTY)
+    # Only pipes and sockets have the method ``available``, which counts their unread bytes.
     is_pipe_or_socket = hasattr(description, "available")
     if request not in (_FIONBIO, _FIONREAD) or not is_pipe_or_socket:
         refuse(f"fcntl.ioctl({request:#x})", "only FIONREAD and FIONBIO of pipes and sockets are simulated")

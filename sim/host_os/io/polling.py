@@ -93,9 +93,9 @@ def _lookup(call: str, number: int) -> Description | None:
         return description
     try:
         require_standard_stream(call, number)
-    except OSError:
+    except OSError:  # the real descriptor is closed
         return None
-    return _StandardStream()
+    return _StandardStream()  # a description that is always writable, and never readable
 
 
 def _seconds(timeout: Any, per_second: int = 1) -> float | None:

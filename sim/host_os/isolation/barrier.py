@@ -112,8 +112,10 @@ def _test_argument(
     """Return BPF code that compares a system call's argument with ``value``, and returns one of two results.
 
     Args:
-        position: Of the argument, from 0.
+        position: The index of the argument, from 0.
         comparison: One of the ``_JUMP_IF`` codes.
+        if_true: The instruction that ends the filter if the comparison holds, such as ``_ALLOW``.
+        if_false: The instruction that ends it otherwise.
     """
     return [
         _Instruction(_LOAD, _ARGUMENTS_OFFSET + _ARGUMENT_BYTES * position),
@@ -236,6 +238,8 @@ def _start_supervisor(channel: int, shared: int) -> None:
 
 def _spawn_supervisor(descriptors: tuple[int, ...], arguments: list[int]) -> None:
     """Start the supervisor in a new interpreter, which inherits ``descriptors`` and gets ``arguments``."""
+    # The supervisor needs only the standard library. The options -I and -S make Python ignore its environment
+    # variables and all installed packages.
     launcher = Popen(
         [sys.executable, "-I", "-S", supervisor.__file__, *map(str, arguments)],
         stdin=DEVNULL,
@@ -355,7 +359,7 @@ class _Connection:
         return True
 
     def _hand_over(self, listener: int) -> None:
-        """Send the number of the new run and the descriptor ``listener`` to the supervisor, and close it."""
+        """Send the new run's number and ``listener`` to the supervisor, and close our copy of the latter."""
         channel = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET, proto=0, fileno=self._descriptor)
         try:
             # SCM_RIGHTS gives the supervisor its own copy of the descriptor.
@@ -368,7 +372,7 @@ class _Connection:
 
 @cache
 def _connect(pid: int) -> _Connection | None:
-    """Start a supervisor for this process, and return the connection. Return None if the system has none.
+    """Start a supervisor for this process, and return the connection, or None if that is not possible.
 
     Args:
         pid: The ID of this process. It is the key of the cache, so that a forked child gets its own.
@@ -429,7 +433,7 @@ class Barrier:
         """Make the supervisor block the system calls that change the real system, in the body.
 
         This affects the threads that have the filter. Outside the body, the supervisor lets all their calls
-        proceed. The caller must be on Trio.
+        proceed. The caller must be a Trio task, because this also allows the socket that wakes Trio's loop.
         """
         if self._connection is None:  # this system has no barrier
             yield
@@ -440,7 +444,8 @@ class Barrier:
         shared.reported = 0
         shared.seen = 0
         self._allow_test_runner()
-        shared.run = self._connection.runs  # the supervisor blocks calls while this is not 0
+        # Publish the number of this run, which starts at 1. The supervisor blocks calls while it is not 0.
+        shared.run = self._connection.runs
         self._has_started = True
         try:
             yield

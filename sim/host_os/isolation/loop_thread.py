@@ -87,7 +87,8 @@ class LoopThread:
         self._kernel = kernel
         #: Confines the thread, and those that it starts.
         self.barrier = Barrier(kernel)
-        #: The waiting thread advances this iterator, which yields the real seconds until its next step.
+        #: The watchdog's checks for a hang. Each ``next`` performs one, and yields the real seconds until the
+        #: following one. The thread that waits for the run advances it. It is empty without a watchdog.
         self.checks: Iterator[float] = iter(())
         #: Released when the thread has its result.
         self._finished = allocate_lock()
@@ -101,7 +102,8 @@ class LoopThread:
 
         If a signal handler raises meanwhile, as that of a test's timeout does, end the run and raise that.
         """
-        # Every thread of the run enters this context, to get the caller's thread-local state of Hypothesis.
+        # Hypothesis keeps its current example per thread. Each thread of the run calls ``inherit`` to get the
+        # caller's example.
         self._kernel.inherit = context_for_thread()
         caller = threading.current_thread()
         target = partial(copy_context().run, self._main, function, is_daemon=caller.daemon)
@@ -115,7 +117,7 @@ class LoopThread:
             self._end_run(thread, error)
             raise
         finally:
-            self._dispose_of(thread)
+            self._dispose_of(thread)  # joins the thread, or blocks it forever if it hangs
             self.barrier.finish()  # reports the last system calls that it has blocked
 
         result = self._result

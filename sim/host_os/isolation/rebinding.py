@@ -68,6 +68,7 @@ def _needs_stable_hash(kind: type, module: str, file: str) -> bool:
     package = module.partition(".")[0]
     is_library = package in sys.stdlib_module_names or package == "tercet" or "site-packages" in file
     if is_library:
+        # This selects the protocols that other libraries derive from asyncio's, and not asyncio's own.
         is_protocol = package != "asyncio" and issubclass(kind, asyncio.BaseProtocol)
         if not is_protocol:
             return False
@@ -157,7 +158,7 @@ class References:
     def _search_namespace(self, owner: Any, module: str) -> Iterator[Reference]:
         """Yield the places in a module or class that refer to a wanted object, such as ``time.sleep``.
 
-        This includes the functions and the nested classes that it defines.
+        The search also enters the functions that ``owner`` defines and, if it is a class, its nested classes.
 
         Args:
             module: The name of the module that is or defines ``owner``.

@@ -246,8 +246,9 @@ class _Supervisor:
         del self._runs[listener]
 
     def _add_listener(self, poller: select.poll) -> None:
-        """Receive the number and the listener of a new run. Close the channel if the process has ended."""
+        """Receive the number of a new run and the listener of its filter, and start to poll that listener."""
         run, descriptors, _, _ = socket.recv_fds(self._channel, _RUN_NUMBER_BYTES_MAX, maxfds=1)
+        # Every message has a listener, so this is the end of the stream: the test's process has ended.
         if not descriptors:
             poller.unregister(self._channel)
             self._channel.close()
@@ -272,6 +273,7 @@ class _Supervisor:
         except (OSError, OverflowError, struct.error):  # an argument points to unmapped memory
             error = errno.EFAULT
 
+        # A thread can outlive its run, and keeps that run's filter. ``listener`` identifies the filter.
         is_of_current_run = self._shared.run == self._runs[listener]
         if not error:
             response = _response(call_id, flags=_CONTINUE)  # Linux performs the call
@@ -324,7 +326,11 @@ class _Supervisor:
         return self._block(listener, thread, call, subject)
 
     def _block(self, listener: int, thread: int, call: Call, subject: str) -> int:
-        """Return the errno for a forbidden call on ``subject``, and report the call unless it is a repeat."""
+        """Return the errno for a forbidden call on ``subject``, and report the call unless it is a repeat.
+
+        ``thread`` is the native ID of the caller, and ``listener`` identifies its run. A repeat is a call
+        with the same name and subject as an earlier one from that run.
+        """
         # These two fail without a report, because their callers have a harmless fallback. Without io_uring,
         # libraries use ordinary calls. Without a name service daemon, glibc reads the files in /etc.
         if call.name == "io_uring_setup":
@@ -376,6 +382,7 @@ class _Supervisor:
         if call.name in ("open", "openat", "openat2"):
             return self._is_harmless_open(call, args)
         if call.name == "mmap":
+            # Only shared maps get here. A writable one is checked below, like a write to its descriptor.
             protection = args[2]
             if not protection & mmap.PROT_WRITE:
                 return True
@@ -385,6 +392,8 @@ class _Supervisor:
                 return True
             return os.access(f"task/{subject}", os.F_OK, dir_fd=self._process)  # the process signals itself
         if subject == "netlink":
+            # glibc uses a netlink socket to list the network interfaces. Binding or connecting it changes
+            # nothing, but a message could reconfigure the network.
             return call.name != "sendto" or self._is_netlink_query(message_address=args[1])
         if call.subject == "descriptor":
             if subject in self._own_files:  # the simulator has opened it, as it does a bytecode cache
@@ -447,6 +456,8 @@ class _Supervisor:
             args: The call's six argument registers. A pointer among them refers to the memory of the test's
                 process.
         """
+        # ``call.subject`` is the kind of thing that the call acts on, and ``call.position`` which argument
+        # names it.
         if call.subject == "path":
             return self._path_of(call, args)
         if call.subject == "descriptor":
@@ -479,7 +490,11 @@ class _Supervisor:
         return _format_address(self._read(pointer, max(size, 0)))
 
     def _name_of(self, descriptor: int) -> str:
-        """Return a descriptor's path, or a name such as "socket:[1234]"."""
+        """Return a descriptor's path, or a name such as "socket:[1234]".
+
+        The descriptor is one of the test's process, and ``_AT_FDCWD`` stands for its working directory. For a
+        simulated descriptor, which Linux does not know, the result is the marker ``SIMULATED``.
+        """
         if descriptor >= _FIRST_SIMULATED:
             return SIMULATED
         link = "cwd" if descriptor == _AT_FDCWD else f"fd/{descriptor}"

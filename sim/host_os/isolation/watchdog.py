@@ -109,6 +109,8 @@ class _Standstill:
             thread: The simulated thread that is running, or None for a Trio task.
         """
         self._idle_checks = self._idle_checks + 1 if is_idle else 0
+        # Also count the checks that find the thread busy in a loop like ``while not flag: pass``. Such a loop
+        # only reads, so it cannot end while no other thread gets to run.
         is_reading = not is_idle and _only_reads(thread)
         self._reading_checks = self._reading_checks + 1 if is_reading else 0
 
@@ -117,6 +119,8 @@ class _Standstill:
 
         Args:
             cpu: The CPU seconds that the run has used so far.
+            cpu_seconds_max: How many it may use without progress. This is ``CPU_SECONDS``, except after a
+                first hang. Only the message of the first hang is shown, so it always names that constant.
         """
         if self._reading_checks >= _READING_CHECKS:  # a loop such as ``while not flag: pass``
             return _ONLY_READING
@@ -137,9 +141,11 @@ class _Watchdog:
         self._interval = BLOCKED_SECONDS / _CHECKS
         #: A message with a stack for each hang. Those after the first come from ``finally`` blocks.
         self.reports: list[str] = []
-        #: The sites at which threads were preempted at the first hang.
+        #: The places in the code at which threads were preempted when the first hang was found. Such a thread
+        #: may hold the lock for which the hanging one waits.
         self.preempted_at: set[str] = set()
-        #: The progress of the run when a Trio task was last interrupted.
+        #: The value of ``_progress`` when an exception was last sent to a hanging Trio task. If the value is
+        #: still the same at the next hang, the exception has had no effect.
         self._interrupted_at: object = None
 
     def _progress(self) -> object:
@@ -153,7 +159,9 @@ class _Watchdog:
         standstill: _Standstill | None = None
         while True:
             # Once a hang has been reported, the run has failed and only its ``finally`` blocks still execute.
-            # They can hang too, so check more often and lower the CPU limit, to end the test sooner.
+            # They can hang too, so divide the interval and the CPU limit by ``_CHECKS``, to end the test
+            # sooner. A real wait, which normally takes ``_CHECKS`` intervals to detect, is then found within
+            # one.
             speedup = _CHECKS if self.reports else 1
             yield self._interval / speedup
 
@@ -186,13 +194,14 @@ class _Watchdog:
         ident = engine.loop_thread if thread is None else thread.thread.ident
         innermost = sys._current_frames().get(ident or 0)
         frames = list(traceback.walk_stack(innermost)) if innermost else []
+        # ``bdb`` is the module of the standard library on which ``pdb`` is built.
         is_in_debugger = any(_module(frame) == "bdb" for frame, _ in frames)
         if is_in_debugger:
             return
 
         culprit = "a Trio task" if thread is None else f"a thread on {thread.process.host.name}"
         self.reports.append(f"{culprit} {problem}:\n{_format_stack(frames)}")
-        self._abandon_threads()
+        self._abandon_threads()  # the other threads could hang in the same way, so make them all unwind
         # Virtual time 0 is in the past, so the run fails as soon as the engine gets control again.
         engine.at(0, _raise_hung)
         if thread is None:

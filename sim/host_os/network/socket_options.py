@@ -152,6 +152,7 @@ def set_option(transport: Transport, level: int, option: int, value: Any) -> Non
     name = _name("setsockopt", transport, level, option)
     requested = _decode_value(name, value)
     transport.options[level, option] = _effective_value(name, requested)
+    # The keys of ``_KEEPALIVE_MAX`` are the options for the timing and the number of keepalive probes.
     if name == "SO_KEEPALIVE" or name in _KEEPALIVE_MAX:
         # The probes depend on several options together, so compute their settings anew after each change.
         transport.set_keepalive(_keepalive_settings(transport))

@@ -84,6 +84,10 @@ class Socket(socket.socket):
 
     As in CPython, the object has a descriptor and a timeout, and does the waiting. The kernel's side of the
     socket is a ``Transport``, whose methods never block.
+
+    The methods that send and receive call each other through the class, as in ``Socket.send(self, data)``,
+    because a subclass such as ``SSLSocket`` overrides them. The methods of a real socket are written in C,
+    and never call those of a subclass either.
     """
 
     _fd = -1  # the descriptor; -1 once it is closed or detached, or if ``__init__`` has failed
@@ -355,8 +359,6 @@ class Socket(socket.socket):
         return LOOPBACK, unix_port(canonical_name)
 
     # -- data -------------------------------------------------------------------------------------
-    # These methods call each other through ``Socket``, because a subclass such as ``SSLSocket`` overrides
-    # them. The methods of a real socket are written in C, and never call those of a subclass either.
 
     def recvfrom(self, size: int, flags: int = 0, /) -> tuple[bytes, Any]:
         """Wait for data, and return at most ``size`` bytes with their sender, which is None for a stream."""
@@ -422,7 +424,7 @@ class Socket(socket.socket):
     def recvmsg_into(
         self, buffers: Iterable[Any], ancbufsize: int = 0, flags: int = 0, /
     ) -> tuple[int, list[Any], int, Any]:
-        """Like ``recvmsg``, but distribute the data over ``buffers``, and return its size in its place."""
+        """Receive into ``buffers``. Return the size, the ancillary data (empty), the flags and the sender."""
         message_flags = 0
         sender = None
 
@@ -481,6 +483,7 @@ class Socket(socket.socket):
     def sendmsg(
         self, buffers: Iterable[Any], ancdata: Any = (), flags: int = 0, address: Any = None, /
     ) -> int:
+        """Send the concatenation of ``buffers``, to ``address`` if given. Ancillary data is rejected."""
         data = b"".join(buffers)
         if list(ancdata):
             refuse("socket.sendmsg", "ancillary data is not simulated")
@@ -500,6 +503,7 @@ class Socket(socket.socket):
         binary_mode = mode.replace("b", "") + "b"
         raw = super().makefile(binary_mode, buffering=0)  # type: ignore[call-overload]
         size = io.DEFAULT_BUFFER_SIZE if buffering is None or buffering < 0 else buffering
+        # A socket's input and output are separate streams, so ``is_duplex`` gives each its own buffer.
         return add_layers(raw, mode, size, is_duplex=True, **options)
 
     def sendfile(self, file: Any, offset: int = 0, count: int | None = None) -> int:
@@ -593,7 +597,7 @@ def _port_number(service: Any) -> int:
     try:
         port = int(service or 0)
     except ValueError:
-        port = _SERVICES.get(os.fsdecode(service), -1)
+        port = _SERVICES.get(os.fsdecode(service), -1)  # an unknown name fails like a negative number
     if port < 0:
         raise socket.gaierror(socket.EAI_SERVICE, "Servname not supported for ai_socktype")
     return port

@@ -62,9 +62,10 @@ class Session:
 
     def __init__(self, context: ssl.SSLContext, *args: Any, **options: Any) -> None:
         """Create OpenSSL's session. The other arguments are those of ``SSLContext._wrap_bio``."""
-        # OpenSSL would check the certificates' dates on the real clock. Turn that off in the context, just
-        # for the moment at which the new session copies its flags. This uses the attribute of the C base
-        # class, which has the flags as a plain integer.
+        # OpenSSL would check the certificates' dates on the real clock. A new session copies the flags of its
+        # context, so turn the check off in the context just while the session is created. The property
+        # ``context.verify_flags`` converts the flags to an enum. ``raw_flags`` is the descriptor of the C
+        # base class, which reads and writes them as a plain integer.
         raw_flags = _Context.verify_flags
         original_flags = raw_flags.__get__(context)
         raw_flags.__set__(context, original_flags | _NO_CHECK_TIME)
@@ -130,6 +131,7 @@ class Session:
             end = ssl.cert_time_to_seconds(fields["notAfter"])
             is_valid = begin <= host_time <= end or begin <= real_time <= end
             if not is_valid:
+                # The two clocks can disagree about the reason. Use the real one, as OpenSSL itself would.
                 reason = _EXPIRED if end < real_time else _NOT_YET_VALID
                 raise _verification_error(reason.code, reason.message)
         self._must_check_dates = False
@@ -234,11 +236,12 @@ class BlockingSession:
         while True:
             try:
                 return function(*args)
-            except ssl.SSLWantReadError:
+            except ssl.SSLWantReadError:  # OpenSSL needs more bytes from the peer
                 pass
             except ssl.SSLError as error:
-                self._send_alert(call.transport, error)
+                self._send_alert(call.transport, error)  # reports the failure to the peer
                 raise
+            # Send what OpenSSL has produced so far, and receive or wait for the peer's bytes. Then retry.
             self._exchange(call)
 
     def _exchange(self, call: _Call) -> None:

@@ -223,9 +223,9 @@ class TcpTransport(Transport):
         host, port = address
         ip = self._destination_of(host)
         _, source_port = self.local_address()  # 0 unless the program has bound the socket
-        # Record the destination port. Tercet's own client does not use the ``socket`` module. So if the
-        # client port of a simulated Tercet cluster appears in this set, the cluster knows that it has another
-        # client, whose requests its checkers cannot see.
+        # A simulated Tercet cluster needs to know whether it has clients whose requests its checkers cannot
+        # see. Tercet's own client does not use the ``socket`` module, so any connection that is made here to
+        # the cluster's client port comes from such a client. Record the port for that check.
         self.network.socket_api_ports.add(port)
         self._attempt = ConnectionAttempt(self.network, self.process, ip, port, source_port)
         self._attempt.waiter = self  # the attempt calls our ``fire`` when it has a result
@@ -244,7 +244,7 @@ class TcpTransport(Transport):
             return False
         if attempt.error or attempt.endpoint is None:
             self._connect_error = attempt.error
-            attempt.abort()
+            attempt.abort()  # also resets the connection, if the attempt has already created one
         else:
             self._attach(attempt.endpoint)
         return self.changed.fire()
@@ -287,6 +287,8 @@ class TcpTransport(Transport):
             return events
 
         events = 0
+        # An event means that a call would not block. After ``shutdown``, a write fails and a read
+        # returns the end of the stream, so the direction that was shut down counts as ready.
         if self._shut_writing or endpoint.poll_writable():
             events |= POLLOUT
         if self._shut_reading or endpoint.peer_has_finished:
@@ -426,12 +428,14 @@ class UdpTransport(Transport):
         self._bound: SimDatagramSocket | None = None  # has the port and the received datagrams, once bound
 
     def local_address(self) -> Address:
+        """Return the IP address and the port that ``getsockname`` reports."""
         if self._bound is None:
             return ANY, 0
         peer = self._bound.peer
         if peer is None and self._bound.ip is None:  # it is bound to all addresses, and not connected
             return ANY, self._bound.port
-        # Otherwise the address is the one from which its datagrams are sent.
+        # The socket is bound to one address or is connected. Report the address from which it sends to its
+        # peer.
         return self._bound.source(peer), self._bound.port
 
     def peer_address(self) -> Address:
@@ -470,6 +474,10 @@ class UdpTransport(Transport):
         return len(data)
 
     def events(self) -> int:
+        """Return the mask for ``poll``. The socket is always writable, because sending never waits.
+
+        POLLERR means that an earlier datagram from this socket has found no receiver.
+        """
         events = POLLOUT
         if self._bound is not None:
             if self._bound.queue:
