@@ -147,6 +147,8 @@ def arguments_shape(
     Args:
         optional: The parameters that have a default.
     """
+    # The arguments are described as a record that is stored as an array, with one attribute for each
+    # parameter. The keys of such a record's parts have the form "POSITION:NAME".
     parts = {}
     for position, (name, kind) in enumerate(parameters.items()):
         shape = shape_of(kind, conversions)
@@ -272,9 +274,9 @@ class _Builder(msgspec.Struct):
             name = attribute.removesuffix("_type")
             if isinstance(value, types.Type):
                 parts[name] = self.shape(value, records)
-            elif value is not None and name != "cls":  # a shape must not refer to a class
+            elif value is not None and name != "cls":  # ``cls`` is a Python class, and not a constraint
                 constraints.append(f"{name}={value}")
-        if "key" in parts:  # a dict, whose keys are subject to stricter rules
+        if "key" in parts:  # a dict; later versions may change the type of its keys less than other types
             parts["key"] = _as_key(parts["key"])
         kind = type(info).__name__.removesuffix("Type").lower()
         if constraints:
@@ -363,7 +365,9 @@ def resolve(shape: Shape, data: Any, outer: Outer) -> tuple[Shape, Outer]:
     Args:
         outer: The shapes of the records that enclose ``data``, outermost first.
     """
-    if shape.levels:  # a recursive reference; 1 is the innermost enclosing record
+    # A nonzero ``levels`` marks a recursive reference, and counts from the end of ``outer``: 1 refers to the
+    # innermost enclosing record. The records before the target in ``outer`` are those that enclose it.
+    if shape.levels:
         index = -shape.levels
         return outer[index], outer[:index]
     if shape.kind != UNION:
@@ -414,9 +418,9 @@ def children(shape: Shape, data: Any) -> list[tuple[Any, Shape]]:
     Each is a pair of its key or index in ``data``, and its shape. Numbers, strings and the like are omitted,
     because they contain nothing and have no conversions.
     """
-    # A part needs a visit if it contains further parts or has conversions. A recursive reference to an
-    # enclosing record has no ``parts`` of its own, but stands for that record. ``levels`` is nonzero for such
-    # a reference.
+    # A part needs a visit if it contains further parts, has conversions, or is a recursive reference. Such a
+    # reference stands for a record that encloses it, and has no ``parts`` of its own. It is recognized by a
+    # nonzero ``levels``, which is the distance to that record.
     parts = {key: part for key, part in shape.parts.items() if part.parts or part.conversions or part.levels}
     # The parts of an enum are its allowed values, not components of ``data``.
     if not parts or shape.kind == "enum":

@@ -110,6 +110,8 @@ class Standalone:
         """Return the retained events of these types."""
         # This also stores the events of code that the test has called directly, such as ``upgrade``.
         self._store_fields(machine)
+        # A stored event has the name of its class in ``type``, and its JSON in ``data``. ``reader`` returns
+        # the function that decodes such JSON as a given class.
         decoders = {kind.__name__: reader(msgspec.json.Decoder, kind) for kind in types}
         events = []
         for row in self._rows[self._definition.name + EVENTS].values():
@@ -135,6 +137,7 @@ class Standalone:
         else:
             transaction = TimerCall(self._scope(), function, arguments, timer=timer)
         try:
+            # As in a cluster, the method runs with the ``decimal`` context that its class was defined with.
             with localcontext(self._definition.machine.__decimal_context__):
                 outcome = transaction.execute()
         finally:
@@ -153,10 +156,14 @@ class Standalone:
 
         It may have assigned fields, or called a plain method that sets timers or emits events.
         """
+        # This transaction runs no method. It has only collected those timers and events.
         transaction = self.outside_calls()
         self._outside = None  # later direct changes belong to a new transaction
+        # ``finish`` turns them and the changed fields into writes. No method has run, so there is no result.
+        # The ``owner`` is this object, because it, and not the transaction, has opened the instance's tables.
         outcome = transaction.finish(result=b"", fields=vars(machine), owner=self)
         self._commit(outcome)
+        # Each table still shows the old rows plus its own changes. Make it show the new rows instead.
         self._reopen_tables(machine)
 
     def _commit(self, outcome: Outcome) -> None:

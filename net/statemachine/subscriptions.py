@@ -103,7 +103,7 @@ def change_subscription(
         return stored.position
     elif change.action == rpc.SubscriptionRequest.OPEN:
         position = stored.position  # the new consumer continues where the last one stopped
-    else:
+    else:  # the consumer acknowledges the events up to ``requested_position``
         failure = _why_not_acknowledged(stored, machine, held, requested_position, log)
         if failure is not None:
             return failure

@@ -124,6 +124,7 @@ class Table(MutableMapping[K, V]):
             # Remember the Pydantic models that were read, so that they are not validated again if they are
             # written back unchanged.
             if self._codec.value.has_models and self._stored_models is not None:
+                # Record the bytes and their decoder, because the call may still change ``value`` itself.
                 self._stored_models.add(self._codec.value.decode, data)
         return value
 
@@ -150,9 +151,9 @@ class Table(MutableMapping[K, V]):
             raise KeyError(key)
         # An item that this call has inserted has no stored row to delete.
         if row_key in self._rows:
-            self._deleted[row_key] = None
+            self._deleted[row_key] = None  # this dict serves as an ordered set
         self._values.pop(row_key, None)
-        # The next scan removes the key from the order of iteration.
+        # False marks the key as deleted, so that the next iteration removes it from ``_order``.
         self._unordered[row_key] = False
         self._size -= 1
 
@@ -192,6 +193,8 @@ class Table(MutableMapping[K, V]):
             self._order = order
             self._unordered = {}
         scanned = self._order.scan(start, stop, reverse)
+        # The caller may change the table while it iterates, so ``_remaining`` looks at each item again when
+        # its turn comes. It needs the present ``_rows`` to notice if ``clear`` replaces them.
         return self._remaining(scanned, rows_at_start=self._rows, with_values=with_values)
 
     def _remaining(
@@ -218,7 +221,8 @@ class Table(MutableMapping[K, V]):
             elif row_key in self._deleted:
                 continue  # a stored item that the loop has deleted
             elif not data:
-                # This call has inserted the item. It is no longer in ``_values``, so the loop has deleted it.
+                # A stored encoding is never empty, so this call has inserted the item. An inserted item stays
+                # in ``_values`` until it is deleted, so the user's loop has deleted this one.
                 continue
             elif with_values:
                 yield row_key, self._decode(row_key, data)
@@ -283,7 +287,8 @@ class Table(MutableMapping[K, V]):
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
         # ``__init__`` always raises, so bypass it. The copy has no owner, so assigning it to a field replaces
-        # all items, as any other mapping does.
+        # all items, as any other mapping does. That deletes the stored rows anyway, so ``_is_cleared`` need
+        # not be copied.
         other = object.__new__(type(self))
         other._attach(self._codec, self._rows.copy(), owner=None)
         other._size = self._size
@@ -447,6 +452,8 @@ class ItemCodec:
         # ``_values`` also has the mutable values that were only read, so write just the new and changed ones.
         for row_key, value in table._values.items():
             stored = table._rows.get(row_key)
+            # A stored record can have attributes that this version of the class lacks. The codec gets the
+            # stored row in order to keep those.
             data = codec.encode(value, stored)
             if stored is None or (data != stored and self._has_changed(value, data, stored)):
                 codec.check(value, data, stored_models)  # raises unless it would be read back equal

@@ -193,7 +193,7 @@ def _tuple_encoder(encoders: Iterable[_Encoder], length: int | None) -> _Encoder
     """Return a function that encodes a tuple as "(", its encoded parts, and a zero byte.
 
     Args:
-        encoders: The encoder for each position.
+        encoders: The encoder for each position. If ``length`` is None, this repeats one encoder endlessly.
         length: The declared number of parts; None: any number is allowed.
     """
 
@@ -232,6 +232,8 @@ def _int(key: Any) -> bytes:
     else:
         # This raises ``TypeError`` for anything that is not an integer.
         number = index(key)
+    # The range covers both signed and unsigned 64-bit integers, from -2**63 to 2**64 - 1. With the offset of
+    # 2**64, a value needs up to 65 bits, which take 9 bytes.
     if not _INT_MIN <= number <= _INT_MAX:
         raise ValueError("an integer must fit in 64 bits")
     return b"i" + (number + _INT_OFFSET).to_bytes(9)

@@ -64,8 +64,9 @@ class TimerQueue:
 
     def first_due(self, now: float) -> Timer | None:
         """Return the earliest timer that is due; None if there is none. Equal times are ordered by key."""
-        # The first key of the index belongs to the earliest timer. It consists of the due time and the key of
-        # the timer's own row.
+        # Each key of the index consists of a timer's due time, packed by ``_DUE`` so that the bytes sort as
+        # the times do, and then the key of the timer's own row. Rows are sorted by key, so the first one
+        # belongs to the earliest timer.
         index_key = next(iter(self._rows[self._due]), None)
         if index_key is None:
             return None
@@ -108,7 +109,11 @@ class TimerQueue:
             self._rows.write(self._counts, key, None)
 
     def remove(self, timer: Timer) -> int:
-        """Delete a stored timer, and return the size of its row in bytes."""
+        """Delete a stored timer and its entry in the index of due times, and stop counting it.
+
+        Returns:
+            The size of the timer's row in bytes, which is the space that this frees in the database's quota.
+        """
         key = short_key(timer.name.encode())
         size = len(key) + len(self._rows[self._timers][key])
         self._rows.write(self._due, _due_key(timer), None)
@@ -130,7 +135,9 @@ class TimerQueue:
             suspend: Suspend the timer even if it has not yet failed ``TIMER_FAILURES_MAX`` times.
         """
         is_suspended = suspend or timer.failures + 1 >= TIMER_FAILURES_MAX
-        # A suspended timer is never due, so its ``due`` records when it was suspended.
+        # The delay before a retry grows exponentially with the earlier failures. A suspended timer is left
+        # out of the index of due times, so it never fires. With no delay, its ``due`` records when it was
+        # suspended.
         delay = 0.0 if is_suspended else _BACKOFF_SECONDS * _BACKOFF_FACTOR**timer.failures
         failed = replace(
             timer,

@@ -188,8 +188,11 @@ class Transaction(msgspec.Struct):
             if name in definition.scalars:
                 field = definition.scalars[name]
                 stored = None if name in replaced else rows[definition.name].get(field.row)
+                # A stored record can have attributes that this version of the class lacks. The codec gets the
+                # stored row in order to keep those.
                 data = field.codec.encode(value, stored)
-                # A field that the call has only read needs neither the slower check nor a write.
+                # Write the field only if its encoding has changed. ``check`` raises unless the new bytes
+                # decode to an equal value. It is slow, so an unchanged field skips it too.
                 if data != stored:
                     field.codec.check(value, data, self.stored_models)
                     writes.append((definition.name, field.row, data))
@@ -223,7 +226,7 @@ class Transaction(msgspec.Struct):
         machine = self.scope.definition.name
         sizes = Counter[str]()  # by field, as in ``shop.orders``
         for group, key, row in writes:
-            key = key or b""
+            key = key or b""  # the key is None in the write that clears a table
             # All ordinary fields are rows of one group, with the state machine's name. A table has its own.
             is_ordinary_field = group == machine
             field = f"{machine}.{key.decode()}" if is_ordinary_field else group
@@ -262,6 +265,8 @@ class Transaction(msgspec.Struct):
         if not isfinite(delay) or float(delay) < 0:
             raise ValueError(f"the delay of the timer {name!r} must be >= 0 seconds and finite, got {delay}")
         command = self._command_for_timer(name, method)
+        # A later version of the class may run the timer, and its Pydantic models may have other defaults.
+        # With ``is_stored``, the JSON therefore includes the fields that the caller has left unset.
         arguments = encode_arguments(command.function, args, named, is_stored=True)
         # Check the arguments now, so that a mistake fails the command that sets the timer and reaches its
         # caller. When the timer fires, no caller is waiting.
@@ -282,6 +287,7 @@ class Transaction(msgspec.Struct):
         function = getattr(method, "__func__", None)
         if function is None:
             function = getattr(method, "function", None)
+        # Look the command up by that function's name. If there is no function, the name "" finds nothing.
         command = definition.methods.get(getattr(function, "__name__", ""))
         if command is None or command.is_query:
             raise TypeError(
@@ -391,6 +397,7 @@ class Transaction(msgspec.Struct):
         """
         machine = self.scope.definition.name
         rows = self.scope.rows
+        # The stored events have consecutive numbers, so their count gives the number of the oldest.
         first_stored = last_stored - len(rows[machine + EVENTS]) + 1
         last_emitted = last_stored + emitted_count
         first_to_keep = last_emitted - EVENTS_MAX + 1
@@ -411,7 +418,7 @@ class Transaction(msgspec.Struct):
                     f"consumer, or run tercetctl machine unsubscribe {machine} {subscription}",
                 )
             first_to_keep = min(first_to_keep, last_acknowledged + 1)
-        return range(first_stored, first_to_keep)
+        return range(first_stored, first_to_keep)  # empty if even the oldest event must be kept
 
 
 def _timer_key(name: object) -> bytes:

@@ -143,6 +143,8 @@ class _Child:
             # A kill raises ``ProcessDied`` or cancels ``process.scope``. Either is a normal end of this task.
             with suppress(ProcessDied), process.scope:
                 process.check()  # it may have been killed before its first step
+                # ``run_in_thread`` starts this thread with ``_main`` as its target. Because it is not a
+                # daemon, it becomes the main thread of the process.
                 main_thread = threading.Thread(name="MainThread", daemon=False)
                 status = await run_in_thread(self._main, main_thread)
                 self._has_exited = True
@@ -157,10 +159,11 @@ class _Child:
         # normal exit if daemon threads were still running.
         has_running_threads = bool(kernel.state(process).threads)
         process.was_killed = has_running_threads or not self._has_exited
-        # A process that starts after this one has ended, such as its replacement, must not read the same time
-        # from ``time.time()``, because a real start takes a while. This call makes the next start advance
-        # that time by 1 to 2 ms.
+        # A real start takes a while, so a process never reads the same ``time.time()`` as one that has ended
+        # before it. To imitate that, this call makes the next start of a process advance that time by 1 to 2
+        # ms.
         kernel.durations.note_end()
+        # Disable the finalizers of the process's objects, which must not run after its end.
         shutdown.clean_up(process)
         if process.fatal_signal:
             self._manager.log(f"{process.name} is killed by {process.fatal_signal}")
@@ -168,7 +171,7 @@ class _Child:
     def _exit(self, status: int) -> None:
         """End the calling process immediately with an exit status, as ``os._exit`` does."""
         process = current_process()
-        process.check()
+        process.check()  # raises if it has been killed, in which case it gets no exit status
         state = current_kernel().state(process)
         state.exit_code = status & 0xFF  # as on Linux, the parent sees only the lowest byte
         if state.exit_code:
@@ -179,10 +182,9 @@ class _Child:
         """Run the command and Python's shutdown, and return the exit status."""
         # The stand-in for ``os._exit`` calls this.
         current_kernel().state().exit_now = self._exit
-        status = self._run_command()
-        # Join the threads and run the exit handlers. ``shut_down`` calls its argument before it waits for a
-        # thread that the program has left running. That is not reported for a child, so the argument does
-        # nothing.
+        status = self._run_command()  # None after an unhandled ``KeyboardInterrupt``
+        # Join the threads and run the exit handlers. The argument is a callback with which a caller can
+        # report that the exit waits for a thread that is still running. A child does not report that.
         shutdown.shut_down(lambda: None)
         if status is None:
             # After an unhandled ``KeyboardInterrupt``, Python kills itself with SIGINT. The process is then
@@ -198,6 +200,8 @@ class _Child:
             The exit status, or None after ``KeyboardInterrupt``, which Python turns into a signal.
         """
         try:
+            # An uncaught exception also fails the test. But a parent that has redirected standard error is
+            # taken to expect failures of its child, so then only a failed assertion does.
             with reporting_errors(is_expected=self._is_stderr_redirected):
                 run_command(self._command, self._target, self._open_streams)
         except SystemExit as request:

@@ -89,8 +89,10 @@ def default_environment(host: str) -> dict[str, str]:
     # test imports may be such a ``DIR``, so its ``bin`` belongs on ``PATH`` if it exists.
     candidates = [os.path.join(entry, "bin") for entry in sys.path if os.path.isabs(entry)]
     with harness():
-        # These are real directories, which ``harness`` gives access to.
+        # ``isdir`` must look at the real disk, which ``harness`` gives access to. ``_SCRIPTS_DIRECTORY`` is
+        # the ``bin`` directory of the Python environment in which the test runs.
         directories = [_SCRIPTS_DIRECTORY, *filter(os.path.isdir, candidates), "/usr/local/bin", "/usr/bin"]
+    # "/data" is the simulated directory in which each process starts.
     return {"PATH": os.pathsep.join(directories), "HOME": "/data", "HOSTNAME": host, "LANG": "C.UTF-8"}
 
 
@@ -252,6 +254,9 @@ def _parse_python_arguments(arguments: list[str]) -> Target:
             kind = TargetKind.MODULE if option == "-m" else TargetKind.CODE
             source = attached_value if attached_value else arguments.pop(0)
             return Target(kind, source, tuple(arguments))
+        # Skip the options that make no difference in the simulator. Those in ``_IGNORED_OPTIONS``, such as
+        # ``-W``, take the next word as their value. Those that match ``_IGNORED_FLAGS``, such as ``-u``, are
+        # a single word.
         if word in _IGNORED_OPTIONS:
             del arguments[:1]  # skip the option's value, if there is one
         elif not _IGNORED_FLAGS.fullmatch(word):

@@ -98,7 +98,8 @@ class _Heartbeat:
 
 def _start_worker(arbiter: Any) -> int:
     """Start a worker as a child command, and return its PID. This replaces the master's ``spawn_worker``."""
-    # These steps are those of gunicorn before it forks. The "age" is the serial number of the worker.
+    # These steps, with their arguments, are copied from what gunicorn does before it forks. The "age" is the
+    # serial number of the worker.
     arbiter.worker_age += 1
     age = arbiter.worker_age
     worker = arbiter.worker_class(
@@ -112,7 +113,8 @@ def _start_worker(arbiter: Any) -> int:
     target = find_target(master_command)
     worker_command = master_command._replace(environment=dict(os.environ))
     listeners = [listener.fileno() for listener in arbiter.LISTENERS]
-    heartbeat = worker.tmp.fileno()  # ``tmp`` is a ``_Heartbeat``
+    # gunicorn keeps the heartbeat in ``tmp``, which is a ``_Heartbeat`` here instead of a temporary file.
+    heartbeat = worker.tmp.fileno()
     child = start_child(worker_command, target, name=f"worker-{age}", descriptors=[*listeners, heartbeat])
     # The child has not run yet. From this entry, it will learn that it is a worker and not a master.
     workers = current_kernel().singleton(_Workers)

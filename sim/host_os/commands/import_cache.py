@@ -80,17 +80,20 @@ class ImportCache:
     """The cache of one run, or of all runs that are forked from one interpreter."""
 
     def __init__(self) -> None:
-        #: The results of searches. None means that the module does not exist.
+        #: For each module name and search path, where the module was found. None: it does not exist.
         self._locations: dict[_Query, _Location | None] = {}
-        #: The code of each source file.
+        #: The compiled code of each source file, by its path.
         self._code: dict[str, CodeType | None] = {}
-        #: The text of each file, or None if it does not exist. A search for plugins reads hundreds.
+        #: The text of each metadata file of an installed package, such as ``entry_points.txt``, or None if it
+        #: does not exist. A search for plugins reads hundreds of them.
         self._metadata: dict[_MetadataFile, str | None] = {}
         #: Compiled regular expressions. The cache of ``re`` is too small for several applications.
         self._patterns: dict[tuple[Any, int], re.Pattern[Any]] = {}
         #: The results of ``derive_key``, by the name of the function and its arguments.
         self._derived_keys: dict[Hashable, bytes] = {}
-        #: For each extension module's file, the names of loaded copies that no process has initialized.
+        #: An extension module keeps its state in static C variables, so each simulated process needs its own
+        #: copy of the library. For the file of each such module, this has the paths of the copies that
+        #: ``preload`` has loaded in advance and that no process has taken yet.
         self._spare_copies: defaultdict[str, list[str]] = defaultdict(list)
         #: What has been added since the last ``preload``.
         self.added = _empty_warm_up()

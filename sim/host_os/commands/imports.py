@@ -76,14 +76,19 @@ class Importer:
             return self._read_metadata(distribution, name)
 
         stand_ins: dict[Attribute, Any] = {
+            # importlib's own locks are real, so these two use simulated ones.
             Attribute(_BOOTSTRAP, "_find_and_load"): self._find_and_load,
             Attribute(_BOOTSTRAP, "_lock_unlock_module"): self._await_initialization,
+            # These three read the real disk, and cache what they find.
             Attribute(PathFinder, "find_spec"): self._find_spec,
             Attribute(SourceFileLoader, "get_code"): get_code,
             Attribute(PathDistribution, "read_text"): read_metadata,
+            # Each command loads its own copy of an extension module.
             Attribute(_imp, "create_dynamic"): self._create_extension,
             Attribute(_imp, "exec_dynamic"): self._execute_extension,
+            # Each command would compile the same regular expressions again, so they are cached.
             Attribute(vars(re)["_compiler"], "compile"): self._cache.compile_pattern,
+            # Each command has its own time zone.
             Attribute(time, "tzset"): self._switcher.update_zone,
         }
         # Password hashes are slow by design, and every run would compute the same ones, so they are cached.
@@ -98,7 +103,7 @@ class Importer:
 
     def _unless_in_command(self, name: str) -> Callable[..., None]:
         """Return a stand-in for a function of ``os`` that changes the real process. Commands skip it."""
-        original: Any = getattr(os, name, None)
+        original: Any = getattr(os, name, None)  # Windows has no ``register_at_fork``
 
         def stand_in(*args: Any, **options: Any) -> None:
             if not self._switcher.is_in_command:
@@ -134,6 +139,7 @@ class Importer:
 
         The arguments are those of ``_find_and_load``.
         """
+        # If this command already has the module, importlib only returns it, so no switch is needed.
         if name in sys.modules:
             return _real_find_and_load(name, import_)
         # Load the module while the test's ``sys.modules`` is in place. Otherwise its own imports would find
@@ -197,6 +203,8 @@ class Importer:
             return _real_create_dynamic(spec, *args)
         assert spec.origin is not None
         spec_of_copy = copy(spec)
+        # An error here may be due to the use of a copy. So it gets a note, which advises the user to let all
+        # commands share the package.
         with _advising_to_share(spec.name):
             try:
                 spec_of_copy.origin = self._cache.take_copy(spec.origin)

@@ -99,11 +99,13 @@ class Switcher(trio.abc.Instrument):
     def __init__(self, shared: SharedNames) -> None:
         #: The names of the modules that all commands share with the test.
         self.shared = shared
-        #: The state of the test, its functions and the members.
+        #: The state of the test, of the functions that it runs on hosts, and of the cluster's members. It
+        #: starts empty, because an interpreter's state is saved only when another one becomes active.
         self.test = Interpreter(modules={}, values=[], zone=_zone_of_test())
-        #: The one whose state is in place.
+        #: The interpreter whose state is in ``sys.modules`` and the other globals right now.
         self.active = self.test
-        #: The interpreter of each process that runs a command.
+        #: The interpreter of each process that runs a command. None is never a key, but is looked up for a
+        #: task that belongs to no process.
         self._interpreters: dict[Process | None, Interpreter] = {}
         #: Finds the objects that a command has stored in the standard library.
         self._namespaces = SharedNamespaces(shared)
@@ -177,7 +179,9 @@ class Switcher(trio.abc.Instrument):
         if interpreter.has_imported:
             self._record_patches(interpreter)
         interpreter.modules = sys.modules.copy()
-        # Read each attribute of ``_PER_PROCESS``. This runs at every switch, and ``map`` loops in C.
+        # Read the attributes of which each process has its own value, such as ``sys.path``. ``_NAMESPACES``
+        # and ``_NAMES`` are parallel, and give the ``__dict__`` and the key of each. This runs at every
+        # switch, and ``map`` is faster than a loop.
         interpreter.values = list(map(dict.get, _NAMESPACES, _NAMES))
         interpreter.socket_timeout = socket.getdefaulttimeout()
         # Put the shared values back in place of the interpreter's patches of the standard library.
@@ -218,7 +222,8 @@ def _restore(interpreter: Interpreter, previous: Interpreter) -> None:
     # ``map`` is used to make both calls from C.
     steps: list[Any] = [sys.modules.clear, partial(sys.modules.update, interpreter.modules)]
     list(map(operator.call, steps))
-    # For each attribute of ``_PER_PROCESS``, do ``namespace[name] = value``. ``map`` is faster than a loop.
+    # Set the attributes of which each process has its own value, such as ``sys.path``. The three sequences
+    # are parallel, and ``map`` does ``namespace[name] = value`` for each position faster than a loop.
     list(map(operator.setitem, _NAMESPACES, _NAMES, interpreter.values))
     if interpreter.socket_timeout != previous.socket_timeout:
         socket.setdefaulttimeout(interpreter.socket_timeout)

@@ -58,7 +58,7 @@ class Commands:
         if self._switcher is None:
             self._switcher = self._install()
         current_kernel().state().runs_command = True
-        current_kernel().state().arguments = command.arguments
+        current_kernel().state().arguments = command.arguments  # the simulated /proc shows them
         self.started[current_process()] = command
         self._switcher.add(current_process(), command.environment)
 
@@ -160,6 +160,7 @@ def _set_standard_streams(descriptors: tuple[int, int, int]) -> None:
 
     Output is line-buffered (``buffering=1``), so that a kill loses no complete line of the log.
     """
+    # From now on, the simulator maps this process's uses of the numbers 0, 1 and 2 to these descriptors.
     current_kernel().state().standard_streams = descriptors
     for name, descriptor in zip(_STREAM_NAMES, descriptors, strict=True):
         mode = "r" if name == "stdin" else "w"
@@ -197,10 +198,11 @@ def _run_script(target: Target, namespace: dict[str, Any]) -> None:
     # Like Python, follow symbolic links to find the directory from which the script can import.
     sys.path.insert(0, os.path.dirname(os.path.realpath(path)))
     with open(path, "rb") as file:
+        # ``dont_inherit`` keeps this module's ``__future__`` imports from applying to the script.
         code = compile(file.read(), path, "exec", dont_inherit=True)
     namespace["__file__"] = path
-    namespace["__cached__"] = None
-    _end_preparation()
+    namespace["__cached__"] = None  # a script has no file of cached bytecode
+    _end_preparation()  # from here on, a failure report lists the system calls of this process
     exec(code, namespace)
 
 

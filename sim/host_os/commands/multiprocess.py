@@ -69,8 +69,10 @@ class _SemLock:
     SEM_VALUE_MAX: Final = (1 << 31) - 1
 
     def __init__(self, kind: int, value: int, maxvalue: int, name: object, unlink: object) -> None:
+        """Create a semaphore. A simulated one has no name, so ``name`` and ``unlink`` are ignored."""
         if value < 0:
             raise ValueError("semaphore initial value must be >= 0")
+        # The run has one list of all counters. Other processes find this one by its index in that list.
         counters = current_kernel().singleton(_Counters)
         counters.append(_Counter(value))
         self._attach(len(counters) - 1, kind, maxvalue)

@@ -107,6 +107,8 @@ class SharedNamespaces:
             is_standard = name.partition(".")[0] in sys.stdlib_module_names
             # ``sys.modules`` can also hold None, and objects that only imitate a module.
             if is_standard and name in self._shared and type(module) is ModuleType:
+                # ``vars(owner)`` is a live view, so ``current`` follows later changes, whereas ``saved`` is a
+                # copy.
                 for owner in (module, *_classes_of(module, name)):
                     self._snapshots.append(_Snapshot(owner, current=vars(owner), saved=dict(vars(owner))))
 

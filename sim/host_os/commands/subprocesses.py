@@ -101,7 +101,8 @@ def execute_child(
         current_kernel().state(child).umask = umask
     _set_process_group(child, starts_session, group, preexec_fn)
 
-    # Leave ``popen`` as the real method does. The parent closes its copies of the child's ends of the pipes.
+    # Set the attributes that the real method sets. Then close the parent's copies of the child's ends of the
+    # pipes, as it does too.
     popen.pid = child.pid
     popen._child_created = True
     popen._close_pipe_fds(child_stdin, parent_stdin, parent_stdout, child_stdout, parent_stderr, child_stderr)
@@ -269,10 +270,11 @@ def _stream(descriptor: int) -> int:
     # Simulated descriptors have the numbers from ``FIRST_DESCRIPTOR``, and real ones are below it.
     if descriptor == INHERITED or descriptor >= FIRST_DESCRIPTOR:
         return descriptor
-    # The descriptor is real, because the parent is a function and not a command. A child cannot use a real
-    # file. If the descriptor is the test's standard input (0), output or error, the child treats it as if
-    # none had been given. Any other real descriptor fails the run.
-    if descriptor != 0:  # the check below recognizes only standard output and error
+    # The descriptor is real, which happens if the parent is a function and not a command. A child cannot use
+    # a real file. The test's own standard streams are tolerated, and count as if no descriptor had been
+    # given. ``require_standard_stream`` fails the run for anything but standard output and error, so it is
+    # skipped for standard input, which is 0.
+    if descriptor != 0:
         descriptors.require_standard_stream("subprocess.Popen", descriptor)
     return INHERITED
 

@@ -157,9 +157,10 @@ class _Session:
         if checks_thread:
             self._creator = _Creator(current_kernel().thread, threading.get_ident())
         # The connection must end with its process. Despite its name, ``sockets`` holds any such resource:
-        # when the process ends, it calls ``cut`` of each entry.
+        # when the process ends, it calls ``cut`` of each entry, which here closes the connection without I/O.
         self._handle = process.next_handle()
         process.sockets[self._handle] = self
+        # If the process exits normally, an exit handler closes its connections in the usual way before that.
         _register_exit_handler()
 
     def check_caller(self, process: Process) -> None:
@@ -182,7 +183,8 @@ class _Session:
         was_expected = pending.is_expected
         pending.is_expected = True
         was_alive = self.process.alive
-        # Hold back the signal handlers, as CPython does in C code. Only the main thread runs them.
+        # Hold back the signal handlers, as CPython does in C code. Only a program's main thread runs them, so
+        # nothing is needed for another thread, or for a Trio task, for which ``caller`` is None.
         caller = current_kernel().thread
         signal_state = None
         if caller is not None and caller.thread is caller.main:
@@ -348,8 +350,10 @@ def _with_system_calls(real_class: type, names: str) -> Callable[[type], Any]:
             if callable(member):
                 setattr(mixin, name, _as_system_call(member))
             else:
-                # Setting an attribute such as ``autocommit`` can commit, so its setter is a system call.
-                # Reading an attribute does no I/O, so the real getter is kept.
+                # Reading an attribute does no I/O, so the real getter is kept. But setting one such as
+                # ``autocommit`` can commit, so the setter is a system call. The real methods reject a call
+                # from another thread than the connection's, whereas the real setters normally accept it.
+                # ``checks_caller=False`` leaves out the wrapper's check of the calling thread and process.
                 setter = _as_system_call(member.__set__, checks_caller=False)
                 setattr(mixin, name, property(member.__get__, setter, member.__delete__))
         return mixin
@@ -375,9 +379,10 @@ class _CursorMethods:
         if session is None:
             _RealCursor.__init__(self, connection)
             return
-        session.check_caller(current_process())
+        session.check_caller(current_process())  # raises if this thread may not use the connection
         session.call(_RealCursor.__init__, self, connection)
-        vars(self)["_tercet_session"] = session  # bypasses the ``__setattr__`` of a subclass
+        # A program's subclass may define a ``__setattr__``, which must not see or reject this attribute.
+        vars(self)["_tercet_session"] = session
         # The session closes its cursors when the process ends.
         session.cursors[id(self)] = self
 
@@ -556,7 +561,8 @@ class _ConnectionMethods:
         uses_real_file = sqlite_vfs.load_library() is None
         uri, mutex = _locate(database, is_uri=options.get("uri", False), process=process)
         session = _Session(self, process, mutex, checks_thread=options.get("check_same_thread", True))
-        vars(self)["_tercet_session"] = session  # bypasses the ``__setattr__`` of a subclass
+        # A program's subclass may define a ``__setattr__``, which must not see or reject this attribute.
+        vars(self)["_tercet_session"] = session
         options.update(uri=True, check_same_thread=False)  # the session checks the thread
         if uses_real_file:
             # The test's summary then tells the user that SQLite was not simulated.
@@ -573,6 +579,7 @@ class _ConnectionMethods:
         else:
             log.sql_call("connect", (self, database), open_database)
         if uses_real_file:
+            # SQLite now works on the real disk, so forbid it to attach other files, and turn its syncs off.
             _restrict_to_own_file(self)
 
     def cursor(self, factory: Any = _RealCursor) -> Any:
@@ -615,8 +622,8 @@ class _ConnectionMethods:
         options.update(sleep=0, progress=partial(_after_backup_step, progress, retry_seconds))
         copy_under_own_lock = partial(session.call, _RealConnection.backup, self, target, **options)
         # SQLite uses both connections, so hold the target's lock too. Real connections without a session were
-        # refused above. So if the target has no session here, it is not a connection, and the real method
-        # raises ``TypeError``.
+        # refused above. So a target without a session is not a connection at all. In that case, take this
+        # connection's reentrant lock twice, and let the real method raise ``TypeError``.
         outer_session = target_session or session
         outer_session.call(copy_under_own_lock)
 

@@ -147,11 +147,13 @@ def _open_descriptor(path: str, flags: int, is_temporary: bool) -> tuple[int, in
     os_flags = os.O_RDWR if flags & _OPEN_READWRITE else os.O_RDONLY
     if flags & _OPEN_CREATE:
         os_flags |= os.O_CREAT
+    # ``_Vfs.open`` gives each temporary file a new name, so such a file needs no ``O_EXCL``.
     if flags & _OPEN_EXCLUSIVE and not is_temporary:
         os_flags |= os.O_EXCL
     try:
         descriptor = files.open_descriptor(path, os_flags, _FILE_MODE)
     except OSError as error:
+        # A retry for reading cannot help if that was the request already, or if the path is a directory.
         if error.errno == errno.EISDIR or not flags & _OPEN_READWRITE:
             raise
         # The file may be write-protected, so retry for reading only.
@@ -284,8 +286,10 @@ class _File:
         if highest_other >= conflicting_level:
             return _BUSY
         if level == _LOCK_EXCLUSIVE and highest_other != _LOCK_NONE:  # readers remain
+            # The request fails, and SQLite will repeat it. Meanwhile, a writer gets PENDING, which keeps new
+            # readers out, so that they cannot delay it forever.
             if self._level == _LOCK_RESERVED:
-                self._level = _LOCK_PENDING  # keeps new readers out
+                self._level = _LOCK_PENDING
             return _BUSY
         self._level = level
         return None
@@ -302,7 +306,8 @@ class _File:
         That request asks whether the file has been renamed or removed since it was opened. The result is
         stored in the C integer at the address ``argument``.
         """
-        # SQLITE_NOTFOUND tells SQLite that an operation is not supported, which it tolerates.
+        # SQLITE_NOTFOUND tells SQLite that an operation is not supported, which it tolerates. Looking the
+        # path up is a system call, so this is also the result if the caller may make none, as after a kill.
         if operation != _FCNTL_HAS_MOVED or not _may_act_for(self.process):
             return _NOTFOUND
         try:
@@ -599,7 +604,8 @@ def _randomness(vfs: int, size: int, buffer: int) -> int:
     This must not let another thread run, because SQLite holds a global mutex during the call.
     """
     current = _Vfs.current
-    # A real thread outside the simulation can make this call too, and the run may end just as it does so.
+    # During a run, SQLite's default VFS uses this function too, so a real thread outside the simulation can
+    # call it. If the run ends at just that moment, there is no current VFS with a seeded generator.
     if current is None:
         seed = os.urandom(size)
     else:
@@ -734,6 +740,7 @@ def activate(library: ctypes.CDLL) -> None:
     _Vfs.current = _Vfs(kernel, library)
     changes = _isolating_assignments(library)
     originals = [_Assignment(vfs, field, getattr(vfs, field)) for vfs, field, _ in changes]
+    # Apply the changes, and reset SQLite's random generator, so that it takes its next seed from this run.
     _assign_and_reseed(library, changes)
     make_default = 0  # simulated connections select the VFS by its name
     library.sqlite3_vfs_register(ctypes.byref(_C_VFS), make_default)

@@ -270,7 +270,7 @@ def remove(path: Any, *, dir_fd: int | None = None) -> None:
         if place.has_slash or not place.is_entry:
             raise os_error(errno.EISDIR if isinstance(node, Directory) else errno.ENOTDIR)
         _require_removable(system, place, node, as_directory=False)
-        _require_simulated(node)
+        _require_simulated(node)  # a file of the real machine cannot be removed
         report_io("write", "unlink", place.path)
     system.set_entries(Edit(place.directory, place.name, node=None))
 

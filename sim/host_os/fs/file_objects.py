@@ -269,10 +269,11 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
 
     @_unless_real
     def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:
-        state = self._own_state()
+        state = self._own_state()  # raises if the file is closed or belongs to another process
         offset = index(offset)
         whence = index(whence)
-        # The file has outlived its run. Its buffer may still seek and flush, which must do nothing.
+        # If the run that opened the file is over, the buffered file around this one may still seek and flush
+        # when it is closed. That must neither fail nor touch the simulation, so any position will do.
         if not state.is_in_own_run():
             return 0
         return find_file(state.descriptor).seek(offset, whence)

@@ -88,7 +88,8 @@ class FileSystem:
     ) -> None:
         self.machine = machine
         self.disk = machine.disk
-        #: The changes of names and attributes that are not durable yet. Calling one makes it durable.
+        #: The changes of names and attributes that are not durable yet. Each is a function, which the journal
+        #: calls through ``operator.call`` to make the change durable.
         self.journal = Journal[Callable[[], None]](machine.disk.model, operator.call)
         self.uid, self.gid, self.groups = credentials()
         self.rng = stream(machine.engine.seed, "file system", machine.name)
@@ -117,7 +118,8 @@ class FileSystem:
             _SHARED_MEMORY_NUMBER, _DEVICE, _owned_by_root(stat.S_IFDIR | 0o1777), _EARLIEST_NS
         )
         self._mount_devices()
-        # The disk now passes its power cuts on to this object, and later calls find it there.
+        # The disk passes its power cuts on to ``mounted``. System calls also find the host's file system
+        # there.
         self.disk.mounted = self
 
     def _mount_devices(self) -> None:
@@ -138,12 +140,15 @@ class FileSystem:
 
     def restore(self, saved: SavedFiles) -> None:
         """Replace the contents of this new file system with a copy of ``saved``, in which all is durable."""
+        # ``copies`` collects the nodes that have been copied, so that a file with several names is copied
+        # only once.
         self.root = saved.root.durable_copy(copies={})
         self._number = saved.last_number
         self._used = saved.used
-        # The attributes still refer to directories of the old tree, so look them up in the new one.
+        # ``home`` and ``devices`` still refer to directories of the old tree, so look them up in the new one.
         self.home = self._directory(HOME.removeprefix("/"))
         self.devices = self._directory("dev")
+        # Replace the copies of /dev/null and /dev/shm with this file system's own nodes for them.
         self._mount_devices()
 
     def _directory(self, name: str) -> Directory:
@@ -156,6 +161,8 @@ class FileSystem:
 
         As on Linux, timestamps are coarse: the time is rounded down to the start of a *tick* of the clock.
         """
+        # File calls and process starts take time that the host's clock does not count. ``elapsed_ns`` is
+        # their total, which programs also see added to ``time.time()``.
         now = self.machine.clock.wall_ns() + self._durations.elapsed_ns
         # A real process takes longer than a tick to start, so its files never have the same timestamp as
         # those of a process that ended before it. A simulated start can be shorter than a tick. To give the
@@ -297,6 +304,7 @@ class FileSystem:
         contents = node.contents
         old_size = contents.size
         # ``contents`` numbers its writes and size changes, and ``written`` is the number of the latest one.
+        # So this is the number that ``contents.resize`` below will give to this change.
         operation_number = contents.written + 1
         if new_size < old_size and self.journal.is_ordered:
             # Shrinking a file frees blocks, which a journal like that of ext4 records. So the truncation
@@ -307,8 +315,8 @@ class FileSystem:
             stamp = self.journal.next_stamp()  # only gives the change its place in the order of all changes
         if new_size != old_size:
             contents.resize(new_size, stamp)
-            # A failed fsync discards unsynced operations, but ``fail_sync`` keeps those up to this number. So
-            # the new size survives it.
+            # A new size must survive a failed fsync, although that discards unsynced operations. So remember
+            # the number of this operation: ``fail_sync`` keeps all operations up to it.
             node.resized = contents.written
         self._modified(node, old_size)
 
@@ -438,8 +446,8 @@ class FileSystem:
         if self.journal.is_ordered and first_lost is not None and node.logged >= first_lost:
             last_kept = first_lost - 1
             node.contents.roll_back_after(last_kept)
-        # The kernel flushes each file at a different time. So even if ``mode`` keeps a part of the unsynced
-        # writes, this file may lose all of its own.
+        # The kernel flushes each file at a different time. So if ``mode`` keeps a random part of the unsynced
+        # writes, ``own_cut_mode`` chooses at random between that mode and "lose" for this file.
         file_mode = node.contents.own_cut_mode(mode, self.rng)
         applied_mode = node.contents.power_cut(file_mode, self.rng)
         if applied_mode == "tear":  # only some sectors of the last write have survived

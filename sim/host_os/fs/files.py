@@ -181,7 +181,8 @@ class OpenFile(NodeDescription):
             offset = inode.size
         if offset + len(data) > _MAX_SIZE:
             raise os_error(errno.EFBIG)
-        # A write past the end of the file leaves a hole, which the simulator stores as zeros in real memory.
+        # ``inode.data`` holds the file's bytes in real memory. A write past its end leaves a hole, which the
+        # simulator has to fill with zeros, so the size of a hole is limited.
         if offset - len(inode.data) > _MAX_HOLE:
             refuse(f"write({self.path!r})", f"holes of more than {_MAX_HOLE >> 20} MiB are not simulated")
         if system.disk.capacity is not None:
@@ -194,7 +195,8 @@ class OpenFile(NodeDescription):
             self._write_in_two_parts(data, offset)
         else:
             system.write(self.node, offset, data)
-        # Add the write to the run's digest, the hash by which two runs are checked to be identical.
+        # Add the write to the run's digest, the hash by which two runs are checked to be identical. The
+        # fingerprint only has to depend on both the offset and the data.
         fingerprint = (offset << 16) ^ crc32(data)
         system.disk.engine.note(_NOTE_WRITE, system.machine.index, fingerprint)
         return offset, len(data)
@@ -244,6 +246,8 @@ class OpenFile(NodeDescription):
         previous_failure = self._failed_write
         self._failed_write = None
         try:
+            # ``report_io`` raises if a fault fails this write. It returns True if a fault makes the write
+            # *short*, which means that only a part of the data is written.
             is_short = report_io("write", "write", self.path, faults=faults_of_write(len(data)))
             # A short write means that the disk has filled up, so the attempt to write the rest fails.
             if self._was_cut_short:
@@ -256,8 +260,9 @@ class OpenFile(NodeDescription):
             raise
 
         # When the flush of a buffered Python file fails, the data stays in the buffer, and ``close``
-        # immediately writes it again. A real disk would still be failing then, so the repeated write must
-        # fail here too.
+        # immediately writes it again. A real disk would still be failing then, so a write of the same data at
+        # the same time must fail here too. ``repeats_left`` limits that to the number of attempts that
+        # ``close`` makes, so that a program's own retry can succeed.
         if previous_failure is not None and previous_failure.is_repeated_by(data, now):
             self._failed_write = previous_failure._replace(repeats_left=previous_failure.repeats_left - 1)
             raise disk_error(previous_failure.code)
@@ -388,7 +393,9 @@ def _sync(system: FileSystem, node: Node | None, problem: OSError | None = None)
     make_durable = system.begin_sync(node)  # covers only the changes so far, and not those during the wait
     delay_ns = disk.start_sync()
     if thread is not None:  # a Trio task cannot block, and skips the wait
-        never_ready = bool  # ``bool()`` is False, so the thread sleeps for the whole delay
+        # Block the thread in ``until``, which waits for a condition or a timeout. ``bool()`` is always False,
+        # so only the timeout ends this wait.
+        never_ready = bool
         no_queues = ()
         thread.call(until, never_ready, delay_ns / SECOND, no_queues)
     # A crash can also be scheduled for the end of the wait, when nothing is durable yet.
@@ -396,7 +403,8 @@ def _sync(system: FileSystem, node: Node | None, problem: OSError | None = None)
     process.check()  # raises if the process has died
 
     # A fault may be set to kill the process right after this sync, before the program learns the result.
-    # ``end_call`` performs that kill, so it precedes both the error and the normal return.
+    # ``end_call`` performs that kill, so it precedes both the error and the normal return. Its argument is
+    # the result of the system call, and a sync has none.
     if node is not None and problem is not None:
         system.fail_sync(node)
         end_call(None)
@@ -585,6 +593,6 @@ def truncate(path: Any, length: int) -> None:
         node = find_node(path)
         # Make the same checks as for opening the file for writing.
         _check_and_load(system, node, os.W_OK)
-        if node is system.null:
+        if node is system.null:  # it can be opened for writing, but only a regular file has a size to set
             raise os_error(errno.EINVAL)
         _resize(system, node, length, call="truncate")

@@ -150,6 +150,7 @@ class _Locks:
                 if self._would_deadlock(wanted.owner, blocker.owner):
                     raise os_error(errno.EDEADLK)
                 self._wait_for_release(call, table, wanted, blocker)
+        # This releases nothing yet: it arranges for the owner's locks to be released when its process ends.
         _release_with_process(table, wanted.owner)
         table.put(wanted)
 
@@ -198,9 +199,10 @@ def _release_with_process(table: _Table, owner: Process | Description) -> None:
     """
     process = owner if isinstance(owner, Process) else owner.process
     if process.alive:
-        # Check again when the process ends, instead of releasing the locks outright. If a child has inherited
-        # the open file description, ``owner.process`` is that child by then, and the locks must last until it
-        # ends too. The key ``(table, owner)`` keeps further locks from registering a second callback.
+        # When the process ends, call this function again, instead of releasing the locks outright. The reason
+        # is that a child may have inherited the open file description. ``owner.process`` is then that child,
+        # and the locks must last until it ends too. Each owner needs only one such callback per table, which
+        # ``setdefault`` with this key ensures.
         process.on_end.setdefault((table, owner), lambda: _release_with_process(table, owner))
     else:
         table.release(owner)
@@ -221,7 +223,7 @@ def flock(descriptor: Any, operation: int, /) -> None:
     As on Linux, a change between a shared and an exclusive lock is not atomic. The old lock is released
     first, and stays released if the new one is unavailable.
     """
-    if descriptors.number_of(descriptor) > _DESCRIPTOR_MAX:
+    if descriptors.number_of(descriptor) > _DESCRIPTOR_MAX:  # CPython converts it to a C int first
         raise OverflowError("Python int too large to convert to C int")
     file = descriptors.find(descriptor)
     kind = _KIND_OF_OPERATION.get(index(operation) & ~_LOCK_NB)
@@ -267,11 +269,13 @@ def control(descriptor: Any, command: int, argument: Any = 0, /) -> Any:
         return descriptors.control(descriptor, command, argument)
     file = descriptors.find(descriptor)
     buffer = _as_buffer(argument)
+    # The program may pass fewer bytes than the structure has. The missing fields count as zero.
     padded = buffer.ljust(_FLOCK_STRUCT.size, b"\0")
     kind, whence, start, length, pid = _FLOCK_STRUCT.unpack_from(padded)
     if is_ofd and pid != 0:  # Linux reserves this field in an OFD request
         raise os_error(errno.EINVAL)
-    if command == _GET and kind == _UNLOCK:  # F_GETLK must ask about a read or write lock
+    # F_GETLK must ask about a read or write lock. Its OFD counterpart is exempt from this rule.
+    if command == _GET and kind == _UNLOCK:
         raise os_error(errno.EINVAL)
     owner = file if is_ofd else current_process()
     wanted = _request(file, owner, kind, whence, start, length)
