@@ -110,6 +110,7 @@ class PointSeeds:
         # The seed decides which unsynced writes a power cut loses, so each seed tests something new.
         if kind in POWER_CUTS:
             return next(self._new_seeds)
+        # The fault follows a point of the baseline, and only the baseline's seed is sure to reach that point.
         if not points:
             return self._baseline_seed
         point = points[0]
@@ -183,6 +184,7 @@ def recovery_points(
         return []
     file_calls = []
     for io, number in _numbered_operations(result, (host,)):
+        # Only a write or sync has a ``site``, so this leaves out the sends.
         if io.at >= restarted_at and io.site is not None:
             file_calls.append((io, number))
     early_points = _points_around(file_calls[:_RECOVERY_OPERATIONS])
@@ -214,6 +216,8 @@ def lines_first(points: Sequence[CrashPoint]) -> tuple[list[CrashPoint], list[Cr
     """
     # Later points overwrite earlier ones, so this keeps the last point of each line.
     last_by_line = {point.line: point for point in points}
+    # Group the points by line. The order of this loop, which has rare call stacks first, becomes the order of
+    # the lines and of the points within each line.
     points_by_line: dict[Hashable, list[CrashPoint]] = {}
     for point in _most_varied_points_first(points):
         points_by_line.setdefault(point.line, []).append(point)
@@ -246,10 +250,12 @@ def most_varied_first(sequences: Iterable[tuple[CrashPoint, ...]]) -> list[tuple
         location = tuple(point.site for point in sequence)
         by_location.setdefault(location, []).append(sequence)
 
-    rng = stream(0, "crash points")  # a fixed seed, so that all shards agree on the order
-    # Within one location, such as a write in a loop, try the boundary cases first.
+    # A search may be split among several processes (shards). The fixed seed makes them agree on the order.
+    rng = stream(0, "crash points")
+    # Within one location, such as a write in a loop, try the last and the first occurrence first.
     groups = [_ends_first(group, rng) for group in by_location.values()]
     groups.sort(key=_rare_and_late_first)
+    # Take the first sequence of each location, then the second of each, and so on.
     return interleaved(groups)
 
 

@@ -266,7 +266,8 @@ def _describe_locals(frame: FrameType, shows_locals: bool) -> tuple[dict[str, An
     for name, value in list(frame.f_locals.items()):
         if name in argument_names:
             arguments[name] = _describe_variable(value)
-        # Skip names such as ``@py_assert1``, which pytest's rewritten assertions create.
+        # Skip names such as ``@py_assert1``, which pytest's rewritten assertions create, and special ones
+        # such as ``__tracebackhide__``.
         elif shows_locals and name.isidentifier() and not name.startswith("__"):
             variables[name] = _describe_variable(value)
     return arguments, variables
@@ -281,6 +282,7 @@ def _globals_for_pytest(frame: FrameType) -> dict[str, Any]:
     module_globals = {name: _transferable(frame.f_globals.get(name)) for name in ("__name__", "__file__")}
     is_module_hidden = frame.f_globals.get("__tracebackhide__")
     is_hidden = frame.f_locals.get("__tracebackhide__", is_module_hidden)
+    # The setting may also be a function, which cannot be sent to another process. Such a frame is shown.
     module_globals["__tracebackhide__"] = is_hidden is True
     return module_globals
 
@@ -315,7 +317,11 @@ def _expression_span(trace: TracebackType) -> _Span | None:
 
 
 def rebuild_error(description: ErrorDescription) -> BaseException:
-    """Return a copy of the exception. A class that this process lacks gets a substitute of the same name."""
+    """Return a copy of the exception. A class that this process lacks gets a substitute of the same name.
+
+    ``description`` is a list. Its first item describes the exception itself, and the others its causes,
+    contexts and members. The items refer to each other by their positions.
+    """
     copies: dict[int, BaseException] = {}
 
     def copy_of(position: int) -> BaseException:

@@ -237,7 +237,10 @@ def serve(connection: Connection, handle: Handler, inherit: Callable[[Any], None
     """
     # Turn SIGTERM into KeyboardInterrupt, so that the child is killed and the fixtures are torn down.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    # Become the parent of the processes that a run leaves behind, so that they can be found and killed.
     _adopt_orphans()
+    # Hide the existing objects from the garbage collector. It would write to their memory in each child,
+    # which makes the operating system copy those pages.
     _freeze_objects()
     # Each response reports the CPU time that has been used since the previous one.
     cpu_reported = _cpu_seconds_with_children()

@@ -233,6 +233,7 @@ class History:
         if verdict.verdict == "invalid":
             # ``core`` is the part of the history that suffices to show the contradiction.
             raise _violation(model, self._calls_of(verdict.core), notes=[])
+        # Raise an error if the search has reached its limits, so that an unchecked history never passes.
         require_decided(verdict)
 
     def _check_class(self, factory: Callable[[], object]) -> None:
@@ -244,6 +245,7 @@ class History:
             model.validate(operation)
         # A rejected call had no effect, so it needs no place in the order.
         operations = [operation for operation in operations if operation.outcome != "fail"]
+        # Guess which calls with unknown outcomes took effect. A wrong guess only slows the search.
         hints = _probable_readers(self._calls_of(operations))
         # If the search finds no valid order, ``finding.blocked`` is the call at which its best order stopped.
         finding = search_greedily(operations, model, budget, hints)
@@ -309,6 +311,8 @@ def _violation(model: str, suspects: list[_Call], notes: list[str]) -> PropertyV
         suspects: The calls that no order explains.
         notes: Lines to append to the message.
     """
+    # A call has an event in the timeline only in a simulated test. Its line then shows virtual times, and
+    # otherwise the positions of its invocation and return in the history.
     events = [call.event for call in suspects if call.event is not None]
     for event in events:
         event.is_suspect = True
@@ -575,7 +579,8 @@ class _ClassModel:
             for after in explore(partial(self._apply, before, operation)):
                 outcome_count += 1
                 # Several outcomes are possible only if this call or an earlier one has used
-                # ``History.choose``.
+                # ``History.choose``. Raise an error if this model may not use it, or if there are too many
+                # outcomes to search.
                 if outcome_count > 1:
                     self._require_choices_allowed(operation, outcome_count)
                 if after is not IMPOSSIBLE:

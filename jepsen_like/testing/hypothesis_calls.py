@@ -39,7 +39,10 @@ def observe_calls() -> Iterator[Calls]:
     """
     calls = Calls()
     with ExitStack() as stack:
-        if not currently_in_test_context():  # ``note`` and ``assume`` need an example, so make an empty one
+        # ``note`` and ``assume`` need an example, so make an empty one outside Hypothesis. ``is_final``
+        # enables its notes (see below). ``wrapped_test`` is a required argument, for which any function will
+        # do.
+        if not currently_in_test_context():
             no_data = ConjectureData.for_choices([])
             stack.enter_context(BuildContext(no_data, is_final=True, wrapped_test=observe_calls))
         context = _current_build_context.value
@@ -50,6 +53,7 @@ def observe_calls() -> Iterator[Calls]:
             stack.enter_context(with_reporter(lambda text: calls.notes.append(str(text))))
         # Each ``data.draw`` appends to ``choices``, so a longer list afterward shows that the run has drawn.
         choices_before = len(context.data.choices)
+        # An example runs several times, but Hypothesis would accept only one ``target`` call for each label.
         stack.enter_context(_keeping_highest_scores(context.data))
         try:
             yield calls

@@ -122,7 +122,8 @@ class LocalCluster:
         """
         one_side = [self._check_member(member)]
         other_side = [self._check_member(name) for name in others or self.members]
-        # A link has one direction, so both directions are cut.
+        # A link has one direction, so both directions are cut. By default, ``other_side`` includes ``member``
+        # itself, which does no harm because there is no link from a member to itself.
         links = self._network.links(one_side, other_side) + self._network.links(other_side, one_side)
         for link in links:
             link.cut += 1  # a count, because partitions may overlap

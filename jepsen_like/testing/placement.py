@@ -175,8 +175,9 @@ class DrawnRandom(random.Random):
         """Return an integer from 0 to ``n - 1``. ``Random`` builds ``choice`` and ``randint`` on this."""
         if n <= _SINGLE_DRAW_MAX:
             return self._draw_integer(0, n - 1)
-        # Split the range into equal parts, and draw first a part and then a position in it. The size of a
-        # part is rounded up, so the sum may exceed the range and is clamped.
+        # Hypothesis is far from uniform in a large range, so make two draws from smaller ones. Split the
+        # range into equal parts, and draw first a part and then a position in it. The size of a part is
+        # rounded up, so the sum may exceed the range and is clamped.
         digit_value = n // _DIGIT_BASE + 1
         leading_digit = self._randbelow(_DIGIT_BASE)
         remainder = self._randbelow(digit_value)
@@ -484,7 +485,7 @@ class FaultPlacer:
         count = rng.randint(1, 2)
         scenarios = [rng.choice(self._scenarios) for _ in range(count)]
         if self._required_scenario:
-            # The stages of a search that test power cuts need "lost writes" in every schedule.
+            # Only a test of power cuts has a required scenario, "lost writes". It replaces one of the picks.
             scenarios[0] = self._required_scenario
         return scenarios
 
@@ -498,7 +499,8 @@ class FaultPlacer:
         fault = self._dns_fault(rng, rng.choice(self._dns_kinds))
         if schedule and rng.random() < _P_DNS_WITH_OTHER_FAULT:
             # Programs look up names when they reconnect after a fault. So start the DNS fault together with
-            # another one: keep that fault's time and trigger, and replace what it does.
+            # another one: copy that fault's time and trigger, and replace what it does. ``is_before`` would
+            # start it just before a file call takes effect, which matters only for the original fault.
             other_fault = rng.choice(schedule)
             fault = replace(
                 other_fault,
@@ -512,6 +514,8 @@ class FaultPlacer:
 
     def _dns_fault(self, rng: random.Random, kind: str) -> Fault:
         """Return a DNS fault that starts at a random time, or with the test."""
+        # With cluster members, the target may be whichever is the leader. ``open_ended`` lets the fault start
+        # within the window but end after it.
         fault = generate_fault(
             rng, kind, self._hosts, self._window_ms, leader=self._has_members, open_ended=True
         )
@@ -561,7 +565,7 @@ class FaultPlacer:
         at = operation.io.at
         if previous is not None and rng.random() < _P_DURING_PREVIOUS:
             # The operations of a failover or recovery are not in the baseline, so they have no numbers. Aim
-            # at them by time instead.
+            # at them by time instead: ``operation`` then gives only the host and the event to wait for.
             is_numbered = False
             at = _time_during(rng, previous)
         fault = self._fault_without_trigger(rng, choice, operation.io, at)
@@ -578,6 +582,7 @@ class FaultPlacer:
         """Return a fault of random length that affects the host of ``io``, and starts at ``at`` seconds."""
         targets = self._targets(rng, choice.kind, io)
         fault = Fault(at=int(at * 1000), kind=choice.kind, targets=targets)
+        # A fault that starts in the middle of a broadcast may be made to end with that broadcast.
         fault = _with_length(rng, fault, self._longest_range_ms(), is_broadcast=choice.role == "broadcast")
         if choice.kind == "kill-process":
             # The amount of this kind selects a process of the host, and 0 is the one that makes the call.

@@ -226,7 +226,9 @@ class Runner:
             try:
                 return avoiding_hangs(plan, lambda: self._play_here(plan, trace, records_calls))
             except _StartsCommand:
-                pass  # start the run again in the fork server
+                # The test has tried to start a command, which needs the fork server. This run and all later
+                # ones therefore happen there.
+                pass
         return avoiding_hangs(plan, lambda: self._play_forked(plan, trace, records_calls))
 
     def show_output(self, result: SimulationResult) -> None:

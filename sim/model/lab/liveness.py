@@ -119,6 +119,8 @@ class _Change:
             return True
         node = world.servers[self._server]
         was_asked_in_this_term = node.state.current_term in self._self_removal_terms
+        # ``node.members`` is the latest configuration in the server's own log. If that lacks the server, it
+        # has appended its removal, and must keep leading until that entry is committed (thesis 4.2.2).
         is_removing_itself = was_asked_in_this_term and self._server not in node.members
         if is_removing_itself and self._server not in world.leaders():
             text = f"leader n{self._server} steps down before the configuration without it is committed"
@@ -254,6 +256,7 @@ class _Phase:
         world.run_until(world.now + _STEP_DOWN_TICKS * TICK_US + world.settings.apply_us)
         server = world.servers[leader]
         still_leads = leader in world.leaders() and server.state.current_term == term
+        # A solution may step down only when it applies the entry, so a leader that is behind is not blamed.
         has_applied = server.applied >= world.rules.configurations[-1].log_index
         if still_leads and has_applied:
             text = f"n{leader} still leads although the configuration {names(members)} is committed"
@@ -291,6 +294,7 @@ class _Phase:
     def check_stable_leader(self) -> None:
         """Check that a leader keeps its role for longer than the longest election timeout."""
         world = self._world
+        # An election timeout is random, between ``election_ticks`` and twice that.
         longest_timeout_ticks = 2 * world.settings.election_ticks
         # An election from the fault phase may still replace a leader, so one failure proves nothing.
         for _ in range(_STABILITY_ATTEMPTS):
@@ -332,7 +336,8 @@ class _Phase:
         term_of_last_commit = first_leader.log.term_at(first_leader.commit_index)
 
         def retry(leader: int) -> None:
-            # This holds if the first leader had committed an entry of its term, and has not been replaced.
+            # ``_term`` is the highest term now. It equals the term of the first leader's last committed entry
+            # only if that leader had committed an entry of its own term, and no later term has begun.
             first_attempt_must_suffice = term_of_last_commit == self._term()
             if retries or not first_attempt_must_suffice:
                 world.call(leader, client, operation, key)
@@ -358,11 +363,13 @@ class _Phase:
         # the leader's term. The second get must not, unless the term has changed.
         self._call(client=_READER, operation="get", key=KEYS[0])
         leader = self._leader()
+        # If the leader has just been replaced, the second get may need a no-op entry too, and proves nothing.
         if not leader:
             return
         before = world.servers[leader].state
         self._call(client=_READER, operation="get", key=KEYS[1])
         after = world.servers[leader].state
+        # States are immutable, so ``before`` still has the log from before the second get.
         had_entry_of_term = before.log.last_term == before.current_term
         is_same_term = before.current_term == after.current_term == self._term()
         if had_entry_of_term and is_same_term and _has_appended_no_op(before.log, after.log):

@@ -257,6 +257,7 @@ class Rules:
             # This server is the first to commit these entries, so it must be able to justify that.
             self._check_commit(node, before, persistent_before)
             self._record_commits(node, first=committed_before + 1)
+        # Only a leader has ``leadership``, which holds its ``match_index`` for each follower.
         if after.leadership is not None:
             _check_match_indexes(node, after.leadership)
         if self._strict:
@@ -340,6 +341,7 @@ class Rules:
         servers = sorted({*node.members, *old_members})
         holders = [server for server in servers if self._disks(server).holds(index, term)]
 
+        # Normally a leader is the first to commit an entry. Any other server has a rule of its own.
         if before.role != _LEADER and after.role != _LEADER:
             self._check_commit_without_leader(node, holders)
             return
@@ -437,8 +439,8 @@ def _check_compaction(node: Incarnation, persistent_before: Persistent) -> None:
     """Check that a server with a new snapshot has shortened its log correctly, and saved both together."""
     index = node.in_memory.snapshot.last_index
     text = f"n{node.me} has a snapshot at index {index}"
-    # If the server saves the shortened log before the new snapshot, a crash between the two saves loses the
-    # removed entries.
+    # ``has_saved_without_prefix`` means that the server has saved its shortened log before the new snapshot.
+    # A crash between the two saves would lose the removed entries.
     if node.has_saved_without_prefix:
         raise RuleViolation("compaction", f"{text}, but saved the shortened log with the old snapshot")
 

@@ -327,6 +327,7 @@ def _variables_in(owner_id: int, attributes: dict[str, Any]) -> Iterator[tuple[_
     """
     for name, value in attributes.items():
         if inspect.isfunction(value):
+            # All calls of a function share its default arguments, such as the list in ``log=[]``.
             yield from _default_arguments(name, value)
         elif _is_student_data(name, value):
             yield _Variable(owner_id=owner_id, name=name), value

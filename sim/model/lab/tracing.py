@@ -178,6 +178,7 @@ class LabRecorder(ScheduleRecorder):
         side_texts = []
         for side in sides:
             side_texts.append(" ".join(f"n{server}" for server in side))
+        # The text is a template that can be translated, so the servers' names are passed separately.
         self._note(now_us, "fault", "partition: {0}", arguments=(" | ".join(side_texts),))
 
     def stopped(self, now_us: int, node: int, reason: str) -> None:

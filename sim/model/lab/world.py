@@ -165,7 +165,8 @@ class LabWorld(World):
         """Deliver a message or a clock tick to a server. Other events do not concern lab servers."""
         if type(event) is Receive:
             self._delivered += 1
-            # Servers that reply to each other's messages forever (a "storm") would never let the run end.
+            # Servers that reply to each other's messages forever (a "storm") would never let the run end. So
+            # limit both the total and the idle messages: those since any server's state last changed.
             idle_messages = self._delivered - self._delivered_at_change
             if self._delivered > _MAX_MESSAGES or idle_messages > _MAX_IDLE_MESSAGES:
                 text = f"{self._delivered} messages so far, the last one to n{node.node_id}"
@@ -227,6 +228,7 @@ class LabWorld(World):
 
     def _maybe_crash_after_save(self, node: Node) -> bool:
         """Crash a server that has just saved, if a crash is due. Return whether it has crashed."""
+        # ``choices`` decides on the faults of the run, including whether this write to the disk gets one.
         fault = self.choices.write(node.node_id, self.now)
         # The fault may also be a slow write, which does not apply, because the lab's saves take no time.
         if fault is None or fault.act != ActionKind.CRASH_WRITE:
@@ -252,6 +254,7 @@ class LabWorld(World):
         """Hand a server's outbox to the network, and remember the messages for ``Replay``."""
         envelopes = sender.outbox
         sender.outbox = []
+        # ``faults`` is True until the liveness phase begins, in which no old message is delivered again.
         if self.faults and LabAction.REPLAY in self.acts:
             for envelope in envelopes:
                 link_history = self.history.setdefault((sender.me, envelope.to), [])
@@ -306,6 +309,8 @@ class LabWorld(World):
         """Deliver a client's request to a leader. ``text`` describes it in the trace."""
         if self._trace is not None:
             self._trace.client(self.now, text, leader)
+        # ``_run`` calls the student's handler. The ``raft`` event that it also receives only describes the
+        # step in the trace, whose format is that of Tercet's own Raft core.
         node = self.nodes[leader]
         # In the parts of the lab that require ReadIndex, gets have their own handler and bypass the log.
         if request.operation == "get" and LabAction.READ in self.acts:
@@ -313,6 +318,7 @@ class LabWorld(World):
             # from that step or a later one may confirm the leader's role for this get.
             next_step = self.steps + 1
             self.rules.clients.reading(self.servers[leader], request, next_step)
+            # The argument of ``ReadIndex`` is only a unique label for the trace, unrelated to ``next_step``.
             self._run(node, raft.ReadIndex(self.steps), Incarnation.call, "on_read", request)
         else:
             self._run(node, raft.Propose((label(request),)), Incarnation.call, "on_client_request", request)
@@ -375,6 +381,7 @@ class LabWorld(World):
 
     def _send_to_leader(self, action: Action) -> None:
         """Deliver the request of an action to a leader, or drop it if no leader is available."""
+        # The action names a server, but if that one does not lead, the request goes to another one that does.
         leader = self._next_leader(action.node)
         if leader is None:
             return
@@ -395,7 +402,10 @@ class LabWorld(World):
         return min(available, key=lambda leader: (leader - first) % len(self.ids), default=None)
 
     def _repeat_write(self, leader: int, writes_ago: int) -> None:
-        """Deliver a copy of an earlier write to a leader, if there is any."""
+        """Deliver a copy of an earlier write to a leader, if there is any.
+
+        ``writes_ago`` is 0 for the newest write of any client. A value beyond the oldest write wraps around.
+        """
         # The newest write comes first. Only a get has an empty value.
         writes = [call.request for call in reversed(self.clients.calls) if call.request.value]
         if writes:
@@ -435,9 +445,10 @@ class LabWorld(World):
             return
         request = self._leader_request(action.leader, action.prev_log_index, action.max_entries)
         if request is not None:
-            # An envelope names the step that sent it, and a reply confirms a leader for a get only if that
-            # step is not earlier than the get. The leader has not sent this request itself, so the reply must
-            # confirm nothing. Step 0 ensures that, because it precedes all gets.
+            # A leader may serve a get only after a majority has replied to messages that it sent since the
+            # get arrived. The lab checks that with ``step``, the number of the step that sent a message. The
+            # leader has not sent this request itself, so it gets step 0, which precedes all gets. ``echo``,
+            # the step of the last message from the receiver, is 0 for the same reason.
             self._deliver(action, Envelope(action.leader, action.follower, request, step=0, echo=0))
 
     def _leader_request(
@@ -472,8 +483,8 @@ class LabWorld(World):
         # The message is lost if its receiver is down or paused.
         if node.state is None or node.paused_until > self.now:
             return
-        # Heal the link for this one message, and cut it again afterward. Update the trace before and after,
-        # so that it shows both changes.
+        # A trace must not show a message that arrives over a cut link. So heal the link for this one message,
+        # and cut it again afterward. Update the trace before and after, so that it shows both changes.
         self._trace_link_states()
         link = _link_number(envelope.sender, envelope.to)
         original_cut_until = self.links.cut_until[link]  # the time until which the link is cut

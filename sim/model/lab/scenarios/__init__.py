@@ -127,8 +127,8 @@ def fixed_scenario_for(part: str, seed: int) -> FixedScenario | None:
     """Return the scenario of an additional run for this seed, or None if there is no such run.
 
     Every seed has one run, for which ``scenario_for`` chooses the scenario. A *fixed* scenario reaches its
-    state every time, so it needs few runs: one in every 100 seeds. The caller must give that run a first
-    configuration of three servers.
+    state every time, so it needs few runs: one in every 100 seeds. These scripts assume that the first
+    configuration has three servers, so the caller must set that up.
     """
     scenarios = _FIXED_SCENARIOS.get(part, [])
     # From the seed ``_FIXED_START`` on, consecutive seeds get one scenario each, until none is left.
@@ -176,15 +176,17 @@ def play(world: LabWorld, scenario: Scenario) -> None:
         # A script gives up if the servers do not reach the state that it needs. The run continues normally.
         with suppress(Abandoned):
             scenario.script(script)
-        # A script takes its actions at odd microseconds. End the fault phase at the next even microsecond, so
-        # that a replay of this run includes the last action.
+        # A script acts at odd microseconds and all other events happen at even ones, so that they never tie.
+        # A replay runs only what comes before the end of the fault phase. So end that phase at the next even
+        # microsecond, just after the last action.
         next_even_time = (world.now // 2 + 1) * 2
         world.run_until(next_even_time)
         # The FINALE action starts the liveness phase, and names the servers that keep running in it.
         finale = Action(ActionKind.FINALE, at=world.now, node=node_mask(script.survivors))
         world.choices.taken.append(finale)
     except BaseException:
-        # A violation has ended the script. The fault phase of a replay must last a little beyond this moment.
+        # A violation has ended the script. A replay runs only the events before ``duration_us``, so that must
+        # lie just after the event that has caused the violation.
         world.settings = replace(world.settings, duration_us=world.now + 2)
         raise
     world.settings = replace(world.settings, duration_us=world.now)

@@ -50,7 +50,8 @@ def late_votes(script: Script) -> None:
     # Wait until the delayed requests have arrived and the voters have replied.
     script.wait(delays=LONG_DELAY + 3)
     script.slow([candidate], delays=0)
-    # In the next election, only the third voter can reply, if there is one.
+    # In the next election, only the third voter can reply, if there is one. Its vote and the candidate's own
+    # are too few, because a cluster with a third voter has at least four servers.
     script.request_votes(candidate, voters, held_delays=2 * LONG_DELAY)
     third_voter_if_any = voters[2:3]
     script.connect([candidate, *third_voter_if_any])
@@ -63,7 +64,8 @@ def late_vote_requests(script: Script) -> None:
     """A candidate's requests arrive after another election has begun, in the same term or a later one."""
     first, *others = script.servers
     script.request_votes(first, voters=others, held_delays=2 * LONG_DELAY)
-    # The same server or another one campaigns while those requests are in flight.
+    # While those requests are in flight, the same server (in one of three runs) or another one campaigns. It
+    # does so once or twice, and each campaign raises its term.
     second = script.rng.choice((first, others[0], others[0]))
     voters = [server for server in others if server != second]
     for _ in range(script.rng.randint(1, 2)):
@@ -94,6 +96,8 @@ def rival_candidates(script: Script) -> None:
     # Both campaign in the same term. The loser's requests are delayed until the winner leads.
     script.request_votes(loser, voters=rest, held_delays=2 * LONG_DELAY)
     script.elect(winner, voters=rest)
+    # The winner's heartbeats must turn the loser into a follower. It must remain one when its delayed
+    # requests arrive and get their replies, during the wait.
     script.replicate_and_apply(winner, followers=[loser, *rest])
     script.wait(delays=2 * LONG_DELAY)
 
@@ -115,7 +119,8 @@ def votes_between_logs(script: Script) -> None:
     script.elect(newest, voters=empty)
     script.write(newest)
     script.expire_timer(newest)
-    # ``shortest`` raises its term above those of both leaders, so its rejections make them step down.
+    # The two leaders have the terms 1 and 2, and both still believe that they lead. Two campaigns take
+    # ``shortest`` from term 1 to term 3, so that it rejects their requests and they step down.
     for _ in range(2):
         script.request_votes(shortest, voters=empty, held_delays=0)
         script.wait(delays=2)
@@ -130,7 +135,10 @@ def votes_between_logs(script: Script) -> None:
 
 
 def duplicate_votes(script: Script) -> None:
-    """A candidate that needs two votes receives one vote twice. After a restart, it receives all."""
+    """A candidate receives one vote twice. After a restart, it receives the votes of all servers.
+
+    The cluster has five servers, so the candidate needs two votes besides its own.
+    """
     candidate, *voters = script.servers
     # The candidate is isolated once it has sent its requests, so the votes are cast but do not arrive.
     script.request_votes(candidate, voters, held_delays=0)
@@ -155,6 +163,6 @@ def stale_votes(script: Script) -> None:
     script.campaign(first, voters=[rest[0]])
     script.wait(delays=2)
     script.replay(to=first, kinds=[VoteReply])
-    # If ``first`` has counted the old vote, it has three of five votes and wrongly leads. ``second`` may now
-    # win the same term with the two servers that have not voted in it.
+    # If ``first`` has counted the old vote, it has three of five votes and wrongly leads. Finally, ``second``
+    # seeks another term from the two servers that have received no request of that election.
     script.elect(second, voters=[voter, rest[1]])

@@ -54,7 +54,8 @@ def changed_majority(script: Script) -> None:
         # A leader may start a change only after it has committed an entry of its term.
         script.write(leader, count=rng.randint(1, 3))
         script.replicate_and_apply(leader, followers=script.peers(leader))
-        # The leader appends a change and a command, which reach a random subset of its peers.
+        # The leader appends a change and a command, which reach a random subset of its peers. ``ids``
+        # includes the leader, so it is twice as likely as any other server to be the one that is changed.
         script.isolate_all()
         script.reconfigure(leader, server=rng.choice([leader, *world.ids]))
         script.write(leader)
@@ -96,8 +97,9 @@ def _miss_entries(script: Script, *, is_overwritten: bool, by_snapshot: bool) ->
     old, new, *rest = script.servers[:member_count]
     script.elect_and_commit(old, followers=[new, *rest])
     if member_count == MIN_MEMBERS and not by_snapshot:
-        # Add a member first. When the old leader loses its change, it must then return to a configuration
-        # from its log, and not to the initial one.
+        # In the smallest cluster, add a member first. When the old leader loses its change, it must then
+        # return to a configuration from its log, and not to the initial one. This does not apply to a
+        # snapshot, which brings its own configuration.
         added = script.servers[member_count]
         rest.append(added)
         script.reconfigure(old, server=added)
@@ -120,8 +122,8 @@ def _miss_entries(script: Script, *, is_overwritten: bool, by_snapshot: bool) ->
             script.reconfigure(new, server=changed)
         _catch_up_from_snapshot(script, leader=new, follower=old)
     else:
-        # The new leader's first entry after ``last_common`` conflicts with the old leader's log. So even that
-        # one entry makes the old leader remove its change.
+        # Callers combine this branch only with ``is_overwritten``. The new leader's first entry after
+        # ``last_common`` conflicts with the old leader's log, so even that one entry removes the change.
         _deliver_missing_entries(script, leader=new, follower=old, after_index=last_common, may_send_one=True)
     _exercise_configuration(script, server=old, changed=changed)
 
@@ -135,7 +137,8 @@ def _choose_changed_server(script: Script, leader: int, rest: list[int], *, may_
     """
     candidates = [script.servers[-1]]  # not a member, unless all servers are
     if len(rest) > 1:  # the cluster is large enough for a removal
-        # Add two members either way, so that they are chosen in two of three runs.
+        # Two of the three candidates are members, so at least two of three runs test a removal. If the leader
+        # may not be removed, ``rest[0]`` takes its place to keep that ratio.
         candidates.append(rest[0])
         candidates.append(leader if may_remove_leader else rest[0])
     return script.rng.choice(candidates)
@@ -160,6 +163,7 @@ def _deliver_missing_entries(
     """
     script.expire_timer(leader)  # a solution may append new commands only with its heartbeats
     if after_index < script.state(leader).log.last_index:
+        # One conflicting entry makes the follower remove all later ones without replacing them.
         count = script.rng.choice((1, 1, ALL)) if may_send_one else ALL
         script.deliver_entries(leader, follower, after_index=after_index, count=count)
 
@@ -176,6 +180,7 @@ def _append_lost_change(script: Script, leader: int, changed: int, *, by_snapsho
         beyond_snapshot = script.world.settings.snapshot_every + 4
         command_count = script.rng.choice((0, beyond_snapshot, beyond_snapshot))
     else:
+        # In two of three runs, the change is the first entry that is overwritten.
         command_count = script.rng.choice((0, 0, 2))
     for _ in range(command_count):
         script.write(leader)
@@ -198,7 +203,8 @@ def change_after_snapshot(script: Script) -> None:
     script.replicate_exactly(
         leader, followers=[follower, *others], after_index=last_common, count=command_count
     )
-    # The snapshot ends before the change, which the follower must therefore keep.
+    # The leader's snapshot ends before the change. The follower's log matches the snapshot, so it must keep
+    # the entries after it, and with them the new configuration.
     script.deliver_snapshot(leader, follower)
     _exercise_configuration(script, server=follower, changed=changed)
 
@@ -229,7 +235,11 @@ def restart_after_change(script: Script) -> None:
 
 
 def unknown_member(script: Script) -> None:
-    """A new member campaigns and leads. One of the other members does not know that it has joined."""
+    """A new member campaigns and leads. One of the other members does not know that it has joined.
+
+    That member must still vote for the new one and accept its entries, because a server handles requests from
+    outside its configuration too (thesis 4.1).
+    """
     leader, behind, *_, joined = script.servers
     script.elect_and_commit(leader, followers=script.peers(leader))
     # The leader adds ``joined``, and commits that change without the member ``behind``.
@@ -249,13 +259,15 @@ def minority_becomes_majority(script: Script) -> None:
     """
     old, loyal, new, *rest = script.servers
     script.elect_and_commit(old, followers=[loyal, new, *rest])
-    # A new leader completes a write. Only ``loyal`` then confirms a get at the old leader.
+    # A new leader completes a write. The old leader then receives a get, but only ``loyal`` replies to its
+    # heartbeats. Two of five servers are too few to confirm the get, so it stays pending.
     script.elect(new, voters=rest)
     script.call(new, client=2, operation="append")
     script.replicate_and_apply(new, followers=rest)
     script.call(old, client=3, operation="get")
     script.replicate_and_apply(old, followers=[loyal])
-    # The new leader removes the other two servers. The old leader learns of that while its get is pending.
+    # The new leader removes the two servers in ``rest``, and the old leader learns of that. It and ``loyal``
+    # are now two of three members, so the earlier replies look like those of a majority.
     first_removed, second_removed = rest
     script.reconfigure(new, server=first_removed)
     script.replicate_and_apply(new, followers=[loyal, second_removed])
@@ -310,7 +322,8 @@ def rejected_change(script: Script, *, is_stale: bool) -> None:
     script.elect_and_commit(leader, followers=script.peers(leader))
     _commit_change(script, leader, added)
     _isolate_and_drain(script)
-    # Either the follower enters a later term, or the leader appends an entry that the follower lacks.
+    # Either the follower enters a later term by voting for another server, or the leader appends an entry
+    # that the follower lacks. ``removed`` is still a member here; the second change will remove it.
     if is_stale:
         script.elect(removed, voters=[follower, added])
     else:
@@ -407,9 +420,9 @@ def _exercise_configuration(script: Script, server: int, changed: int) -> None:
     script.expire_timer(server)
     script.wait(delays=3)
     script.replicate_and_apply(server, followers=script.peers(server))
-    # The next configuration that the leader appends shows which members it started from.
-    # The lab drops a request that would make the cluster too small, so make three. Once the leader has
-    # accepted one, it ignores the others, because only one change may be in progress.
+    # Request a change, because the configuration that the leader appends shows which members it started from.
+    # The lab drops a removal that would make the cluster too small, so try three different servers. Only one
+    # change may be in progress, so the leader ignores the requests after the first that it accepts.
     for other in script.rng.sample(world.ids, 3):
         script.reconfigure(leader=server, server=other)
 
@@ -417,11 +430,13 @@ def _exercise_configuration(script: Script, server: int, changed: int) -> None:
 def _time_out_until_campaign(script: Script, server: int) -> None:
     """Let a server's election timer expire until it campaigns, or often enough for the rules to object.
 
-    A member that wrongly believes that it has been removed would never campaign.
+    A member that wrongly believes that it has been removed would never campaign. The rules report a member
+    that stays silent for more than ``MAX_IDLE_TIMEOUTS`` election timeouts.
     """
     for _ in range(MAX_IDLE_TIMEOUTS + 1):
         script.expire_timer(server)
-        # ``idle_timeouts`` counts a member's election timeouts since it last sent a message.
+        # ``idle_timeouts`` counts a member's election timeouts since it last sent a message. So it is 0 if
+        # the server has just campaigned, or if it is not a member and need not campaign.
         if not script.world.servers[server].idle_timeouts:
             break
         script.wait(delays=1)

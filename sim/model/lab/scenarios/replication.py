@@ -52,9 +52,14 @@ class _Request(NamedTuple):
 
 
 def figure_8(script: Script) -> None:
-    """An entry of an earlier term reaches a majority, and is then overwritten."""
+    """An entry of an earlier term reaches a majority, and is then overwritten.
+
+    This is figure 8 of the Raft paper, with its steps (a) to (d). It catches a leader that commits an entry
+    of an earlier term because a majority stores it.
+    """
     s1, s2, s3, s4, s5 = script.servers
-    # (a) S1 leads, and replicates its entries only to S2.
+    # (a) S1 leads, and replicates its entries only to S2. The figure has one entry. Some runs have more, so
+    # that a solution that sends them in batches can be stopped before the entries of its next term.
     script.elect(s1, voters=[s2, s3, s4, s5])
     script.write(s1, count=script.rng.choice((1, 1, 4, 12)))
     script.replicate(s1, followers=[s2])
@@ -63,8 +68,8 @@ def figure_8(script: Script) -> None:
     script.elect(s5, voters=[s3, s4])
     script.write(s5)
     script.expire_timer(s5)
-    # (c) S1 leads again, and replicates all or half of its old entries to S3. With S1 and S2, a majority then
-    # stores them.
+    # (c) S1 leads again. S2 acknowledges the old entries in this term too, and S3 receives all or half of
+    # them. Three of five servers then store those, and S1 knows it.
     script.elect(s1, voters=[s2, s3, s4])
     script.replicate(s1, followers=[s2])
     half_index = max(1, last_old_index // 2)
@@ -75,7 +80,7 @@ def figure_8(script: Script) -> None:
 
 
 def earlier_term_on_majority(script: Script) -> None:
-    """As in figure 8, a majority acknowledges an old entry, but not the leader's no-op entry after it."""
+    """As in figure 8, a majority acknowledges an old entry, but no entry of the leader's current term."""
     leader, rival, *rest = script.servers
     # The leader and its rival lead in turn, and each appends an entry in isolation.
     script.elect(leader, voters=[rival, *rest])
@@ -86,7 +91,8 @@ def earlier_term_on_majority(script: Script) -> None:
     script.write(rival)
     # ``leader`` still believes that it leads. The followers reject its requests, so it steps down.
     script.replicate_and_apply(leader, followers=rest)
-    # The leader is elected again. The followers acknowledge only the entries of its first term.
+    # The leader is elected again, and appends an entry of its new term. The followers acknowledge only the
+    # entries of its first term, so it must not commit those yet.
     script.elect(leader, voters=rest)
     script.write(leader)
     script.replicate_exactly(leader, followers=rest, after_index=0, count=last_old_index)
@@ -130,6 +136,7 @@ def partial_requests(script: Script) -> None:
     script.write(new, count=rng.randint(2, 4))
     script.replicate_and_apply(new, followers=rest)
     script.isolate_all()
+    # These entries stay uncommitted, so the leader's log extends beyond its commit index.
     script.write(new, count=2)
     last_index = script.state(new).log.last_index
 
@@ -148,7 +155,8 @@ def partial_requests(script: Script) -> None:
         _Request(after_index=0, entries=1),  # the very first entry
     ]
     for request in before_repair + repair + after_repair:
-        after_index = max(0, request.after_index)  # ``last_common - 1`` is negative if no entry is common
+        # One request of ``before_repair`` starts at ``last_common - 1``, which is -1 if no entry is common.
+        after_index = max(0, request.after_index)
         script.deliver_entries(leader=new, follower=old, after_index=after_index, count=request.entries)
 
 
@@ -186,6 +194,8 @@ def divergent_logs(script: Script) -> None:
     script.elect(newer, voters=rest)
     script.write(newer)
     script.replicate(newer, followers=script.rng.choice((rest, [])))
+    # Only a bare majority keeps running after the scenario: these two, and a third server in a cluster of
+    # four or five. The cluster can then commit only if one of the two logs replaces the other's entries.
     majority_size = len(script.servers) // 2 + 1
     script.survivors = [longer, newer, rest[0]][:majority_size]
     # If this part of the lab has crashes, both logs must also survive a restart.
@@ -202,6 +212,8 @@ def idle_leader(script: Script) -> None:
     """
     leader, *followers = script.servers
     script.elect_and_commit(leader, followers)
+    # The lab reports a storm after 15,000 messages in a row that change nothing. An endless exchange delivers
+    # one message per delay, so 20 heartbeats to two followers exceed that within 400 delays.
     for _ in range(20):
         script.expire_timer(leader)
     script.wait(delays=400)
@@ -249,7 +261,9 @@ def lost_replies(script: Script) -> None:
     # After the scenario, only a bare majority runs. It includes the first follower, whose replies are lost in
     # both rounds below. So the cluster can commit only if replication to that follower recovers.
     script.survivors = script.servers[:majority_size]
-    extra_commands = script.world.settings.snapshot_every // 3  # so that the leader may take a snapshot
+    # ``snapshot_every`` is the limit on applied entries in a log (0: none). With a third of it added to each
+    # batch below, a few batches can make the leader take a snapshot.
+    extra_commands = script.world.settings.snapshot_every // 3
     # First the replies of one follower are lost, and then those of all.
     for silent in (followers[:1], followers):
         # These followers still receive requests, but all their own messages are lost.

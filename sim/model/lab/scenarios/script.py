@@ -293,7 +293,8 @@ class Script:
         self.connect([leader, *followers])
         for follower in followers:
             self.deliver_entries(leader, follower, after_index, count)
-        # The acknowledgments are already in flight. Isolation keeps the leader from sending further entries.
+        # ``deliver_entries`` runs a follower's handler immediately, so the acknowledgments are already in
+        # flight and still arrive. The isolation keeps the leader from sending further entries.
         self.isolate_all()
         self.wait(delays=2)
         # A solution may advance its commit index only when it sends heartbeats.
@@ -323,6 +324,7 @@ class Script:
             # ``base_index`` is the last index that the leader's snapshot covers.
             if self.state(leader).log.base_index >= last_index:
                 return
+            # Only the leader has to apply this command, so the followers need not learn that it is committed.
             self.write(leader)
             self.replicate(leader, followers)
 
@@ -342,6 +344,7 @@ class Script:
             # The world keeps the messages of each link in the order in which they were sent.
             link_history = self.world.history.get((sender, to), [])
             messages = [message for message in link_history if message.sent_at < before]
+            # Skip repetitions of the same message, so that heartbeats do not use up the ``limit``.
             positions = _distinct_positions(messages, kinds)
             for position in self.rng.sample(positions, min(limit, len(positions))):
                 # ``replay_message`` identifies a message by the time at which it was sent. Of several with

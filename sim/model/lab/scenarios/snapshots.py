@@ -29,7 +29,8 @@ def snapshot_within_log(script: Script) -> None:
     """
     log_limit = script.world.settings.snapshot_every
     old, new, *rest = script.servers
-    # The old leader appends entries in isolation: more than the new leader's snapshot will cover.
+    # The old leader appends entries in isolation: more than the new leader's snapshot will cover. That
+    # snapshot ends after about ``log_limit + 1`` entries, and the rest of the 6 is a margin.
     script.elect(old, voters=[new, *rest])
     script.write(old, count=log_limit + 6)
     script.expire_timer(old)
@@ -74,12 +75,14 @@ def _send_outdated_snapshots(script: Script, *, leader: int, follower: int, rest
 def snapshot_of_earlier_term(script: Script) -> None:
     """A snapshot's last entry has an earlier term than the follower's entry at that index.
 
-    The follower's log conflicts with the snapshot although its term is higher, so it must discard that log.
+    The follower must discard its log, because any other term at that index is a conflict. This catches a
+    solution that does so only if its own entry has the earlier term.
     """
     log_limit = script.world.settings.snapshot_every
     leader, follower, *rest = script.servers
-    # Both lead in turn and append in isolation, so the follower's entries have the later term.
-    # The leader's log is about long enough for a snapshot, and the follower's extends beyond it.
+    # Both lead in turn and append in isolation, so the follower's entries have the later term. The leader's
+    # log is about long enough for a snapshot. The follower's is longer by an arbitrary margin, so that it has
+    # an entry at the snapshot's last index.
     leader_entries = log_limit + script.rng.randint(0, 2)
     follower_entries = log_limit + 6
     for server, count in ((leader, leader_entries), (follower, follower_entries)):
@@ -103,6 +106,7 @@ def snapshot_at_candidate(script: Script) -> None:
     for _ in range(2):
         script.write(leader, count=script.world.settings.snapshot_every + 1)
         script.replicate_and_apply(leader, followers=rest)
-    # The candidate receives the latest snapshot, and then those that the leader has sent it earlier.
+    # The candidate receives the latest snapshot. Then it receives any that the leader has sent during the
+    # isolation: the network has dropped those, but the lab has recorded them for ``replay``.
     script.deliver_snapshot(leader=leader, follower=candidate)
     script.replay(to=candidate, kinds=[InstallSnapshot])

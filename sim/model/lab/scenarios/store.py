@@ -60,11 +60,13 @@ def retry_at_new_leader(script: Script) -> None:
         script.restart(*script.servers)
     script.elect(behind, voters=rest)
     script.replicate_and_apply(behind, followers=rest)
-    # ``behind`` now leads. It receives copies of old writes, and then the clients' retries.
+    # ``behind`` now leads. It receives copies of a few random writes (each client has made two), and then the
+    # clients' retries.
     for _ in range(3):
         script.repeat_write(behind, writes_ago=script.rng.randrange(2 * CLIENTS))
     for client in range(1, CLIENTS + 1):
-        # Each client still waits for its append, so this is a retry of that append.
+        # A client that still waits for a response ignores ``operation`` and retries. So this is not a get,
+        # but a retry of the append whose response was lost.
         script.call(behind, client=client, operation="get")
     script.replicate_and_apply(behind, followers=rest)
 
@@ -93,8 +95,9 @@ def replaced_requests(script: Script) -> None:
     script.stall(old, duration_us=rng.choice((2, 150_000)))
     script.replicate_and_apply(new, followers=[old, *rest])
     script.elect_and_commit(old, followers=rest)
-    script.wait(delays=75)  # longer than the stall
-    # Keep all servers running after the scenario, including the old leader.
+    # A message delay is 2 ms, so the longer stall ends during this wait.
+    script.wait(delays=75)
+    # Keep all servers running after the scenario, so that the old leader can still give a wrong response.
     script.survivors = script.servers
 
 
@@ -118,8 +121,9 @@ def repeated_writes(script: Script) -> None:
             script.replicate_and_apply(leader, followers)
             script.call(leader, client=1, operation="append")
         script.replicate_and_apply(leader, followers)
-        # A late copy of client 1's first write arrives. An append returns the whole value, so the next one
-        # shows whether the server has executed that write again.
+        # A late copy of client 1's first write arrives. Two writes have begun since then: that of client 2,
+        # and client 1's new one. An append returns the whole value, so client 3 sees whether the server has
+        # executed the copy.
         script.repeat_write(leader, writes_ago=2)
         script.call(leader, client=3, operation="append")
         script.replicate_and_apply(leader, followers)
@@ -129,7 +133,8 @@ def many_clients(script: Script) -> None:
     """Many clients write once each. Copies of all requests then arrive, so every session is still needed."""
     leader, *followers = script.servers
     script.elect_and_commit(leader, followers)
-    first_client = CLIENTS + 2  # the liveness phase uses the lower IDs
+    # The other scenarios use the IDs up to ``CLIENTS``, and the liveness phase uses one more for its gets.
+    first_client = CLIENTS + 2
     for client in range(first_client, first_client + _MANY_CLIENTS):
         script.call(leader, client=client, operation="append")
         script.replicate_and_apply(leader, followers)
@@ -144,7 +149,11 @@ def many_clients(script: Script) -> None:
 
 
 def deposed_leader(script: Script) -> None:
-    """A leader gets a read after its successor has completed a write. It reaches only a minority."""
+    """A replaced leader receives a get after its successor has completed a write.
+
+    The old leader's store lacks that write, so it must not serve the get. The scenario offers it three kinds
+    of false confirmation: replies from too few followers, old replies, and rejections.
+    """
     old, loyal, new, *rest = script.servers
     script.elect(old, voters=[loyal, new, *rest])
     # These calls leave replies on the links, which are delivered again below.
@@ -161,7 +170,8 @@ def deposed_leader(script: Script) -> None:
     script.elect(new, voters=rest)
     script.call(new, client=2, operation="append")
     script.replicate_and_apply(new, followers=rest)
-    # Neither one follower nor old replies may confirm a get at the old leader.
+    # The old leader reaches only ``loyal``, and two of five servers are no majority. The old replies, which
+    # are then delivered again, were sent before the get arrived, so they must not count.
     script.call(old, client=3, operation="get")
     script.replicate_and_apply(old, followers=[loyal])
     replayed_kinds = script.rng.choice(([AppendReply], []))  # the empty list selects all kinds
@@ -174,15 +184,18 @@ def deposed_leader(script: Script) -> None:
 
 
 def _reelect_with_stale_store(script: Script, *, old: int, new: int, rest: list[int]) -> None:
-    """Elect an old leader again while a get from its earlier term is pending, and send it more gets.
+    """Elect an old leader again while a get from its earlier term is still pending.
 
-    Its log catches up with that of the leader ``new``, but its state machine stalls and lacks the writes.
+    A leader numbers its rounds of heartbeats, and serves a get once a majority has replied to the get's
+    round. A solution that keeps its pending gets when it steps down takes a round of its new term as the
+    confirmation of the old get. It then responds from a store that lacks the write of the leader ``new``.
     """
+    # The log of ``old`` catches up, so that it can win. But the stall keeps it from applying the write.
     script.stall(old, duration_us=200_000)
     script.replicate_and_apply(new, followers=[old, *rest])
     script.elect(old, voters=rest)
-    # Each of these requests may start a new round of heartbeats. The replies to those rounds must not confirm
-    # the get that is still pending from the earlier term.
+    # One new get and three retries of it. Each may start a round, so a solution that counts its rounds from 0
+    # in each term reaches the round number of the old get again.
     for _ in range(4):
         script.call(old, client=1, operation="get")
     script.replicate_and_apply(old, followers=rest)
@@ -223,13 +236,15 @@ def rounds_of_earlier_term(script: Script) -> None:
     leader, new, *rest = script.servers
     followers = [new, *rest]
     script.elect_and_commit(leader, followers)
-    for _ in range(5):  # more rounds than in its next term
+    # Each get starts a round of heartbeats. Any count will do that exceeds the rounds of the next term.
+    for _ in range(5):
         script.call(leader, client=1, operation="get")
         script.replicate_and_apply(leader, followers)
     # After a restart, the leader begins a new term, and its count of rounds starts again.
     script.restart(leader)
     script.elect_and_commit(leader, followers)
-    # Enough followers for a majority reject the old requests. The rejections are lost for now.
+    # Enough followers for a majority receive the requests of the earlier term again, and reject them. The
+    # isolation drops the rejections, but the lab records them, so ``replay`` can deliver them below.
     script.isolate_all()
     followers_for_majority = len(script.servers) // 2
     for follower in followers[:followers_for_majority]:
@@ -240,7 +255,8 @@ def rounds_of_earlier_term(script: Script) -> None:
     script.elect(new, voters=rest)
     script.call(new, client=2, operation="append")
     script.replicate_and_apply(new, followers=rest)
-    # The replaced leader receives a get, and then the rejections, which must not confirm it.
+    # The replaced leader receives a get, and then the rejections, which must not confirm it. The timer
+    # expires before and after those, because a solution may start rounds and serve gets only then.
     script.call(leader, client=3, operation="get")
     script.expire_timer(leader)
     script.replay(to=leader, limit=ALL, before=replaced_at)
@@ -265,7 +281,8 @@ def read_at_new_leader(script: Script) -> None:
     script.replicate(old, followers=[new, *rest[: len(rest) // 2]])
     script.wait(delays=2)
     script.elect(new, voters=rest)
-    # The new leader receives a get, possibly while it cannot apply entries.
+    # The new leader has the write in its log, but does not know yet that it is committed. It receives a get,
+    # possibly while it cannot apply entries.
     if script.rng.random() < 0.5:
         script.stall(new, duration_us=60_000)
     script.call(new, client=2, operation="get")
