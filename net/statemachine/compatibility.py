@@ -124,6 +124,13 @@ def _bytes_as_dict(table: Group) -> int:
     return table.size * dict_bytes // max(row_bytes, 1)
 
 
+def _version_advice(schema: Schema, active: Schema) -> str:
+    """Return the words that precede the advice to convert; "" if the class already has a new version."""
+    if schema.version > active.version:
+        return ""
+    return f"declare version={active.version + 1} and "
+
+
 # ---- fields
 
 
@@ -218,8 +225,8 @@ def _check_fields(candidate: Candidate, active: Schema, contents: Contents) -> s
     if plan.unreadable:
         reasons = "; ".join(f"the field {reason}" for reason in plan.unreadable.values())
         return (
-            f"{reasons}. Deploy a class that has the stored types, or declare version={active.version + 1} "
-            "and convert them: with @tercet.convert for the values of a class, with "
+            f"{reasons}. Deploy a class that has the stored types, or {_version_advice(schema, active)}"
+            "convert them: with @tercet.convert for the values of a class, with "
             "tercet.field(formerly=...) for a renamed field, or else in upgrade"
         )
     return _check_skipped_versions(schema, active)
@@ -294,8 +301,8 @@ def merged_events(schema: Schema, active: Schema, contents: Contents) -> dict[st
             shapes[name] = merger.merge(name, stored, declared)
         except Mismatch as reason:
             raise Mismatch(
-                f"the event {reason}. Deploy a class that has the stored types, or declare "
-                f"version={active.version + 1} and convert them with @tercet.convert"
+                f"the event {reason}. Deploy a class that has the stored types, or "
+                f"{_version_advice(schema, active)}convert them with @tercet.convert"
             ) from None
     return shapes
 
@@ -367,7 +374,7 @@ def merged_commands(schema: Schema, active: Schema, contents: Contents) -> dict[
             raise Mismatch(
                 f"{command} has pending timers, and its parameter {reason}. Keep the command as it is until "
                 "those timers have fired or are cancelled, and add another command for new timers. To change "
-                f"the class of an argument, declare version={active.version + 1} and use @tercet.convert"
+                f"the class of an argument, {_version_advice(schema, active)}use @tercet.convert"
             ) from None
     return shapes
 

@@ -16,6 +16,8 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any, Final, NoReturn, Self, TypeVar
 
+import msgspec
+
 from tercet.core.group import Group
 
 from .codec import Codec, StoredModels
@@ -427,7 +429,10 @@ class ItemCodec:
             return self.value.decode(data)
         except Exception as problem:  # a ``KeyError`` of ``__post_init__`` must not look like a missing key
             item = f"{self.name}[{self.key.decode(row_key)!r}]"
-            raise TypeError(f"the stored item {item} cannot be read: {problem!r}") from problem
+            # The errors of a conversion and of the decoder explain themselves. Others need their class.
+            is_explained = isinstance(problem, TypeError | msgspec.ValidationError)
+            reason = str(problem) if is_explained else repr(problem)
+            raise TypeError(f"the stored item {item} cannot be read: {reason}") from problem
 
     def writes(self, table: Any, owner: object, stored_models: StoredModels) -> list[Write]:
         """Return the writes that store the changes of a call to this field.

@@ -117,6 +117,18 @@ def test_event_that_a_rollback_omits_keeps_its_type_and_is_not_left_unconverted(
     assert "cannot be converted without that class" in harness.why_unreadable(release({}, 2, **CENTS))
 
 
+@pytest.mark.parametrize("version", [1, 2])
+def test_remedy_for_events_and_timers_names_a_new_version_only_if_the_class_has_none(version: int) -> None:
+    with_event = Harness(shop(WiderPaid))
+    with_event.call("pay")
+    with_pending_timer = Harness(with_timer("source: str"))
+    run(with_pending_timer, lambda self: self.set_timer("t", 5, self.move, "a"))
+    for harness, changed in ((with_event, shop(Paid)), (with_pending_timer, with_timer("source: int"))):
+        reason = harness.why_unreadable(type("Shop", (changed,), {}, name="shop", version=version))
+        assert "@tercet.convert" in reason
+        assert ("declare version=2" in reason) == (version == 1)
+
+
 # ---- timers
 
 

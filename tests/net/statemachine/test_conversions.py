@@ -493,3 +493,19 @@ def test_failed_upgrade_is_retried_after_it_has_failed_on_a_majority() -> None:
         assert stored_schemas(nodes["n1"].machine.custom.groups)["shop"].version == 2
 
     tercet.SimulatedWorld(1, members=2, machines=[first]).run(test)
+
+
+def test_item_whose_conversion_fails_is_reported_without_a_nested_error() -> None:
+    harness = filled(1)
+    failing = conversion(Cents, 2, lambda old: old["cost"])
+    deploy(harness, release({"data": Table[int, Cents]}, 2, to_cents=failing))
+
+    def error_of_read(self: Any) -> str:
+        with pytest.raises(TypeError) as raised:
+            self.data[0]
+        return str(raised.value)
+
+    assert run(harness, error_of_read) == (
+        "the stored item Shop.data[0] cannot be read: "
+        "the conversion to_cents to version 2 raised KeyError: 'cost'"
+    )

@@ -54,7 +54,8 @@ def test_class_that_cannot_read_a_field_is_named_with_the_remedy(old: Any, new: 
             assert not found
         else:
             assert problem in found
-            assert bool(problem) == ("state machine seats" in found and "version=2" in found)
+            assert bool(problem) == ("state machine seats" in found and "@tercet.convert" in found)
+            assert ("declare version=2" in found) == (bool(problem) and version == 1)
     assert not harness.why_unreadable(machine(new, 2, upgrade=lambda *_: None))
 
 
