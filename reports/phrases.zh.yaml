@@ -6,6 +6,8 @@
 "log entries on disk: {0}; term {1}": "磁盘上有 {0} 个日志条目，任期 {1}"
 "tick": "时钟滴答"
 "its election timeout expires": "选举超时"
+"its heartbeat timer expires": "心跳定时器到期"
+"runs on_start": "运行 on_start"
 "receives from {0}: {1}": "收到 {0} 的消息：{1}"
 "client request: {0}": "客户端请求：{0}"
 "client request: {0} and {1} more": "客户端请求：{0} 以及另外 {1} 个"

@@ -17,7 +17,7 @@ from tercet.core.raft import (
     Tick,
     VoteReply,
 )
-from tercet.core.trace import Step
+from tercet.core.trace import Start, Step
 from tercet.sim.model.lab import OWN_MESSAGE
 
 from ..i18n import Phrase, join_phrases
@@ -33,19 +33,34 @@ class LabSteps:
     def __init__(self, name: Name) -> None:
         self._name = name
         self._rounds: dict[tuple[int, int], int] = {}  # of the latest message, by sender and receiver
+        self._start: tuple[int, int] | None = None  # the server and time of a start that no step has followed
+
+    def started(self, start: Start) -> None:
+        """Note that a server starts."""
+        self._start = start.node, start.time_ns
 
     def describe(
-        self, step: Step, term: int, role: int, title: Phrase, details: list[Phrase]
+        self, step: Step, term: int, old_role: int, role: int, title: Phrase, details: list[Phrase]
     ) -> tuple[Phrase, list[Phrase], bool]:
         """Return a step's title and details, and whether to show it even if it changes no state.
 
         Args:
             term: The server's term before the step.
-            role: Its role after the step.
+            old_role, role: Its role before and after the step.
             title, details: The description that the step would have in any other trace.
         """
         event, is_notable = step.event, False
-        if isinstance(event, Applied) and step.effects.committed:
+        follows_start = self._start == (step.node, step.time_ns)
+        self._start = None
+        if isinstance(event, Tick):
+            # The lab records a tick only if a timer expires, or if ``on_start`` has done something.
+            if follows_start:
+                title = "runs on_start"
+            elif old_role == Role.LEADER:
+                title = "its heartbeat timer expires"
+            else:
+                title = "its election timeout expires"
+        elif isinstance(event, Applied) and step.effects.committed:
             title = "applies entry {0}: {1}", event.index, entry_label(step.effects.committed[0], self._name)
             details = [each for each in details if each[0] != "applies {0}"]
         elif isinstance(event, SnapshotInstalled):  # also after a restart
@@ -72,8 +87,6 @@ class LabSteps:
         receivers: dict[Phrase, list[Phrase]] = {}
         for sent in filter(is_own_message, step.effects.send):
             receivers.setdefault(message_text(sent), []).append(self._name(sent.to))
-        if receivers and isinstance(event, Tick) and role != Role.LEADER:
-            title = "its election timeout expires"
         details = details + [("sends {0} to {1}", text, join_phrases(to)) for text, to in receivers.items()]
         return title, details, is_notable or bool(details)
 

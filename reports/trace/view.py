@@ -308,6 +308,7 @@ class _ViewBuilder:
         mismatch = self._replay_record(position, record)
         node.state = self.replay.states.get(record.node)
         node.up = True
+        self.lab_steps.started(record)
         hard = record.hard_state
         base = 0 if record.snapshot is None or not self.is_lab else record.snapshot.index
         seat = NON_MEMBER if self.is_lab and record.node not in record.config.voters else VOTER
@@ -346,10 +347,13 @@ class _ViewBuilder:
         rejections = tuple([rejection_text(rejection, self.name_of) for rejection in effects.rejections])
         change = self._change(node, effects, now)
         different = () if self.is_lab else tuple(differences(record, node.known, now))
-        term, node.known = node.known["term"], now
+        before = node.known
+        node.known = now
         weight, title = self._weight(record, change, sent, lines), self._headline(record, change)
         if self.is_lab:
-            title, lines, is_notable = self.lab_steps.describe(record, term, now["role"], title, lines)
+            title, lines, is_notable = self.lab_steps.describe(
+                record, before["term"], before["role"], now["role"], title, lines
+            )
             weight = max(weight, STATE_CHANGE) if is_notable else weight
             if isinstance(event, Receive) and (event.message.sender, record.node) in self.conditions.cut:
                 lines = ["sent before the link was cut", *lines]

@@ -8,7 +8,7 @@ from functools import cache
 import pytest
 
 from tercet.core.trace import read_trace
-from tercet.lab import Configuration, Entry
+from tercet.lab import Configuration, Entry, RequestVote, Role, Server
 from tercet.reports.i18n import render_phrase
 from tercet.reports.lab.explain import failure_play
 from tercet.reports.lab.parts import PARTS, find_failure, trace_run
@@ -108,3 +108,28 @@ def test_duplicate_member_has_a_hint() -> None:
 
 def test_read_step_names_the_handler() -> None:
     assert any(step.startswith("runs on_read") for step in report("read through the log"))
+
+
+class FailsInThirdTimeout(Server):
+    def on_start(self) -> None:
+        self.current_term = 1
+
+    def on_election_timeout(self) -> None:
+        if self.current_term == 3:
+            raise ValueError("mine")
+        self.current_term += 1
+        self.role = Role.CANDIDATE
+        self.voted_for = self.me
+        for other in self.others:
+            self.send(other, RequestVote(self.current_term, 0, 0))
+
+
+def test_steps_name_the_timer_or_the_start_that_caused_them() -> None:
+    assert not any(step.startswith("tick") for step in report(STALE_READ))
+    failure = find_failure(PARTS[0], FailsInThirdTimeout)
+    assert failure is not None
+    trace = read_trace(trace_run(PARTS[0], FailsInThirdTimeout, failure.schedule, ""))
+    steps = failure_play(trace, failure.rule, failure.text).view.steps
+    last = [step for step in steps if step.kind == "tick"][-1]
+    titles = [step.title for step in steps if step.kind == "tick" and step.node == last.node]
+    assert titles == ["runs on_start", *["its election timeout expires"] * 3]
