@@ -126,7 +126,11 @@ async def run_member(
 async def _run(world: World, config: MemberConfig, task_status: trio.TaskStatus[RunningMember]) -> None:
     with ExitStack() as resources:
         listeners = Listeners(world)
-        resources.callback(world.probe.log, "info", "closed etcd server", name=config.name)
+        # The log records its caller. Without the lambda, that would be ``contextlib``.
+        # ``world`` and ``config`` are replaced below, so it takes their values as arguments.
+        resources.callback(
+            lambda probe, name: probe.log("info", "closed etcd server", name=name), world.probe, config.name
+        )
         resources.callback(listeners.close)
         check_directory(world.disk, config.data_dir, config.wal_directory)
         config = await discover(world, with_auto_certificates(world, config))

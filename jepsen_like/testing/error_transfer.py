@@ -289,8 +289,9 @@ def _globals_for_pytest(frame: FrameType) -> dict[str, Any]:
 
 def _argument_names(code: CodeType) -> tuple[str, ...]:
     """Return the names of the variables that pytest shows as a function's arguments."""
-    # The arguments come first in ``co_varnames``. ``co_argcount`` excludes ``*args`` and ``**kwargs``.
-    count = code.co_argcount
+    # The arguments come first in ``co_varnames``. Their order is positional, keyword-only, ``*args``,
+    # ``**kwargs``.
+    count = code.co_argcount + code.co_kwonlyargcount
     if code.co_flags & inspect.CO_VARARGS:
         count += 1
     if code.co_flags & inspect.CO_VARKEYWORDS:
@@ -466,16 +467,16 @@ def _rebuild_traceback(frames: list[_Frame]) -> TracebackType | None:
 def _rebuild_frame(described: _Frame) -> FrameType:
     """Return a frame with the original's function name, variables and position in the source.
 
-    Python has no constructor for frames. So this compiles a stub: a generator named ``function``, which takes
-    the original's variables as parameters and yields at the original's position. It runs the stub to that
+    Python has no constructor for frames. So this compiles a stub: a generator named ``function``, which has
+    the original's arguments and variables and yields at the original's position. It runs the stub to that
     ``yield``, and takes its frame.
     """
-    namespace = dict(described.module_globals)
+    namespace: dict[str, Any] = dict(described.module_globals, __variables__=described.variables)
     exec(compile(_stub_module(described), described.file, "exec"), namespace)
     stub = namespace.pop("function")
     # Rename the stub after compiling it, because an original name such as ``<lambda>`` is not an identifier.
     stub.__code__ = stub.__code__.replace(co_name=described.function, co_qualname=described.function)
-    generator = stub(**described.arguments, **described.variables)
+    generator = stub(**described.arguments)
     next(generator)
     frame: FrameType = generator.gi_frame
     # Keep the generator alive, because closing it would clear the variables of its frame.
@@ -486,15 +487,15 @@ def _rebuild_frame(described: _Frame) -> FrameType:
 def _stub_module(described: _Frame) -> ast.Module:
     """Return the syntax tree of a generator ``function`` that yields at the frame's position in the source.
 
-    Its parameters are the frame's variables. Those that were not arguments are keyword-only, so that pytest
-    does not show them as arguments.
+    Its parameters are the frame's arguments. It assigns the other variables from the global
+    ``__variables__``, because pytest shows every parameter as an argument.
     """
     module = ast.parse("def function(): yield")
     function: Any = module.body[0]
     function.args.args = [ast.arg(name) for name in described.arguments]
-    function.args.kwonlyargs = [ast.arg(name) for name in described.variables]
-    # None means that a parameter has no default.
-    function.args.kw_defaults = [None] * len(described.variables)
+    for name in described.variables:
+        value = ast.parse(f"__variables__[{name!r}]", mode="eval").body
+        function.body.insert(-1, ast.Assign([ast.Name(name, ast.Store())], value))
 
     # Give every node the position of the failing expression, so that the ``yield`` is compiled with it.
     span = described.span or _Span(column=0, last_line=described.line, last_column=0)

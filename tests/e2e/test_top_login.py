@@ -47,7 +47,20 @@ def test_top_logs_in(cluster: Cluster, flags: str, typed: str) -> None:
 def test_top_says_why_it_is_not_logged_in(cluster: Cluster, flags: str, reason: str) -> None:
     result = run_top(cluster, flags)
     assert result.exit_code == 1
+    assert result.output.startswith("Request rejected: ")
     assert reason in " ".join(result.output.split())
+
+
+def test_poller_that_knows_the_members_reports_a_rejection(cluster: Cluster) -> None:
+    root = Settings((cluster.endpoints,), TIMEOUT, None, ("root", "se:cret"))
+    poller = top.StatusPoller(root)
+    assert poller.poll().leader
+    # The same state as after a change of the password, which also invalidates the token.
+    poller._settings = root._replace(login=None, token="expired.1")
+    poller._login = ("root", "old")
+    status = poller.poll()
+    assert status.is_rejected
+    assert not status.members  # otherwise they are shown as unreachable
 
 
 def test_poller_replaces_an_invalid_token_and_keeps_the_new_one(cluster: Cluster) -> None:

@@ -264,6 +264,7 @@ async def test_member_logs_readiness_lines_and_stops_cleanly(tmp_path: Path) -> 
     for text in ("ready to serve client requests", "published", "closed etcd server"):
         assert text in lines
     assert '"level":"error"' not in lines
+    assert lines.count('"caller":"tercet.') == lines.count('"caller":')
     assert lines.index("set initial cluster version") < lines.index("ready to serve client requests")
 
 

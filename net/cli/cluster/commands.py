@@ -19,6 +19,7 @@ import click
 import trio
 from click.core import ParameterSource
 
+from tercet.net.cli.password_prompt import read_password
 from tercet.net.common import portable
 from tercet.net.common.command_hints import command
 from tercet.net.real.bind_errors import port_owner
@@ -241,7 +242,7 @@ def _add_command(action: str, text: str) -> None:
     @click.pass_context
     def call(context: click.Context, data_dir: Path | None, name: str = "", user: str = "") -> None:
         if user and ":" not in user:
-            user += ":" + click.prompt("Password", hide_input=True, err=True)
+            user += ":" + read_password(user)
         _send_command(context, action, name, data_dir, user)
 
     if action != "status":

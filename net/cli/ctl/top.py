@@ -19,8 +19,9 @@ from rich.table import Table
 from rich.text import Text
 
 from tercet.core.errors import TercetError
-from tercet.core.rpc_errors import USER_EMPTY, RpcError
+from tercet.core.rpc_errors import USER_EMPTY, RpcError, RpcRejected, Status
 from tercet.core.wire.proto import rpc_pb2 as rpc
+from tercet.net.cli.password_prompt import read_password
 from tercet.net.client.rpc.retry import wants_token
 from tercet.net.server.console.fault_tolerance import fault_tolerance
 from tercet.net.tls.settings import ClientTls
@@ -46,6 +47,7 @@ class ClusterStatus:
     writes: float | None = None  # revisions per second since the last poll
     error_message: str = ""
     errors: dict[int, str] = field(default_factory=dict)  # why a member did not respond
+    is_rejected: bool = False  # ``error_message`` is a member's rejection; ``members`` is then empty
 
     @property
     def leader(self) -> int:
@@ -73,7 +75,7 @@ class StatusPoller:
 
     def poll(self) -> ClusterStatus:
         """Query all members concurrently. Members that time out count as unreachable."""
-        error_message = ""
+        list_error: TercetError | None = None
         known = tuple(url for member in self._members for url in member.clientURLs)
         try:
             endpoints = known or self._settings.endpoints
@@ -81,24 +83,35 @@ class StatusPoller:
             response = self._call(endpoints, path, rpc.MemberListRequest(), rpc.MemberListResponse)
             self._members = tuple(sorted(response.members, key=lambda one: (not one.name, one.name)))
         except TercetError as error:
-            error_message = _describe(error)
+            list_error = error
         with ThreadPoolExecutor(max_workers=max(1, len(self._members))) as pool:
-            found = list(zip(self._members, pool.map(self._fetch_status, self._members), strict=True))
-        states = {member.ID: state for member, state in found if not isinstance(state, str)}
-        errors = {member.ID: state for member, state in found if isinstance(state, str)}
-        return ClusterStatus(
-            self._members, states, self._rate(states), "" if states else error_message, errors
-        )
+            results = list(pool.map(self._fetch_status, self._members))
+        states = {}
+        errors = {}
+        for member, result in zip(self._members, results, strict=True):
+            if isinstance(result, rpc.StatusResponse):
+                states[member.ID] = result
+            else:
+                errors[member.ID] = "it has not started yet" if result is None else _describe(result)
+        writes = self._rate(states)
+        if states:
+            return ClusterStatus(self._members, states, writes, errors=errors)
+        for failure in (list_error, *results):
+            # A wrong password, for example, is unrelated to the members' health, unlike a missing leader.
+            if isinstance(failure, RpcRejected) and failure.code != Status.UNAVAILABLE:
+                return ClusterStatus((), error_message=_describe(failure), is_rejected=True)
+        error_message = "" if list_error is None else _describe(list_error)
+        return ClusterStatus(self._members, error_message=error_message, errors=errors)
 
-    def _fetch_status(self, member: rpc.Member) -> rpc.StatusResponse | str:
-        """Return the member's status, or the reason why there is none."""
+    def _fetch_status(self, member: rpc.Member) -> rpc.StatusResponse | TercetError | None:
+        """Return the member's status, the request's error, or None if the member has not started yet."""
         if not member.clientURLs:
-            return "it has not started yet"
+            return None
         try:
             path = "/etcdserverpb.Maintenance/Status"
             return self._call(tuple(member.clientURLs), path, rpc.StatusRequest(), rpc.StatusResponse)
         except TercetError as error:
-            return _describe(error)
+            return error
 
     def _call(
         self, endpoints: Sequence[str], path: str, request: Any, response_type: type[ResponseT]
@@ -143,12 +156,14 @@ def _read_login(user: str, password: str) -> tuple[str, str] | None:
         return user, password
     name, colon, password = user.partition(":")
     if not colon:
-        password = click.prompt("Password", hide_input=True, err=True)
+        password = read_password(name)
     return name, password
 
 
 def render(status: ClusterStatus) -> Group:
     """Render the fault tolerance summary and one row per member."""
+    if status.is_rejected:
+        return Group(Text(f"Request rejected: {status.error_message}", "bold red"))
     if not status.members:
         return Group(Text(f"Cluster unreachable: {status.error_message}", "bold red"))
     leader = status.leader

@@ -129,6 +129,20 @@ def test_error_keeps_its_text_causes_and_members_and_gets_a_substitute_class() -
     assert type(first.__cause__) is FileNotFoundError
 
 
+@pytest.mark.parametrize("shows_locals", [False, True])
+def test_rebuilt_frame_has_all_arguments_and_no_other_variable_among_them(shows_locals: bool) -> None:
+    def fail(first: int, *rest: int, keyword: int, **options: int) -> None:
+        total = first + keyword
+        raise ValueError(total)
+
+    with pytest.raises(ValueError) as caught:
+        fail(1, 2, keyword=3, other=4)
+    rebuilt = rebuild_error(describe_error(caught.value, exception_classes(), shows_locals=shows_locals))
+    frame = pytest.ExceptionInfo.from_exception(rebuilt).traceback[-1].frame
+    assert {name for name, _ in frame.getargs(var=True)} == {"first", "rest", "keyword", "options"}
+    assert ("total" in frame.f_locals) == shows_locals
+
+
 def test_set_up_runs_once_and_each_run_gets_a_durable_copy_of_its_files() -> None:
     ended: list[float] = []
 
