@@ -391,16 +391,20 @@ def _kv_operation(call: _Call) -> Operation:
     if call.name == "delete":
         # The model has no deletion. It reads a missing key as "", so writing "" has the same effect.
         return _operation(call, name="put", key=key, arguments=("",), result=None)
+    # ``_checked_result`` replaces a result that the model does not check, such as that of a put, with None.
     return _operation(call, name=call.name, key=key, arguments=call.args[1:], result=_checked_result(call))
 
 
 def _register_operation(call: _Call, register_values: _RegisterValues) -> Operation:
     """Convert a call to an operation of a register or a counter. That is one object, so it has no key."""
+    # A written value becomes the state of the model, which the checker hashes. ``as_state`` replaces an
+    # unhashable value, such as a list, with a hashable label, and keeps True distinct from 1.
     arguments = tuple(register_values.as_state(argument) for argument in call.args)
     if call.name == "read":
         # The model compares this result with the arguments of writes, so it needs the same form.
         result = register_values.as_state(call.result)
     else:
+        # The model checks the results of "cas" and "add". That of a write is replaced with None.
         result = _checked_result(call)
     return _operation(call, name=call.name, key="", arguments=arguments, result=result)
 
@@ -642,7 +646,8 @@ class _ClassModel:
         ``error`` if the model raises, and ``limitation`` if the call is random or uses the time.
 
         Returns:
-            The instance after the call, or IMPOSSIBLE if the call does not produce the recorded result.
+            The one ``_Instance`` after the call, or IMPOSSIBLE if the call does not produce the recorded
+            result. (``State`` is an alias of ``Hashable``.) ``step`` collects these instances in a frozenset.
         """
         index = operation.value
         assert isinstance(index, int)

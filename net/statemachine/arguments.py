@@ -76,11 +76,15 @@ def encode_arguments(
 
     An argument of the wrong type is not an error here, because the member rejects it.
 
+    By default, the JSON omits the unset fields of Pydantic models, and lists a set in its iteration order.
+    Each of the two flags changes one of these rules. No caller passes both.
+
     Args:
         args, named: The positional and the keyword arguments of the call, without ``self``.
-        is_stored: The arguments are for a timer. Include the unset fields of Pydantic models, because a later
-            class may have other defaults, and leave their validation to the caller of this function.
-        is_stable: Return the same text in every process, as the retry of an idempotency key needs.
+        is_stored: Include the unset fields, because the arguments are stored in a timer, which a later class
+            with other defaults may run. The validation of models is left to the caller of this function.
+        is_stable: Sort each set, so that every process produces the same text. A call with an idempotency key
+            needs this, because the cluster compares the arguments of a retry with those of the first call.
 
     Raises:
         TypeError: The names do not match the signature, or an argument would reach the method changed by its
@@ -98,10 +102,12 @@ def encode_arguments(
         # The member reports a wrong number of arguments, so the lengths may differ here.
         by_name = dict(zip(_parameters(function), args, strict=False))
 
+    # ``to_json`` includes the unset fields of models, and ``arguments_to_json`` omits them.
     encode: Callable[[Any], bytes] = to_json if is_stored else arguments_to_json
     for name, value in by_name.items():
         if type(value) not in EXACT_IN_JSON:
             _check_argument(function, name, value, encode, validate=not is_stored)
+    # The order of a set does not matter for the checks above, so only the final encoding sorts.
     if is_stable:
         encode = arguments_to_stable_json
     return encode(by_name if named else args).decode()

@@ -596,6 +596,7 @@ class Evaluator:
     def _serve(self, batch: Batch, progress: Progress, sessions: Sessions) -> Job:
         """Start or continue a request. It stays incomplete if the entry fills up or a call must wait."""
         request = progress.request
+        # A change of a subscription has the action CALL too, so only its options identify it.
         is_subscription_change = request.options is not None and request.options.subscription is not None
         if request.action != Action.CALL or is_subscription_change:
             self._serve_without_user_code(batch, progress, sessions)
@@ -621,7 +622,11 @@ class Evaluator:
         progress.is_complete = True
 
     def _serve_without_user_code(self, batch: Batch, progress: Progress, sessions: Sessions) -> None:
-        """Serve a request that calls no method of a state machine, and record its outcome in ``progress``."""
+        """Serve a request that calls no method of a state machine, and update ``progress``.
+
+        Opening a session and resetting the time have no result, so they only mark the request as complete.
+        The other requests also append their results or failures to ``progress.outcomes``.
+        """
         request = progress.request
         if request.action == Action.OPEN_SESSION:
             session_id = request.groups[0].session
@@ -629,6 +634,7 @@ class Evaluator:
         elif request.action == Action.MANAGE:
             progress.outcomes.append([self._manage(batch, request)])
         elif request.options is not None and request.options.subscription is not None:
+            # A change of a subscription has the action CALL too, so only its options identify it.
             progress.outcomes.append([self._change_subscription(batch, progress, request.options)])
         elif request.action == Action.RESET_TIME:
             self._reset_time(batch.wall)

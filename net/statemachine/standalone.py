@@ -30,23 +30,28 @@ _TIMERS_PER_INSTANT_MAX: Final = 100_000
 
 
 class Standalone:
-    """The rows and the time of an instance outside a cluster. The time starts at 0."""
+    """The rows and the time of an instance outside a cluster. The time starts at 0.
+
+    A test runs code of the instance in two ways. A *call* runs a command or a query, in a transaction of its
+    own. *Direct code* is any other method that the test invokes, such as ``upgrade``. Its effects reach the
+    rows later, in ``_store_fields``.
+    """
 
     def __init__(self, machine: type[Any]) -> None:
         self._definition = definition_of(machine)
         self._rows = PendingRows({})
         self._timers = TimerQueue(self._rows, self._definition.name)
         self._time = 0.0  # in seconds
-        #: Collects the timers and events of code that the test has called directly since the last call.
+        #: Collects the timers and events of direct code, until ``_store_fields`` writes them to the rows.
         self._outside: Transaction | None = None
-        #: Whether a call has read the time or set a timer.
+        #: Whether a command or a query has read the time or set a timer.
         self.uses_time = False
 
     def _scope(self) -> Scope:
         return Scope(self._definition, self._rows, Time(self._time))
 
     def outside_calls(self) -> Transaction:
-        """Return the transaction of code that a test calls directly, such as ``upgrade``."""
+        """Return the transaction for code that runs outside any command or query, such as ``upgrade``."""
         if self._outside is None:
             self._outside = Transaction(self._scope())
         return self._outside
@@ -78,7 +83,7 @@ class Standalone:
         """Advance the time, and fire each timer at its due time."""
         if not seconds >= 0:  # also true for NaN
             raise ValueError(f"time cannot go back: seconds must be >= 0, got {seconds}")
-        # The test may have changed fields or set timers directly since the last call.
+        # The test may have changed fields or set timers directly since the last command or query.
         self._store_fields(machine)
         end = self._time + seconds
         fired_at_this_instant = 0
@@ -152,7 +157,7 @@ class Standalone:
         return outcome.result
 
     def _store_fields(self, machine: Any) -> None:
-        """Write to the rows what the test has done directly to its instance since the last call.
+        """Write to the rows what the test has done directly to its instance since the last command or query.
 
         It may have assigned fields, or called a plain method that sets timers or emits events.
         """

@@ -440,9 +440,9 @@ class Barrier:
             return
         # One supervisor serves all runs, so clear what the previous one has left in the shared memory.
         shared = self._connection.shared
-        shared.allowed = b""
-        shared.reported = 0
-        shared.seen = 0
+        shared.allowed = b""  # the real paths and addresses that the run may use
+        shared.reported = 0  # the number of blocked calls that the supervisor has described in ``reports``
+        shared.seen = 0  # how many of those reports ``record_escapes`` has read
         self._allow_test_runner()
         # Publish the number of this run, which starts at 1. The supervisor blocks calls while it is not 0.
         shared.run = self._connection.runs
@@ -481,8 +481,9 @@ class Barrier:
         if self._connection is None or not self._has_started:
             return
         shared = self._connection.shared
-        # The supervisor counts the reports that it has written, and we count those that we have read.
-        # Incrementing ``seen`` lets the blocked thread continue.
+        # ``reported`` counts the reports that the supervisor has written, and ``seen`` those that we have
+        # read. The supervisor waits for ``seen`` to catch up, so incrementing it lets the blocked thread
+        # continue.
         while shared.seen < shared.reported:
             report = shared.reports[shared.seen]
             call = report.call.decode()

@@ -163,9 +163,9 @@ class LockTable:
         thread = kernel.thread
         if thread is None:  # the caller is a Trio task, which can be interrupted only at an ``await``
             return
-        # A killed thread still uses locks while its stack unwinds, and these calls must not raise
-        # ``ProcessDied``. ``can_be_preempted`` is false for such a thread. It is checked again below, because
-        # a fault that starts here can kill the thread.
+        # ``can_be_preempted()`` is true if it is safe to interrupt the thread at this moment. For example,
+        # it is false for a killed thread, which still uses locks while its stack unwinds. It is checked again
+        # below, because a fault that starts here can kill the thread.
         if kernel.due_faults and thread.can_be_preempted():
             start_due_faults()
         # A loop that polls a lock or queue never blocks, so virtual time would not advance. ``charge`` counts
@@ -173,7 +173,9 @@ class LockTable:
         # because a loop cannot poll with it.
         if call != "release" and thread.can_be_preempted():
             thread.charge(free_calls=_FREE_ACQUISITIONS)
-        if thread.is_preemptible:  # the run has preemptions, and the thread is not alone on its host
+        # ``is_preemptible`` is a lasting setting: the run has preemptions, and the thread is not alone on its
+        # host. Faults and the sleep above do not depend on it. ``at_call`` decides whether to preempt here.
+        if thread.is_preemptible:
             kernel.preemptor.at_call(thread, caller, call)
 
     def wait(
@@ -733,7 +735,9 @@ def _lock_methods(kind: type) -> dict[str, Any]:
 def _acquire_method(kind: type) -> Callable[..., Any]:
     """Return the replacement for ``acquire`` of the built-in type ``Lock`` or ``RLock``.
 
-    With it, a caller in the simulation waits in virtual time, and any other caller in real time.
+    The method is replaced for every lock in the interpreter, including those of the test runner. So it passes
+    the calling frame to ``_use_by``, which infers from the frame's module whether to simulate the call. A
+    simulated call waits in virtual time, and any other call in real time.
     """
     real_acquire = _REAL[kind]["acquire"]
 
@@ -755,7 +759,11 @@ def _acquire_method(kind: type) -> Callable[..., Any]:
 
 
 def _enter_method(kind: type) -> Callable[..., Any]:
-    """Return the replacement for ``__enter__`` of the built-in type ``Lock`` or ``RLock``."""
+    """Return the replacement for ``__enter__`` of the built-in type ``Lock`` or ``RLock``.
+
+    The method is replaced for every lock in the interpreter, including those of the test runner. So it passes
+    the calling frame to ``_use_by``, which infers from the frame's module whether to simulate the call.
+    """
     real_acquire = _REAL[kind]["acquire"]
 
     def __enter__(self: Any) -> Any:
@@ -771,7 +779,10 @@ def _enter_method(kind: type) -> Callable[..., Any]:
 def _release_method(kind: type) -> Callable[..., None]:
     """Return the replacement for ``release`` and ``__exit__`` of the built-in type ``Lock`` or ``RLock``.
 
-    In the simulation, it also wakes the threads that wait for the lock, and then allows a preemption.
+    The method is replaced for every lock in the interpreter, including those of the test runner. So it passes
+    the calling frame to ``_use_by``, which infers from the frame's module whether to simulate the call.
+
+    A simulated call releases the real lock, wakes the threads that wait for it, and then allows a preemption.
     """
     real_release = _REAL[kind]["release"]
 
@@ -816,6 +827,7 @@ def _release_method(kind: type) -> Callable[..., None]:
 def _release_save(self: Any) -> Any:
     """Stand in for ``RLock._release_save``, with which ``Condition.wait`` releases the lock completely."""
     state = _REAL[_RLock]["_release_save"](self)
+    # The table tracks only simulated calls, and the calling code determines whether this is one.
     if _use_by(sys._getframe(1)) is not _REAL_USE and _table is not None:
         _table.held.pop(self, None)
         _table.wake(self)

@@ -188,7 +188,10 @@ class _CallModel:
         await check_unless_user_changed(self.feature, was_idle, text, auth_before=auth)
 
     async def _burst(self) -> None:
-        """Let several callers make two calls each, while the proxy injects one random kind of fault."""
+        """Let several callers make two calls each, while the proxy injects one random kind of fault.
+
+        This tests that calls that share a batch each get their own outcome, and run at most once.
+        """
         # The group has a deadline for each step of a check. Restart it, with a text for the error that says
         # what the client was waiting for.
         self.group.begin_step("the outcome of a state machine call")
@@ -215,7 +218,8 @@ class _CallModel:
     async def _go_offline_briefly(self) -> None:
         """Cut the client off while a batch waits for its response, so that it must retry those calls.
 
-        If this run has a low limit on sessions, the client's session also expires while it is offline.
+        This tests that a retry does not run a call again. If this run has a low limit on sessions, the
+        client's session also expires while it is offline.
         """
         # Drop the response to the next batch, and give the callers some time to send it.
         self.proxy.ignored_method = "CallMany"
@@ -229,7 +233,7 @@ class _CallModel:
                 await self._evict_all_sessions()
 
     async def _evict_all_sessions(self) -> None:
-        """Open as many sessions as the cluster keeps, with the workload's own client."""
+        """Expire the session of the client under test, by opening as many others as the cluster keeps."""
         request = rpc.CallRequest(machine="journal", method="time")
         for _ in range(sessions.SESSIONS_MAX):
             await expect_ok(self.feature, "OpenSession", request)
@@ -276,6 +280,8 @@ class _CallModel:
 
     async def _call_with_timeout(self, cancellations: Sequence[float | None]) -> None:
         """Make a new call, and cancel it after a random time unless it has ended by then.
+
+        This tests that a call runs at most once, and never if it is cancelled before it is sent.
 
         Args:
             cancellations: The seconds from which that time is drawn. None means that it is never cancelled.

@@ -98,7 +98,10 @@ async def _post(feature: FeatureClient, progress: _Progress, count: int) -> None
 
 
 async def check_named_subscription(feature: FeatureClient) -> None:
-    """Let two consumers take turns. Each may stop or be evicted before it has acknowledged its events."""
+    """Check that a named subscription delivers each event at least once, and none after its acknowledgment.
+
+    Two consumers take turns. Each may stop or be evicted before it has acknowledged its events.
+    """
     async with open_group(feature, size=2, request_timeout=_TIMEOUT_SECONDS) as group:
         await _NamedModel(group).run()
 
@@ -146,7 +149,7 @@ class _NamedModel:
         await self.group.until("the turn of a consumer", lambda: self.has_begun)
 
     async def _check_skipped_events_are_acknowledged(self) -> None:
-        """End the events with a comment, and wait until the stored position has reached it.
+        """Check that the stored position also advances past a last event that the consumers skip, a comment.
 
         The consumers never receive a comment, so their clients must acknowledge it for them.
         """
@@ -195,7 +198,10 @@ class _NamedModel:
                 events = self._subscribe(participant)
 
     async def _take_turn(self, events: NamedSubscription[Story]) -> None:
-        """Wait for the subscription's lock, and receive stories until this consumer's turn ends."""
+        """Wait for the subscription's lock, and receive stories until this consumer's turn ends.
+
+        This tests that a turn does not begin before the last acknowledged event.
+        """
         async with events:
             acknowledged_before = self.progress.acknowledged
             start = events.position
@@ -271,7 +277,10 @@ class _NamedModel:
         self.feature.record("acknowledge", key=_NAME, value=number)
 
     async def _abandon(self, events: NamedSubscription[Story], position: int) -> None:
-        """Prepare to end a turn in a random way, without acknowledging the story at ``position``."""
+        """Prepare to end a turn in a random way, without acknowledging the story at ``position``.
+
+        This tests that the next turn delivers that story again.
+        """
         match self.rng.choice(("evict", "read on", "read on", "leave at once")):
             case "evict":
                 await self._evict_and_acknowledge(events, position)
@@ -334,7 +343,7 @@ async def check_subscription(feature: FeatureClient) -> None:
 
 
 async def _check_delivery(group: ClientGroup, progress: _Progress) -> None:
-    """Start two readers, emit events while their client suffers faults, and wait until both have them all."""
+    """Check that two readers receive every new event in order, although their client suffers faults."""
     feature = group.feature
     (participant,) = group.participants
     participant.proxy.losses_left = 4  # the proxy may lose this many responses

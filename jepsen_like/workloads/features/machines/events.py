@@ -183,7 +183,7 @@ class _Model:
             await self._open_or_acknowledge(request)
 
     async def _remove(self, request: rpc.SubscriptionRequest) -> None:
-        """Send a request to remove a subscription, and remove it from the model if it exists."""
+        """Check that a removal returns the subscription's position or NOT_FOUND, and update the model."""
         expected = self._expected_outcome(request)
         # If the outcome is unknown, the request raises and the name stays in this list, so that the next
         # model repeats the removal.
@@ -200,7 +200,7 @@ class _Model:
         await expect_status(self.feature, "Subscription", request, Status.FAILED_PRECONDITION)
 
     async def _open_or_acknowledge(self, request: rpc.SubscriptionRequest) -> None:
-        """Send a request to open or advance a subscription, and record the position if it succeeds."""
+        """Check that opening or advancing a subscription has the expected outcome, and update the model."""
         expected = self._expected_outcome(request)
         response = await expect_status(self.feature, "Subscription", request, expected.status)
         if expected.status == Status.OK:

@@ -179,7 +179,10 @@ class _Model:
         self.events = feature.db.subscribe(Meter, Change, since=last_event)  # those of all clients
 
     async def call_repeatedly(self, count: int) -> None:
-        """Make ``count`` calls of ``Meter.add`` with random pauses, whatever their outcomes."""
+        """Make ``count`` calls of ``Meter.add`` with random pauses, whatever their outcomes.
+
+        ``verify`` later checks that each successful call has counted once, and each other one at most once.
+        """
         for _ in range(count):
             self.last_token += 1
             token = self.last_token
@@ -191,7 +194,10 @@ class _Model:
             await self.feature.clock.sleep(pause_ms / 1000)
 
     async def _add_with_random_arguments(self, token: int) -> None:
-        """Make one call of ``Meter.add``. A third of the calls race with a query."""
+        """Make one call of ``Meter.add``. A third of the calls race with a query.
+
+        The race tests that a query never sees a write that is not committed yet.
+        """
         timer_delay = self.rng.choice(_DELAYS)
         # With ``undo``, the command raises after its writes, and the cluster must discard them.
         undo = self.rng.random() < 0.1
@@ -225,7 +231,7 @@ class _Model:
         self.invoked_at[token] = self.feature.last_call
 
     async def _read_soon(self) -> None:
-        """Read while the entry of a concurrent call is likely to be in flight."""
+        """Check that a query sees no uncommitted write, by reading while a call is likely to be in flight."""
         await self.feature.clock.sleep(self.rng.choice((0.0, 0.0005, 0.002, 0.01)))
         await self._read()
 
@@ -349,7 +355,7 @@ class _Model:
             check(self.added.get(token) == result, f"call {token} returned {result}, unlike its event")
 
     async def wait_for_timers(self) -> None:
-        """Receive events until all timers of this client have fired or are cancelled."""
+        """Receive events, to check that each timer of this client eventually fires or is cancelled."""
         # No timer fires while the cluster has an alarm, such as NOSPACE for a full database, so the wait
         # below would be in vain. An alarm also fails every command. So first cancel a timer that does not
         # exist: during an alarm, that call raises and ends this iteration.

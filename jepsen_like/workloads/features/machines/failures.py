@@ -171,7 +171,10 @@ class FragileB(_Fragile, version=2):
     },
 )
 async def run_failures(feature: FeatureClient) -> None:
-    """Check one mistake, or continue an earlier attempt to do so."""
+    """Check that one kind of faulty user code leaves no write, or continue an earlier attempt to do so.
+
+    Some iterations also check that a caller that never reads its responses does not block other callers.
+    """
     # ``run_steps`` remembers the current step, so an interrupted check continues in the next iteration.
     await run_steps(feature, _all_steps)
     if feature.rng.random() < 0.4:
@@ -270,7 +273,10 @@ class _Check:
         await feature.clock.sleep(max(0.0, self._settled_at - feature.now))
 
     async def call_faulty_command(self, feature: FeatureClient) -> None:
-        """Call the command that makes the mistake, and learn from its outcome whether it has run."""
+        """Call the command that makes the mistake, and learn from its outcome whether it has run.
+
+        This prepares ``verify_run_count``, which tests that a failed command leaves no write.
+        """
         if self._has_called:
             # This step is being repeated after an unknown outcome. The command is not idempotent, so it must
             # not be sent again, and both 0 and 1 runs remain possible.
@@ -279,6 +285,9 @@ class _Check:
         # The leader may hold the call for seconds, so this needs a client with a long timeout.
         async with feature.context.client(request_timeout=_CALL_SECONDS, login=LOGIN) as client:
             attempt = partial(OpenClient(client).call, FragileA.run, Job(self.number, self.mistake))
+            # ``feature.request`` makes the call and records it in the history. It returns the result, or the
+            # ``RpcError`` of a definite rejection. If the outcome is unknown, it raises ``Indeterminate``,
+            # and ``_possible_runs`` stays (0, 1).
             outcome = await feature.request("run", attempt, key=self.mistake, client=client)
         was_rejected = isinstance(outcome, RpcError)
         self._possible_runs = (0,) if was_rejected else (1,)
@@ -369,7 +378,12 @@ async def _check_stalled_caller(feature: FeatureClient) -> None:
 
 
 async def _connect_stalled_caller(feature: FeatureClient, open_connections: ExitStack) -> None:
-    """Send requests to a random member, and read no response. ``open_connections`` closes the connection."""
+    """Make a random member hold responses for a caller that never reads them.
+
+    The responses need more space than the member may buffer for one connection. A member that shared its
+    memory or its queues unfairly would then stop serving other callers, which ``_check_stalled_caller``
+    tests next. The connection must stay open for that, so it is closed only when ``open_connections`` exits.
+    """
     writes = _stalled_caller_writes(feature)
     # Faults may keep this caller from connecting or sending. The other callers must succeed either way.
     with suppress(OSError), feature.clock.timeout(1.0):
@@ -383,7 +397,7 @@ async def _connect_stalled_caller(feature: FeatureClient, open_connections: Exit
 
 
 async def _check_large_result(feature: FeatureClient, letter: str) -> None:
-    """Query a long repetition of a letter, and check the result."""
+    """Check that a query gets its complete, large result while a stalled caller occupies memory."""
     result = await call(feature, FragileA.repeat, letter, _RESULT_BYTES)
     feature.check(result == letter * _RESULT_BYTES, f"the query for {letter!r} returned {result[:20]!r}")
 

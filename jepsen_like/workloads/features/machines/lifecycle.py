@@ -86,7 +86,10 @@ _SHRINKING_ITEMS: Final = {2: ItemModel(price=22)}  # a table that becomes a dic
     },
 )
 async def run_lifecycle(feature: FeatureClient) -> None:
-    """Move the state to the next release, or continue an earlier attempt to do so."""
+    """Move the state to the next release, or continue an earlier attempt to do so.
+
+    This tests that a move preserves the state, and converts each item, event and timer exactly once.
+    """
     # The model lasts for the whole run, even if this client is restarted.
     model: _Model = feature.recorder.shared.setdefault(_KEY, _Model())
     await run_steps(feature, model.all_steps)
@@ -167,7 +170,7 @@ class _Model:
         self.release = release
 
     def _rename(self, old_name: str, new_name: str) -> Iterator[Step]:
-        """Yield the steps that rename the state machine, and then check and delete its old name."""
+        """Yield the steps that rename the state machine, check that its old name fails, and delete that."""
         renaming_id = random_operation_id(self.rng)
         # The new name may still have an earlier state, which ``replace`` deletes first.
         renaming = Manage(kind=Manage.RENAME, id=renaming_id, machine=new_name, source=old_name, replace=True)
@@ -318,7 +321,7 @@ class _Model:
             await self._check_subscription_stops(feature, broken_event=first_event + broken_keys[0])
 
     async def _wait_for_converted_events(self, feature: FeatureClient, first_event: int) -> None:
-        """Read and check the events of all items repeatedly, until a response has all of them.
+        """Check that the event of each item is converted, by reading repeatedly until a response has all.
 
         Args:
             first_event: The number of the event for the item with key 0. The events for the other items
@@ -440,7 +443,10 @@ class _Model:
         return self.delays[key] < _SHORT_DELAY_LIMIT
 
     async def _wait_for_due_timers(self, feature: FeatureClient) -> None:
-        """Wait until all timers have fired that have a short delay and an item that can be converted."""
+        """Wait until all timers have fired that have a short delay and an item that can be converted.
+
+        This tests that a timer still fires after its state has moved to another release.
+        """
         due = {key for key in range(_TIMERS) if self._is_due_soon(key) and self.prices[key] not in BROKEN}
         await feature.clock.sleep(0.2)  # the longest delay for which ``_is_due_soon`` is true
         async for _ in polling_rounds(feature, waiting_for="the imported timers"):

@@ -206,7 +206,7 @@ async def _send_part(feature: FeatureClient, request: Manage, rows: Sequence[_Ro
 
 
 async def check_operations(feature: FeatureClient, exported: rpc.ExportResponse) -> None:
-    """Import a copy of an exported state under a new name, compare it with the original, and delete it.
+    """Check that an import reproduces an exported state under a new name, and that a deletion removes it.
 
     No member has a class for that name, and no later check uses it, so a delayed request can do no harm.
     """
@@ -235,7 +235,7 @@ async def _start_import(feature: FeatureClient, new_name: str, state: rpc.Export
 
 
 async def _check_rejections_during_import(feature: FeatureClient, request: Manage) -> None:
-    """Send a random sample of requests that must fail, while the import of ``request`` is unfinished."""
+    """Check that invalid operations and reads are rejected while the import of ``request`` is unfinished."""
     rng = feature.rng
     candidates = [*_invalid_operations(feature, request), *_uses_of_unavailable_machine(request.machine)]
     # The sizes of this sample and of the next are arbitrary. Each request is checked independently.

@@ -219,7 +219,10 @@ class _Session:
         self.serials: dict[int, int] = {}  # by token, the serial number in the result
 
     async def send_overlapping_batches(self, first_pending: int) -> None:
-        """Send two random batches concurrently, so that a call often races with its own retry."""
+        """Send two random batches concurrently, so that a call often races with its own retry.
+
+        This tests that the call still runs only once, and that both batches get the same outcome for it.
+        """
         rng = self.feature.rng
         # The imitated client awaits ``_PENDING_MAX`` calls from ``first_pending`` on. It has also sent all
         # earlier calls, and a delayed request could still contain them, so the batches draw from both.
@@ -383,13 +386,16 @@ class _KeyedCalls:
         ]
 
     async def send_random_picks(self, count: int) -> None:
-        """Send ``count`` randomly chosen calls concurrently. The same call may be chosen several times."""
+        """Send ``count`` randomly chosen calls concurrently. The same call may be chosen several times.
+
+        This tests that concurrent calls with the same idempotency key run the command only once.
+        """
         picks = self.feature.rng.choices(self.calls, k=count)
         senders = [partial(self._send_and_check, arguments) for arguments in picks]
         await self.feature.concurrently(*senders)
 
     async def repeat(self) -> None:
-        """Send some of the calls again, and check the rows in which the cluster stores the keys."""
+        """Check that repeated calls do not run again, and that their stored keys are consistent."""
         await self.send_random_picks(count=len(self.calls))
         await _check_stored_keys(self.feature)
 
@@ -398,7 +404,8 @@ class _KeyedCalls:
         feature = self.feature
         result = await _enter_with_key(feature, arguments)
         if result is None:
-            # The cluster may drop an outcome that is too large, or if all outcomes together are.
+            # The cluster remembers the key, but not the call's result. That is legal only if this result
+            # exceeds the size limit of a row, or if all stored results together can exceed their limit.
             is_too_large = arguments.size > sessions.ROW_BYTES_MAX
             may_drop = is_too_large or is_reachable(idempotency.OUTCOME_BYTES_MAX)
             feature.check(may_drop, "an idempotency key has lost its outcome below its limits")
@@ -419,7 +426,8 @@ async def _enter_with_key(feature: FeatureClient, arguments: _EnterArguments) ->
     """Call ``Gate.enter`` through the public client, with its token as the idempotency key.
 
     Returns:
-        The result, or None if the cluster knows that the call has run but has dropped its outcome.
+        The result, or None if the cluster knows that the call has run, but has not kept its outcome
+        because of a size limit.
     """
     token, size = arguments
     # A retry may come from a program that writes the same arguments differently. These two forms differ in
@@ -446,10 +454,11 @@ async def _enter_with_key(feature: FeatureClient, arguments: _EnterArguments) ->
 
 
 async def _check_key_after_failure(feature: FeatureClient, auth: AuthStatus) -> None:
-    """Let a call with a new idempotency key fail, and then send a valid call with the same key.
+    """Check that a failed call uses up its idempotency key only if it has raised ``Rejected``.
 
-    If the command has raised ``Rejected``, that is its outcome, so the key is taken and the cluster must
-    reject the second call. If it has crashed with another exception, the key is free and the call must run.
+    This lets a call with a new key fail, and then sends a valid call with the same key. If the command has
+    raised ``Rejected``, that is its outcome, so the key is taken and the cluster must reject the second call.
+    If it has crashed with another exception, the key is free and the second call must run.
     """
     token = unique_number(feature)
     # As the argument ``size``, these two values make ``Gate.enter`` raise ``Rejected`` or ``ValueError``.
@@ -508,13 +517,18 @@ class _KeyRecord(NamedTuple):
 
 
 def _parse_key_record(row: rpc.MachineRow) -> _KeyRecord:
-    """Decode a row of the group "/keys", whose value is an ``idempotency._Record`` as an array."""
+    """Decode an exported row that records the first use of an idempotency key, and the call's outcome.
+
+    Such a row is in the group "/keys", and its value is an ``idempotency._Record`` as an array. The cluster
+    finds it through a second row, in the group "/key-index". ``row.key`` is the key of the record's own row,
+    and ``index_key`` is the key of that second row. Neither is the idempotency key itself.
+    """
     index_key, _time, _method, _arguments, outcome = msgpack.decode(row.value)
-    if outcome is None:  # it was dropped
+    if outcome is None:  # the cluster has discarded the outcome, or never stored it, because of a size limit
         outcome_size = 0
-    elif isinstance(outcome, bytes):  # a result
+    elif isinstance(outcome, bytes):  # the command's result, as JSON
         outcome_size = len(outcome)
-    else:  # a failure
+    else:  # a failure, of which only the message counts toward the size
         _code, failure_message, *_ = outcome
         outcome_size = len(failure_message)
     return _KeyRecord(row.key, index_key, outcome_size)
@@ -630,7 +644,7 @@ async def _check_key_may_be_forgotten(feature: FeatureClient, auth: AuthStatus, 
 
 
 async def _check_last_run(feature: FeatureClient, token: int, expected_serial: int) -> None:
-    """Query which run of the fenced call with this token was the last, and compare it with its response.
+    """Check that the fenced call with this token has not run again, or has never run if it was rejected.
 
     Args:
         expected_serial: The serial number in the response, or ``_NEVER_RAN`` if the call was rejected.

@@ -79,7 +79,10 @@ class _Model:
         self.pending: set[int] = set()  # the seeds of the commands that may still be applied
 
     async def run_batches(self, feature: FeatureClient) -> None:
-        """Call two batches of concurrent commands. The second changes items that the first has stored."""
+        """Call two batches of concurrent commands. The second changes items that the first has stored.
+
+        This tests that each command reads exactly what the commands applied before it have committed.
+        """
         for _ in range(2):
             command_count = feature.rng.randrange(2, 8)
             commands = [partial(self._call_random_command, feature) for _ in range(command_count)]
@@ -100,13 +103,16 @@ class _Model:
                 await self._check_mistake(feature, seed, mistake)
 
     async def _check_commit(self, feature: FeatureClient, seed: int) -> None:
-        """Run a program whose writes are kept, compare what it has read, and apply it to the model."""
+        """Check that a program that commits reads the same as on the model, and update the model."""
         self.pending.add(seed)
         position = await self._run_and_compare(feature, seed, ending="commit")
         self._record_applied(feature, position, seed)
 
     async def _check_rollback(self, feature: FeatureClient, seed: int) -> None:
-        """Run a program whose writes are discarded, and compare what it has read."""
+        """Check that a program that rolls back reads the same as on the model.
+
+        The model does not apply its writes, so later comparisons fail if the cluster has kept any of them.
+        """
         await self._run_and_compare(feature, seed, ending="roll back")
 
     async def _run_and_compare(self, feature: FeatureClient, seed: int, ending: str) -> int:

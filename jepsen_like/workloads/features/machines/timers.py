@@ -90,7 +90,10 @@ _SUCCEED_BY_THEMSELVES: Final = ("plain", "repeating", "repeated")
 
 
 async def check_timers(feature: FeatureClient) -> None:
-    """Set a new group of timers. The next iteration checks them, often after a change of leader."""
+    """Check that timers fire once, are retried after a failure, and obey an operator's requests.
+
+    This only sets a new group of timers. The next iteration checks them, often after a change of leader.
+    """
     number = unique_number(feature)
     armed_at = await retry(partial(call, feature, Bell.arm, number))
     feature.deferred_check = _TimerCheck(feature, number, armed_at).run
@@ -119,7 +122,7 @@ class _TimerCheck:
         return TIME_WAS_RESET in self.feature.recorder.shared
 
     async def run(self) -> None:
-        """Wait until the broken timer has failed, and then cancel or retry it as an operator would."""
+        """Check the due times once the broken timer has failed, and then a cancellation or a retry."""
         rng = self.feature.rng
         await self._wait_for_failure()
         if not self._was_time_reset:
@@ -134,7 +137,10 @@ class _TimerCheck:
             await self._check_time_reset()
 
     async def _wait_for_failure(self) -> None:
-        """Wait until the timers that fire immediately are gone, and the broken one has failed."""
+        """Wait until the timers that fire immediately are gone, and the broken one has failed.
+
+        This tests that a timer ends if it succeeds or raises ``Rejected``, but stays set after another error.
+        """
         remaining = ("broken", "far", "last")
         async for _ in polling_rounds(self.feature, waiting_for="a timer to fail"):
             await self._read_timers(page_size=2)  # so that ``Inspect`` needs several pages

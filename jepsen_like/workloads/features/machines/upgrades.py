@@ -98,7 +98,10 @@ class _ReceivedResults(msgspec.Struct):
     upgrade={"machines": (definition_of(TallyNext),)},
 )
 async def run_upgrades(feature: FeatureClient) -> None:
-    """Call the counter repeatedly, then verify the totals."""
+    """Call the counter repeatedly, then verify the totals.
+
+    This tests that version 1 serves no call after version 2 has, and that the upgrade loses no counted call.
+    """
     received: _ReceivedResults = feature.recorder.shared.setdefault("g/upgrades", _ReceivedResults())
     for _ in range(feature.rng.randint(_CALLS_MIN, _CALLS_MAX)):
         await _add(feature, received)

@@ -169,24 +169,26 @@ def _scenarios_before(part: str) -> list[Scenario]:
 def play(world: LabWorld, scenario: Scenario) -> None:
     """Run a scenario as the fault phase of a world that has ``ScriptedChoices`` and has just started.
 
-    This sets ``world.settings.duration_us``, so that the fault phase of a replay ends at the same point.
+    A replay has no script. It repeats the recorded actions, and runs the events that come before the time
+    ``world.settings.duration_us``. The length of a script is not known in advance, so this function sets that
+    time afterwards: to the end of the script or, if the script raises, to just after the failure.
     """
     script = Script(world)
     try:
         # A script gives up if the servers do not reach the state that it needs. The run continues normally.
         with suppress(Abandoned):
             scenario.script(script)
-        # A script acts at odd microseconds and all other events happen at even ones, so that they never tie.
-        # A replay runs only what comes before the end of the fault phase. So end that phase at the next even
-        # microsecond, just after the last action.
+        # A script acts at odd microseconds and all other events happen at even ones, so that their order is
+        # never ambiguous. The next even microsecond is thus the earliest end that includes the last action.
         next_even_time = (world.now // 2 + 1) * 2
         world.run_until(next_even_time)
-        # The FINALE action starts the liveness phase, and names the servers that keep running in it.
+        # FINALE names the servers that keep running in the liveness phase. It is only recorded here. That
+        # phase begins after this function has returned, and reads it from the end of ``taken``.
         finale = Action(ActionKind.FINALE, at=world.now, node=node_mask(script.survivors))
         world.choices.taken.append(finale)
     except BaseException:
-        # A violation has ended the script. A replay runs only the events before ``duration_us``, so that must
-        # lie just after the event that has caused the violation.
+        # An event at ``world.now`` has raised, usually for a violated rule. A replay must include that event,
+        # so its fault phase must end later. Adding 2 keeps an even time even.
         world.settings = replace(world.settings, duration_us=world.now + 2)
         raise
     world.settings = replace(world.settings, duration_us=world.now)
