@@ -109,10 +109,17 @@ def _needs(line: str) -> list[str]:
     return [] if word == "tercet" else [word]
 
 
-ORDINARY = [
-    pytest.param(command, id=command.line[:60], marks=pytest.mark.needs(*_needs(command.line)))
-    for command in commands()
-    if command.line not in SPECIAL
+def _sessions() -> list[list[Command]]:
+    """Group the commands that depend on each other: the ``etcdctl`` commands write a key and then read it."""
+    ordinary = [command for command in commands() if command.line not in SPECIAL]
+    etcdctl = [command for command in ordinary if command.line.startswith("etcdctl ")]
+    independent = [[command] for command in ordinary if command not in etcdctl]
+    return [etcdctl, *independent]
+
+
+SESSIONS = [
+    pytest.param(session, id=session[0].line[:60], marks=pytest.mark.needs(*_needs(session[0].line)))
+    for session in _sessions()
 ]
 
 
@@ -156,8 +163,13 @@ def test_links_and_images_resolve() -> None:
 
 
 @pytest.mark.usefixtures("running")
-@pytest.mark.parametrize("command", ORDINARY)
-def test_readme_command_produces_the_shown_output(command: Command, folder: Path) -> None:
+@pytest.mark.parametrize("session", SESSIONS)
+def test_readme_command_produces_the_shown_output(session: list[Command], folder: Path) -> None:
+    for command in session:
+        _run_and_compare(command, folder)
+
+
+def _run_and_compare(command: Command, folder: Path) -> None:
     done = subprocess.run(
         command.line, shell=True, cwd=folder, env=_environment(), capture_output=True, text=True, timeout=1200
     )
