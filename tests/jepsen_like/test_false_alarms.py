@@ -2,6 +2,7 @@
 
 from typing import Any, Final
 
+import msgspec
 import pytest
 import trio
 
@@ -12,7 +13,9 @@ from tercet.jepsen_like.campaign.plan import Plan, Record, run_plan
 from tercet.jepsen_like.history.format import Operation
 from tercet.jepsen_like.workloads.accepted_errors import ERRORS
 from tercet.jepsen_like.workloads.clients.v2 import V2Client
+from tercet.jepsen_like.workloads.features.concurrency.lock_waiters import _WaitQueueModel
 from tercet.jepsen_like.workloads.pacing import Pacing
+from tercet.net.client.rpc.client import RpcClient
 from tercet.net.request_memory import HOLD_SECONDS
 from tercet.net.server.http.uploads import Uploads
 from tercet.sim.checkers.lease_timing import LeaseTimingChecker
@@ -193,3 +196,48 @@ def test_v2_read_that_times_out_on_the_member_has_an_unknown_outcome() -> None:
                 await client.request("GET", "/", quorum="true")
 
     in_cluster(test, members=2, enable_v2=True)
+
+
+def test_holder_may_lose_its_lock_while_the_workload_delays_the_watch_of_the_next(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    queue_up = _WaitQueueModel._queue_up
+    losses = []
+
+    async def queue_up_and_lose_the_lock(model: _WaitQueueModel) -> None:
+        await queue_up(model)
+        if model.group.participants[model.size].proxy._delays_watches:
+            holder = model.contenders[0]
+            await holder.evict()
+            await model.group.until("the loss of the lock", lambda: holder.has_ended)
+            losses.append(holder)
+
+    monkeypatch.setattr(_WaitQueueModel, "_queue_up", queue_up_and_lose_the_lock)
+    workloads = ("register", "lock")
+    outcome, _ = run_plan(
+        Plan(
+            seed=1, nodes=1, seconds=3.0, clients=3, workloads=workloads, knobs={}, pause_ms=500, schedule=()
+        )
+    )
+    assert outcome.verdict == "valid", outcome.reason
+    assert losses
+
+
+def test_replaced_member_may_publish_its_client_urls_after_healing(monkeypatch: pytest.MonkeyPatch) -> None:
+    members = RpcClient.members
+    unpublished = []
+
+    async def list_before_the_publication(client: RpcClient, *, linearizable: bool = False) -> Any:
+        listed = list(await members(client, linearizable=linearizable))
+        if linearizable and not unpublished:
+            listed[0] = msgspec.structs.replace(listed[0], name="", client_urls=())
+            unpublished.append(listed[0])
+        return listed
+
+    monkeypatch.setattr(RpcClient, "members", list_before_the_publication)
+    workloads = ("register", "members")
+    outcome, _ = run_plan(
+        Plan(seed=1, seconds=1.0, clients=1, workloads=workloads, knobs={}, pause_ms=2000, schedule=())
+    )
+    assert outcome.verdict == "valid", outcome.reason
+    assert unpublished

@@ -28,6 +28,7 @@ from .base import FeatureClient, OpenClient
 __all__ = ["run_members"]
 
 _STATUS_CALLS: Final = (2, 6)
+_PUBLICATION_POLL_SECONDS: Final = 0.1
 
 #: Takes a ``Client`` and further arguments.
 _Method: TypeAlias = Callable[..., Awaitable[Any]]
@@ -93,12 +94,20 @@ class _MemberList:
     def _url(self) -> str:
         return f"http://nobody-{self.rng.getrandbits(40):x}:2380"
 
-    async def add_and_remove(self) -> None:
-        """Add, update and remove a learner that never starts."""
+    async def _load(self) -> None:
+        """Set the expected list to the current one."""
         async with _one_member(self.feature) as client:
             self.members = list(
                 await self.feature.expect_ok("list", partial(client.members, linearizable=True))
             )
+
+    async def add_and_remove(self) -> None:
+        """Add, update and remove a learner that never starts."""
+        await self._load()
+        # A member that has just been replaced has no name and no client URLs until it publishes them.
+        while any(not member.name and not member.is_learner for member in self.members):
+            await self.feature.clock.sleep(_PUBLICATION_POLL_SECONDS)
+            await self._load()
         # An earlier iteration leaves its learner behind if one of its calls has timed out.
         for leftover in [member for member in self.members if member.is_learner and not member.name]:
             await self._call(Client.remove_member, leftover.id)

@@ -69,9 +69,12 @@ class _WaitQueueModel:
             if self.rng.random() < 0.5:  # the first release precedes the watch of the first waiter
                 delay.enter_context(group.participants[self.size].proxy.delaying_watches())
             await self._queue_up()
-            await self._pass_on()
+            # Do not wait for free slots to be taken here. If a fault has ended a holder's lease, the first
+            # waiter cannot see that while its watch is delayed.
+            await self._end_one_holder()
         while not all(contender.has_ended for contender in self.contenders):
-            await self._pass_on()
+            await group.until(f"a free slot of {self.name}", self._is_settled)
+            await self._end_one_holder()
         if self.follower is not None:
             await self.follower.until("that there is no leader", lambda leader: leader is None)
 
@@ -175,10 +178,9 @@ class _WaitQueueModel:
         remaining = sum(not contender.has_ended for contender in self.contenders)
         return len(self._holders()) >= min(self.size, remaining)
 
-    async def _pass_on(self) -> None:
-        """Wait until no slot is free while a contender waits, and then end one holder's scope."""
+    async def _end_one_holder(self) -> None:
+        """End the scope of a random holder, if there is one, by an eviction or by a release."""
         group = self.group
-        await group.until(f"a free slot of {self.name}", self._is_settled)
         if not self._holders():
             return
         holder = self.rng.choice(self._holders())
