@@ -88,5 +88,7 @@ async def test_inline_call_matches_a_call_in_the_task(name: str, monkeypatch: py
 
 
 async def test_plain_requests_are_served_inline(monkeypatch: pytest.MonkeyPatch) -> None:
+    # On a busy host, the time slice can end between the requests. The task would then serve the second one.
+    monkeypatch.setattr("tercet.net.server.http.protocol.SLICE_SECONDS", float("inf"))
     monkeypatch.delattr(Gateway, "call")
     assert (await exchange([RANGE, RANGE], 0))[0].count(b"200 OK") == 2
