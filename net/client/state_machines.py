@@ -18,12 +18,12 @@ from tercet.net.statemachine.arguments import (
     arguments_to_json,
     arguments_to_stable_json,
     encode_arguments,
-    json_reader,
+    json_decoder_for,
 )
 from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import Method
-from tercet.net.statemachine.errors import NOT_ANNOUNCED, NOT_HELD, error_of
-from tercet.net.statemachine.models import reader
+from tercet.net.statemachine.errors import NOT_ANNOUNCED, NOT_HELD, typed_error_of
+from tercet.net.statemachine.models import create_decoder
 from tercet.net.statemachine.subscriptions import check_name, method_of
 
 from .conflict import Conflict
@@ -75,14 +75,14 @@ async def call_machine(
         if isinstance(method, Method):
             function = method.function
             # The cluster compares the arguments of calls with the same key, so their encoding must be stable.
-            arguments = encode_arguments(function, args, named, is_stable=idempotency_key is not None)
+            arguments = encode_arguments(function, args, named, sort_sets=idempotency_key is not None)
             if method.is_query:
                 outcome = await client.commands.query((method.machine, method.name), arguments, options)
             else:
                 outcome = await client.commands.call((method.machine, method.name), arguments, options)
             if isinstance(outcome, str):
                 try:
-                    decode_result = json_reader(function, "return")
+                    decode_result = json_decoder_for(function, "return")
                     return decode_result(outcome)
                 except msgspec.ValidationError as problem:
                     raise _unreadable_result(method, problem) from None
@@ -108,7 +108,7 @@ async def call_machine(
     # The call has failed. ``module`` is where the class of an error that the method has raised may be found.
     if held is not None and outcome.cause == rpc.CallFailure.NOT_HELD:
         raise Conflict(f"{decode(held.key)!r} is no longer held at revision {held.revision}")
-    raise error_of(outcome, module) or rpc_error(outcome.code, outcome.message)
+    raise typed_error_of(outcome, module) or rpc_error(outcome.code, outcome.message)
 
 
 def _unreadable_result(method: Method[..., Any], problem: Exception) -> TercetError:
@@ -208,7 +208,7 @@ class Subscription(Generic[E]):
             raise ValueError(f"since must be the number of an event, or 0 for all events, got {since}")
         self._client = client
         self._machine = machine if isinstance(machine, str) else machine.machine_name
-        self._decoders = {one.__name__: reader(msgspec.json.Decoder, one) for one in types}
+        self._decoders = {one.__name__: create_decoder(msgspec.json.Decoder, one) for one in types}
         self._after = since  # the number of the last event that was fetched
         self._fetched: deque[tuple[int, rpc.MachineEvent]] = deque()
 

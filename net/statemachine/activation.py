@@ -211,7 +211,7 @@ class Activation(Transaction):
 
         decode = Codec(definition.dict_type(name), name).decode
         # The items are stored values, so the validators of their Pydantic models must not reject them now.
-        self.stored_models.add(decode, data)
+        self.stored_models.record_read(decode, data)
         return decode(data)
 
     def former_value(self, name: str) -> Any:

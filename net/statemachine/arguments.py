@@ -12,10 +12,10 @@ from typing import Any, Final, get_type_hints
 
 import msgspec
 
-from .codec import EXACT_IN_JSON, check_round_trip, field_names, to_json, type_parts
-from .models import is_model, model_as_given, reader
+from .codec import EXACT_IN_JSON, check_round_trip, component_types, field_names, to_json
+from .models import create_decoder, is_model, model_as_given
 
-__all__ = ["arguments_to_json", "arguments_to_stable_json", "encode_arguments", "json_reader"]
+__all__ = ["arguments_to_json", "arguments_to_stable_json", "encode_arguments", "json_decoder_for"]
 
 arguments_to_json: Final = msgspec.json.Encoder(enc_hook=model_as_given).encode
 
@@ -56,12 +56,12 @@ def _with_sorted_sets(value: Any) -> Any:
 
 
 @cache
-def json_reader(
+def json_decoder_for(
     function: Callable[..., Any], name: str, *, validate: bool = False
 ) -> Callable[[str | bytes], Any]:
     """Return a JSON decoder for the declared type of a parameter, or of the result (``"return"``)."""
     declared_type = get_type_hints(function).get(name, Any)
-    return reader(msgspec.json.Decoder, declared_type, validate=validate)
+    return create_decoder(msgspec.json.Decoder, declared_type, validate=validate)
 
 
 def encode_arguments(
@@ -69,8 +69,8 @@ def encode_arguments(
     args: Sequence[Any],
     named: Mapping[str, Any],
     *,
-    is_stored: bool = False,
-    is_stable: bool = False,
+    for_timer: bool = False,
+    sort_sets: bool = False,
 ) -> str:
     """Return the arguments of a method as a JSON array, or as a JSON object if any is passed by name.
 
@@ -81,9 +81,9 @@ def encode_arguments(
 
     Args:
         args, named: The positional and the keyword arguments of the call, without ``self``.
-        is_stored: Include the unset fields, because the arguments are stored in a timer, which a later class
+        for_timer: Include the unset fields, because the arguments are stored in a timer, which a later class
             with other defaults may run. The validation of models is left to the caller of this function.
-        is_stable: Sort each set, so that every process produces the same text. A call with an idempotency key
+        sort_sets: Sort each set, so that every process produces the same text. A call with an idempotency key
             needs this, because the cluster compares the arguments of a retry with those of the first call.
 
     Raises:
@@ -103,12 +103,12 @@ def encode_arguments(
         by_name = dict(zip(_parameters(function), args, strict=False))
 
     # ``to_json`` includes the unset fields of models, and ``arguments_to_json`` omits them.
-    encode: Callable[[Any], bytes] = to_json if is_stored else arguments_to_json
+    encode: Callable[[Any], bytes] = to_json if for_timer else arguments_to_json
     for name, value in by_name.items():
         if type(value) not in EXACT_IN_JSON:
-            _check_argument(function, name, value, encode, validate=not is_stored)
+            _check_argument(function, name, value, encode, validate=not for_timer)
     # The order of a set does not matter for the checks above, so only the final encoding sorts.
-    if is_stable:
+    if sort_sets:
         encode = arguments_to_stable_json
     return encode(by_name if named else args).decode()
 
@@ -122,7 +122,7 @@ def _check_argument(
         validate: Run the validators of Pydantic models, as the member will for the arguments of a caller.
     """
     try:
-        decode = json_reader(function, name, validate=validate)
+        decode = json_decoder_for(function, name, validate=validate)
         decoded = decode(encode(value))
     except msgspec.ValidationError:
         return  # the value does not have the declared type at all, which the member reports
@@ -151,4 +151,4 @@ def _parameters(function: Callable[..., Any]) -> list[str]:
 def _is_fully_typed(function: Callable[..., Any], name: str) -> bool:
     """Return whether the type of the parameter ``name`` is declared and contains no ``Any``."""
     declared_type = get_type_hints(function).get(name, Any)
-    return not any(isinstance(part, msgspec.inspect.AnyType) for part in type_parts(declared_type))
+    return not any(isinstance(part, msgspec.inspect.AnyType) for part in component_types(declared_type))

@@ -9,7 +9,7 @@ from tercet.core.rpc_errors import Status
 
 from ..world import Interrupted, Probe
 from .definition import Definition
-from .errors import Failure, unexpected
+from .errors import Failure, unexpected_failure
 from .transaction import Outcome, Transaction
 
 __all__ = ["CallLog", "Job", "unknown_method"]
@@ -54,7 +54,7 @@ class CallLog:
         """
         if isinstance(outcome, Interrupted):
             self.log(call.name, f"{outcome.reason}\n{outcome.stack}".rstrip())
-            return unexpected(f"{call.name} {outcome.reason}")
+            return unexpected_failure(f"{call.name} {outcome.reason}")
         if outcome.trace:  # only a bug has a traceback
             self.log(call.name, outcome.trace)
         return outcome.failure

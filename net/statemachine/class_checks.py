@@ -25,7 +25,7 @@ import msgspec
 
 from .codec import field_names, is_record_class
 from .declare import Field, Method
-from .models import reader
+from .models import create_decoder
 
 __all__ = ["check_class", "event_classes", "members_of"]
 
@@ -288,7 +288,7 @@ def event_classes(machine: type) -> dict[str, type]:
         classes[kind.__name__] = kind
         # Creating a decoder checks that the class has only supported types.
         try:
-            reader(msgspec.json.Decoder, kind)
+            create_decoder(msgspec.json.Decoder, kind)
         except TypeError as problem:
             text = f"the event {kind.__name__} cannot be sent as JSON: {problem}"
             raise TypeError(f"{machine.__name__}: {text}") from None

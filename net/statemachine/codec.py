@@ -18,11 +18,21 @@ from typing import Any, Final, NamedTuple, get_origin
 import msgspec
 from msgspec import inspect as types
 
-from .models import has_models, is_model, model_as_dict, reader, type_info, walk
+from .models import create_decoder, has_models, is_model, model_as_dict, type_info, walk
 
 __all__ = [
-    "EXACT_IN_JSON", "NESTING_MAX", "Codec", "StoredModels", "check_models", "check_round_trip", "encode",
-    "field_names", "fill_defaults", "is_record_class", "to_json", "type_parts",
+    "EXACT_IN_JSON",
+    "NESTING_MAX",
+    "Codec",
+    "StoredModels",
+    "check_models",
+    "check_round_trip",
+    "component_types",
+    "encode",
+    "field_names",
+    "fill_defaults",
+    "is_record_class",
+    "to_json",
 ]  # fmt: skip
 
 #: The types whose values are always read back from JSON unchanged.
@@ -51,7 +61,7 @@ class StoredModels(msgspec.Struct):
     reads: list[tuple[Callable[[Any], Any], bytes | str]] = []  # decoders with their data, not yet indexed
     index: set[Hashable] | None = None  # the ``_equality_key`` of each model; None: no lookup has needed it
 
-    def add(self, decode: Callable[[Any], Any], data: bytes | str) -> None:
+    def record_read(self, decode: Callable[[Any], Any], data: bytes | str) -> None:
         """Record that the call has read the value ``decode(data)``."""
         self.reads.append((decode, data))
 
@@ -104,13 +114,15 @@ class Codec:
     def __init__(self, kind: Any, name: str) -> None:
         self.name = name
         #: Decodes a stored value without running validators.
-        self.decode: Callable[[bytes], Any] = reader(msgspec.msgpack.Decoder, kind)
+        self.decode: Callable[[bytes], Any] = create_decoder(msgspec.msgpack.Decoder, kind)
         #: Whether the type contains a Pydantic model.
         self.has_models = has_models(kind)
         #: Like ``decode``, but runs the validators of the models; None if the type has no model.
-        self._validate = reader(msgspec.msgpack.Decoder, kind, validate=True) if self.has_models else None
+        self._validate = (
+            create_decoder(msgspec.msgpack.Decoder, kind, validate=True) if self.has_models else None
+        )
         #: Whether the type has a class whose instances accept attributes that are not fields.
-        self._has_open_records = any(_is_open_record(part) for part in type_parts(kind))
+        self._has_open_records = any(_is_open_record(part) for part in component_types(kind))
         #: The type itself if it is a primitive that needs no check; otherwise None.
         self.plain = kind if kind in (int, str, bytes, bool, float) else None
 
@@ -430,6 +442,6 @@ def fill_defaults(value: Any) -> None:
             fill_defaults(part)
 
 
-def type_parts(kind: Any) -> Iterator[types.Type]:
+def component_types(kind: Any) -> Iterator[types.Type]:
     """Yield the type and each of its component types once."""
     return walk(type_info(kind))

@@ -31,8 +31,8 @@ from .shape import TABLE, Outer, Shape, as_plain, children, resolve
 __all__ = [
     "Converter",
     "Functions",
-    "Origins",
     "StampedCodec",
+    "StoredForms",
     "convert_json",
     "needs_conversion",
     "split_stamp",
@@ -48,7 +48,7 @@ _TOP_LEVEL: Final[Outer] = ()
 #: The conversions of a class, by name.
 Functions: TypeAlias = Mapping[str, Callable[[Any], Any]]
 #: For each record with hidden attributes that a call has read, by ``id``: the record and its plain data.
-Origins: TypeAlias = dict[int, tuple[Any, dict[str, Any]]]
+StoredForms: TypeAlias = dict[int, tuple[Any, dict[str, Any]]]
 
 
 def stamp_prefix(stamp: int) -> bytes:
@@ -285,7 +285,7 @@ class StampedCodec(Codec):
 
     __slots__ = ("_base", "_converter", "_has_hidden", "_origins", "_prefix", "_shape")
 
-    def __init__(self, base: Codec, stored: Stored, functions: Functions, origins: Origins) -> None:
+    def __init__(self, base: Codec, stored: Stored, functions: Functions, origins: StoredForms) -> None:
         """Wrap the codec of a field, so that it can read the values of earlier classes.
 
         Args:

@@ -31,15 +31,15 @@ from .codec import (
     StoredModels,
     check_models,
     check_round_trip,
+    component_types,
     fill_defaults,
     to_json,
-    type_parts,
 )
 from .compatibility import Candidate
-from .conversion import Origins, StampedCodec
+from .conversion import StampedCodec, StoredForms
 from .declare import CONVERTS, Field, Method
 from .errors import InvalidCall
-from .models import has_models, reader, type_info
+from .models import create_decoder, has_models, type_info
 from .schema import Schema, Stored
 from .shape import Shape, arguments_shape, shape_of, table_shape
 from .table import ItemCodec, Table
@@ -116,14 +116,14 @@ class Function:
             self._unchecked_result_types = EXACT_IN_JSON & {result_type}
         #: Whether a result may contain a dataclass with defaults. Such a result needs ``fill_defaults``, or
         #: its JSON could lack the attributes that were added after the value was stored.
-        self._has_defaults = any(_is_dataclass_with_default(part) for part in type_parts(result_type))
+        self._has_defaults = any(_is_dataclass_with_default(part) for part in component_types(result_type))
 
     def call(self, machine: Any, arguments: msgspec.Struct, stored_models: StoredModels) -> bytes:
         """Call the method with decoded arguments, and return its result as JSON. It may raise anything.
 
         Args:
             machine: The instance of the user's class.
-            arguments: The result of ``read`` or ``read_stored``, which has a field for each parameter.
+            arguments: The decoded arguments, as a Struct with a field for each parameter.
             stored_models: The models that the call has read from the state. They are not validated again
                 in the result.
         """
@@ -171,15 +171,15 @@ class Function:
             check_models(decoded, data, self._validate_result, what, stored_models)
         return data
 
-    def read(self, arguments: str) -> msgspec.Struct:
+    def decode_arguments(self, arguments: str) -> msgspec.Struct:
         """Decode and validate the arguments of a caller. May raise ``InvalidCall``."""
         return self._read(arguments, self._read_array, self._read_object)
 
-    def read_stored(self, arguments: str) -> msgspec.Struct:
-        """Decode the arguments of a timer. No validator runs, only ``__post_init__``. Raises as ``read``."""
+    def decode_timer_arguments(self, arguments: str) -> msgspec.Struct:
+        """Decode the stored arguments of a timer, without running validators. May raise ``InvalidCall``."""
         return self._read(arguments, self._read_stored_array, self._read_stored_object)
 
-    def check_timer(self, name: str, arguments: str, stored_models: StoredModels) -> None:
+    def validate_timer_arguments(self, name: str, arguments: str, stored_models: StoredModels) -> None:
         """Validate the arguments of a timer that is being set, because nothing does when it fires.
 
         Args:
@@ -312,8 +312,22 @@ class Definition:
 
     # Without slots, Python reads the attributes of a copy from ``bind`` more slowly.
     __slots__ = (
-        "_conversions_by_class", "_fields", "_former_names", "_hints", "active", "conversions", "description",
-        "events", "has_upgrade", "machine", "methods", "name", "origins", "scalars", "schema", "tables",
+        "_conversions_by_class",
+        "_fields",
+        "_former_names",
+        "_hints",
+        "active",
+        "conversions",
+        "description",
+        "events",
+        "has_upgrade",
+        "machine",
+        "methods",
+        "name",
+        "scalars",
+        "schema",
+        "stored_forms",
+        "tables",
     )  # fmt: skip
 
     def __init__(self, machine: type[Any]) -> None:
@@ -340,7 +354,7 @@ class Definition:
         self._conversions_by_class: dict[Any, dict[int, str]] = {}
         #: The stored form of the records that the running call has read, if this class lacks some of their
         #: attributes. Those attributes are kept when a record is written back.
-        self.origins: Origins = {}
+        self.stored_forms: StoredForms = {}
         self._hints = get_type_hints(machine, include_extras=True)  # the type of each field
         self._fields: list[str] = []  # the names of all fields, in the order of declaration
         self._former_names: dict[str, str] = {}  # the old name of each renamed field, by its new name
@@ -451,7 +465,7 @@ class Definition:
 
         The class alone does not tell how its fields are stored there: a renamed field keeps the rows of its
         old name, and values of earlier classes may need conversions. Only one call at a time may use the
-        copy, because its ``origins`` holds the records that the running call has read.
+        copy, because its ``stored_forms`` holds the records that the running call has read.
 
         Args:
             active: The cluster's schema, which must equal ``self.schema``. ``active.stored`` has the name
@@ -459,7 +473,7 @@ class Definition:
         """
         bound = copy(self)
         bound.active = active
-        bound.origins = {}
+        bound.stored_forms = {}
 
         bound.scalars = {}
         for name, field in self.scalars.items():
@@ -483,7 +497,7 @@ class Definition:
         # A hidden attribute is stored, but this class lacks it. It must survive when a value is written.
         has_hidden_attributes = any(part.is_hidden for part in stored.shape.nested())
         if may_have_old_values or has_hidden_attributes:
-            return StampedCodec(codec, stored, self.conversions, self.origins)
+            return StampedCodec(codec, stored, self.conversions, self.stored_forms)
         return codec
 
     def _add_field(self, name: str, kind: Any, default: Any) -> None:
@@ -556,7 +570,7 @@ def _reject_omitted_defaults(kind: Any) -> None:
     Such a Struct does not store an attribute that equals its default. If a later class had another default,
     the stored value would silently be read as that one.
     """
-    for part in type_parts(kind):
+    for part in component_types(kind):
         # Only the parts that are classes have ``cls``, and only Structs have a ``__struct_config__``.
         cls = getattr(part, "cls", None)
         cls = get_origin(cls) or cls  # ``Box`` for ``Box[int]``
@@ -581,10 +595,10 @@ def _reader(
         validate: The decoder runs the validators of Pydantic models.
     """
     try:
-        for part in type_parts(kind):
+        for part in component_types(kind):
             if isinstance(part, types.DictType) and isinstance(part.key_type, _NO_JSON_KEYS):
                 raise TypeError("dict keys must be strings or numbers in JSON: use a list of pairs")
-        return reader(msgspec.json.Decoder, kind, validate=validate)
+        return create_decoder(msgspec.json.Decoder, kind, validate=validate)
     except (TypeError, ValueError) as problem:
         raise TypeError(f"{function.__qualname__}: its {what} cannot be sent as JSON: {problem}") from None
 

@@ -23,11 +23,22 @@ from tercet.core.rpc_errors import RpcError, RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 
 from .codec import to_json
-from .models import reader
+from .models import create_decoder
 
 __all__ = [
-    "NOT_ANNOUNCED", "NOT_HELD", "RESPONSE_FULL", "Failure", "InvalidCall", "Outcomes", "StateMachineError",
-    "describe", "error_of", "is_declared", "size_of", "unexpected", "withhold_details",
+    "NOT_ANNOUNCED",
+    "NOT_HELD",
+    "RESPONSE_FULL",
+    "Failure",
+    "InvalidCall",
+    "Outcomes",
+    "StateMachineError",
+    "describe_exception",
+    "is_deliberate_rejection",
+    "outcome_size",
+    "typed_error_of",
+    "unexpected_failure",
+    "withhold_details",
 ]  # fmt: skip
 
 #: Part of the rejection of a call that may succeed once more members have started.
@@ -42,7 +53,7 @@ MESSAGE_CHARACTERS_MAX: Final = 2048
 #: The size of a declared error as JSON.
 EXCEPTION_BYTES_MAX: Final = 64 << 10
 _FRAMES_MAX: Final = 30  # of a logged traceback
-_json_reader: Final = lru_cache(1024)(partial(reader, msgspec.json.Decoder))
+_json_reader: Final = lru_cache(1024)(partial(create_decoder, msgspec.json.Decoder))
 
 
 class InvalidCall(RpcRejected):
@@ -91,7 +102,7 @@ class Failure(msgspec.Struct, frozen=True, array_like=True):
         return Failure(self.code, withhold_details(self.summary, machine), self.cause)
 
     @property
-    def is_declared(self) -> bool:
+    def is_deliberate_rejection(self) -> bool:
         """Whether the method has raised ``tercet.Rejected``."""
         return self.code == Status.FAILED_PRECONDITION and self.cause == rpc.CallFailure.REJECTED
 
@@ -109,14 +120,14 @@ Outcomes: TypeAlias = list[bytes | Failure]
 NOT_HELD: Final = Failure(Status.FAILED_PRECONDITION, "the lock is no longer held", rpc.CallFailure.NOT_HELD)
 
 
-def size_of(outcome: bytes | Failure) -> int:
+def outcome_size(outcome: bytes | Failure) -> int:
     """Return about how many bytes an outcome takes in a response."""
     if isinstance(outcome, bytes):
         return len(outcome)
     return len(outcome.message.encode()) + len(outcome.exception.encode())
 
 
-def unexpected(message: str, summary: str = "") -> Failure:
+def unexpected_failure(message: str, summary: str = "") -> Failure:
     """Return the failure that the caller raises as ``StateMachineError``. See ``Failure.summary``."""
     cause = rpc.CallFailure.UNEXPECTED
     return Failure(Status.FAILED_PRECONDITION, _sanitized(message), cause, summary=_sanitized(summary))
@@ -127,13 +138,13 @@ def withhold_details(summary: str, machine: str) -> str:
     return f"{summary}; the details need read permission on the prefix machine/{machine}/, and are in the log"
 
 
-def is_declared(problem: BaseException) -> TypeGuard[Rejected]:
+def is_deliberate_rejection(problem: BaseException) -> TypeGuard[Rejected]:
     """Return whether an exception of a method is a deliberate rejection."""
     # The status of a nested RPC is not this call's: a client would take UNAVAILABLE as a reason to retry.
     return isinstance(problem, Rejected) and not isinstance(problem, RpcError)
 
 
-def describe(problem: BaseException, function: Callable[..., Any]) -> tuple[Failure, str]:
+def describe_exception(problem: BaseException, function: Callable[..., Any]) -> tuple[Failure, str]:
     """Return the failure that a caller receives for an exception of ``function``, and a text for the log.
 
     The text is the traceback if the exception is a bug in the method, and otherwise "". This runs user code,
@@ -146,7 +157,7 @@ def describe(problem: BaseException, function: Callable[..., Any]) -> tuple[Fail
         return Failure(int(problem.code), _sanitized(problem.message)), no_traceback
 
     text = _text_of(problem)
-    if is_declared(problem):  # the method has raised ``Rejected`` on purpose
+    if is_deliberate_rejection(problem):  # the method has raised ``Rejected`` on purpose
         try:
             exception = _encode_declared(problem)
         except (TypeError, ValueError, RecursionError) as reason:
@@ -170,7 +181,7 @@ def _describe_bug(problem: BaseException, function: Callable[..., Any], text: st
     location = _location_in_file_of(function, problem)
     cause = f"{function.__qualname__}: {class_name}"
     # The summary omits the text, which may quote stored values that the caller must not read.
-    failure = unexpected(f"{cause}: {text}{location}", summary=cause + location)
+    failure = unexpected_failure(f"{cause}: {text}{location}", summary=cause + location)
     return failure, _format_traceback(problem, last_line=f"{class_name}: {text}")
 
 
@@ -239,7 +250,7 @@ def _encode_declared(problem: Rejected) -> str:
     return data.decode()
 
 
-def error_of(failure: rpc.CallFailure, module: str) -> Rejected | None:
+def typed_error_of(failure: rpc.CallFailure, module: str) -> Rejected | None:
     """Return the typed error of a failed call; None if it has none, or if this program lacks its class.
 
     Args:

@@ -35,7 +35,7 @@ from .clock import TOLERANCE_SECONDS
 from .codec import encode
 from .compatibility import contents_of, why_unreadable
 from .definition import RESULT_BYTES_MAX, Definition, Function
-from .errors import NOT_HELD, RESPONSE_FULL, Failure, Outcomes, size_of, unexpected
+from .errors import NOT_HELD, RESPONSE_FULL, Failure, Outcomes, outcome_size, unexpected_failure
 from .idempotency import IdempotencyKeys, KeyedCall
 from .layout import ATTEMPTS, EVENTS, NEWEST_EVENTS, TIME, PendingRows, Time, Timer, Write, stored_time
 from .lifecycle import Lifecycle
@@ -445,7 +445,7 @@ class Evaluator:
         if function is None or function.is_query:
             # During a deployment, a leader with newer code may have set a timer for a command that this
             # member lacks. The timer fails and is retried later, when the leader may have that command.
-            missing = unexpected(f"the leader's class has no command {timer.method}")
+            missing = unexpected_failure(f"the leader's class has no command {timer.method}")
             self._handle_failed_timer(batch, machine, timer, missing)
             return True
 
@@ -455,7 +455,7 @@ class Evaluator:
         if outcome is Decision.GIVE_UP:
             assert suspected is not None
             self.attempts.forget(suspected)  # so that the timer gets new attempts if an operator retries it
-            given_up = unexpected(f"{call.name} {GIVEN_UP}")
+            given_up = unexpected_failure(f"{call.name} {GIVEN_UP}")
             self._handle_failed_timer(batch, machine, timer, given_up, is_given_up=True)
             return True
         if outcome is Decision.AWAIT_MEMBER:
@@ -545,7 +545,7 @@ class Evaluator:
         Args:
             is_given_up: The timer may have stopped members, so it is suspended without further retries.
         """
-        if failure.is_declared:  # the command has raised ``Rejected``
+        if failure.is_deliberate_rejection:  # the command has raised ``Rejected``
             # The caller has already removed the timer's row, and it is not stored again.
             consequence = "has ended"
         else:
@@ -707,7 +707,7 @@ class Evaluator:
                 result = outcome.result if failure is None else failure  # type: ignore[union-attr]
 
             outcomes.append(result)
-            progress.result_bytes += len(result) if type(result) is bytes else size_of(result)
+            progress.result_bytes += len(result) if type(result) is bytes else outcome_size(result)
             if type(result) is Failure and position not in skipped:
                 error_count += 1
             if batch.is_closed:
@@ -740,7 +740,7 @@ class Evaluator:
             keyed_call = KeyedCall(request.user.name, options.idempotency_key, calls)
             earlier_outcome = keys.find(keyed_call)
             if earlier_outcome is not None:
-                batch.add_bytes(size_of(earlier_outcome))
+                batch.add_bytes(outcome_size(earlier_outcome))
                 return earlier_outcome
 
         rejection = _why_rejected(progress, options, scope.definition, function)
@@ -756,7 +756,7 @@ class Evaluator:
         outcome = yield from self._attempt(call, suspected)
         if outcome is Decision.GIVE_UP:
             batch.log.log(call.name, GIVEN_UP)
-            return unexpected(f"{call.name} {GIVEN_UP}")
+            return unexpected_failure(f"{call.name} {GIVEN_UP}")
         if isinstance(outcome, Decision):
             progress.waits = outcome
             return None
@@ -899,12 +899,12 @@ def _stored_outcome(
             session, or the key of the row that holds the outcome of its first run.
     """
     if isinstance(known, Failure):
-        batch.add_bytes(size_of(known))
+        batch.add_bytes(outcome_size(known))
         return known
     outcome, decoded_bytes = sessions.outcome(key=known, sequence=calls.sequences[position])
     # A stored outcome adds no write to the entry. But the evaluation ends only when the batch is full, so
     # count the decoded bytes, or many retries could keep it running for long.
-    batch.add_bytes(max(decoded_bytes, size_of(outcome)))
+    batch.add_bytes(max(decoded_bytes, outcome_size(outcome)))
     return outcome
 
 

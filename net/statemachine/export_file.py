@@ -125,7 +125,7 @@ def _stored_key(group: str, key: Any) -> bytes | None:
         codec = _TABLE_KEYS.get(type(key))
         if codec is None:
             return None
-        return codec.find(key) or None  # ``find`` returns b"" for an invalid key
+        return codec.encode_for_lookup(key) or None  # b"" stands for an invalid key
     if group == EVENTS:
         is_event_number = type(key) is int and 0 <= key < 2**64
         return event_key(key) if is_event_number else None

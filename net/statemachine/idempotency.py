@@ -25,7 +25,7 @@ import msgspec
 
 from tercet.core.rpc_errors import Status
 
-from .errors import Failure, size_of
+from .errors import Failure, outcome_size
 from .layout import PendingRows
 from .requests import Calls
 from .sessions import DROPPED, ROW_BYTES_MAX
@@ -105,11 +105,11 @@ class IdempotencyKeys:
         Only a result or a ``Rejected`` of the method uses up the key. Any other failure, such as a full
         database or a bug, has had no effect, and the same call may succeed later.
         """
-        if isinstance(outcome, Failure) and not outcome.is_declared:
+        if isinstance(outcome, Failure) and not outcome.is_deliberate_rejection:
             return 0
         usage = self._usage(call.user)
         record = _Record(call.index, now, call.method, call.arguments, outcome=None)
-        outcome_bytes = size_of(outcome)
+        outcome_bytes = outcome_size(outcome)
         # An outcome that is too large is not stored. The key still keeps the command from running again.
         if outcome_bytes <= ROW_BYTES_MAX:
             record.outcome = outcome
@@ -178,7 +178,7 @@ class IdempotencyKeys:
         record = self._load(row)
         self._rows.write(self._records, row, None)
         self._rows.write(self._index, record.index, None)
-        size = 0 if record.outcome is None else size_of(record.outcome)
+        size = 0 if record.outcome is None else outcome_size(record.outcome)
         usage.first += 1
         # ``first_outcome`` is the next key to lose its outcome, so it must not be a deleted one.
         usage.first_outcome = max(usage.first_outcome, usage.first)
@@ -207,7 +207,7 @@ class IdempotencyKeys:
         record = self._load(row)
         if record.outcome is None:
             return 0
-        usage.outcome_bytes -= size_of(record.outcome)
+        usage.outcome_bytes -= outcome_size(record.outcome)
         record.outcome = None
         data = msgspec.msgpack.encode(record)
         self._rows.write(self._records, row, data)

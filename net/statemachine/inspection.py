@@ -22,7 +22,7 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 
 from .codec import encode
 from .conversion import split_stamp
-from .layout import EVENTS, SCHEMAS, TIMERS, Event, Timer, event_key, is_field, last_number, stored_time
+from .layout import EVENTS, SCHEMAS, TIMERS, Event, Timer, event_key, is_field, last_event_number, stored_time
 from .operations import require_stored
 from .preview import preview, preview_json, shorten
 from .rewrite import position_of, rows_of
@@ -171,7 +171,7 @@ def _check_request(request: rpc.InspectRequest, fields: list[str]) -> None:
 
 def _add_overview(response: rpc.InspectResponse, groups: _Groups, machine: str, schema: Schema) -> None:
     """Add the subscriptions, the size and the unfinished rewrites of a state machine to ``response``."""
-    last_event = last_number(groups.get(machine + EVENTS, _EMPTY))
+    last_event = last_event_number(groups.get(machine + EVENTS, _EMPTY))
     subscriptions = groups.get(machine + SUBSCRIPTIONS, _EMPTY)
     position_by_name = {name: position for position, name in positions(subscriptions)}
     for name, position in sorted(position_by_name.items()):

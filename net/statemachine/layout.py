@@ -59,7 +59,7 @@ __all__ = [
     "Write",
     "event_key",
     "is_field",
-    "last_number",
+    "last_event_number",
     "short_key",
     "stored_time",
 ]
@@ -150,7 +150,7 @@ def event_key(number: int) -> bytes:
     return number.to_bytes(8)
 
 
-def last_number(rows: Group) -> int:
+def last_event_number(rows: Group) -> int:
     """Return the number of the last event in a group; 0 if there is none."""
     last_key = next(reversed(rows), b"")
     return int.from_bytes(last_key)
@@ -161,7 +161,7 @@ class EventLog:
 
     def __init__(self, rows: Group) -> None:
         self._rows = rows
-        self.last = last_number(rows)
+        self.last = last_event_number(rows)
         self.first = self.last - len(rows) + 1
 
     def after(self, number: int, size_max: int = _READ_BYTES) -> list[Event]:

@@ -29,7 +29,7 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, Union, get_args, 
 import msgspec
 from msgspec import inspect as types
 
-__all__ = ["has_models", "is_model", "model_as_dict", "model_as_given", "reader", "type_info", "walk"]
+__all__ = ["create_decoder", "has_models", "is_model", "model_as_dict", "model_as_given", "type_info", "walk"]
 
 _CONTAINERS: Final = (
     list, tuple, set, frozenset, dict, abc.Collection, abc.Sequence, abc.MutableSequence, abc.Set,
@@ -92,7 +92,7 @@ def has_models(kind: Any) -> bool:
     return any(is_model(part) for part in _annotations_in(kind, seen={}))
 
 
-def reader(decoder: Any, kind: Any, *, validate: bool = False) -> Callable[..., Any]:
+def create_decoder(decoder: Any, kind: Any, *, validate: bool = False) -> Callable[..., Any]:
     """Return a function that decodes a ``kind``. It raises ``msgspec.DecodeError`` for invalid data.
 
     Args:

@@ -298,9 +298,8 @@ class Rewrite(Transaction):
 
     def execute(self) -> Outcome:
         """Convert the next values. One that fails stays as it is."""
-        # The codecs note in ``origins`` which stored records a call has read. Discard those of the previous
-        # call.
-        self.scope.definition.origins.clear()
+        # Discard the records that the previous call has read.
+        self.scope.definition.stored_forms.clear()
         return self._visit(self._converter())
 
     def skip(self, reason: str) -> Outcome:
@@ -436,7 +435,7 @@ class Rewrite(Transaction):
         # The active class may lack the command, as after a rollback. The timer then stays stored unchecked.
         if timer.method in definition.methods:
             # Check that the command can read the result, because the old form is about to be overwritten.
-            definition.methods[timer.method].read_stored(arguments)
+            definition.methods[timer.method].decode_timer_arguments(arguments)
         return encode(replace(timer, arguments=arguments, version=definition.schema.version))
 
     def _describe_failure(self, key: bytes, data: bytes, problem: Exception) -> str:
@@ -465,10 +464,10 @@ class TimerCall(Transaction):
         is_rewrite_of_timers_unfinished = TIMERS in self.scope.definition.active.stored
         if is_rewrite_of_timers_unfinished:
             self.arguments = _converted_arguments(self.scope.definition, self.timer)
-        arguments = function.read_stored(self.arguments)
+        arguments = function.decode_timer_arguments(self.arguments)
         if function.has_models:
             # As with fields, Pydantic models that the command passes on unchanged are not validated again.
-            self.stored_models.add(function.read_stored, self.arguments)
+            self.stored_models.record_read(function.decode_timer_arguments, self.arguments)
         return arguments
 
     def cancel_timer(self, name: str) -> bool:

@@ -13,12 +13,12 @@ from typing import Any, Final
 
 import msgspec
 
-from .arguments import encode_arguments, json_reader
+from .arguments import encode_arguments, json_decoder_for
 from .declare import Method
 from .definition import definition_of
-from .errors import is_declared
+from .errors import is_deliberate_rejection
 from .layout import EVENTS, Event, PendingRows, Time, Timer
-from .models import reader
+from .models import create_decoder
 from .rewrite import TimerCall
 from .timers import TimerQueue
 from .transaction import Outcome, Scope, Transaction
@@ -76,7 +76,7 @@ class Standalone:
         """Call a method as a client would."""
         arguments = encode_arguments(method.function, args, named)
         result = self._call(machine, method.name, arguments)
-        decode_result = json_reader(method.function, "return")
+        decode_result = json_decoder_for(method.function, "return")
         return decode_result(result)
 
     def advance(self, machine: Any, seconds: float) -> None:
@@ -105,9 +105,8 @@ class Standalone:
         try:
             self._call(machine, timer.method, timer.arguments, timer)
         except BaseException as problem:
-            # ``is_declared`` is true if the command has raised ``Rejected`` on purpose. As in a cluster, the
-            # timer then stays removed. After any other error, it is stored again for a retry.
-            if not is_declared(problem):
+            # As in a cluster, a rejection ends the timer. Any other error stores it again for a retry.
+            if not is_deliberate_rejection(problem):
                 self._timers.put_failed(timer, self._time, error=type(problem).__name__)
             raise
 
@@ -117,7 +116,7 @@ class Standalone:
         self._store_fields(machine)
         # A stored event has the name of its class in ``type``, and its JSON in ``data``. ``reader`` returns
         # the function that decodes such JSON as a given class.
-        decoders = {kind.__name__: reader(msgspec.json.Decoder, kind) for kind in types}
+        decoders = {kind.__name__: create_decoder(msgspec.json.Decoder, kind) for kind in types}
         events = []
         for row in self._rows[self._definition.name + EVENTS].values():
             event = msgspec.msgpack.decode(row, type=Event)

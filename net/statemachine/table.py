@@ -127,20 +127,20 @@ class Table(MutableMapping[K, V]):
             # written back unchanged.
             if self._codec.value.has_models and self._stored_models is not None:
                 # Record the bytes and their decoder, because the call may still change ``value`` itself.
-                self._stored_models.add(self._codec.value.decode, data)
+                self._stored_models.record_read(self._codec.value.decode, data)
         return value
 
     def __contains__(self, key: object) -> bool:
-        return self._has(self._codec.key.find(key))
+        return self._has(self._codec.key.encode_for_lookup(key))
 
     def __getitem__(self, key: K) -> V:
-        value = self._read(self._codec.key.find(key))
+        value = self._read(self._codec.key.encode_for_lookup(key))
         if value is _MISSING:
             raise KeyError(key)
         return value
 
     def __setitem__(self, key: K, value: V) -> None:
-        row_key = self._codec.key.check(key)
+        row_key = self._codec.key.encode_for_insert(key)
         if not self._has(row_key):
             self._deleted.pop(row_key, None)  # this call may have deleted the item earlier
             self._unordered[row_key] = True  # the next scan adds the key to the order of iteration
@@ -148,7 +148,7 @@ class Table(MutableMapping[K, V]):
         self._values[row_key] = value
 
     def __delitem__(self, key: K) -> None:
-        row_key = self._codec.key.find(key)
+        row_key = self._codec.key.encode_for_lookup(key)
         if not self._has(row_key):
             raise KeyError(key)
         # An item that this call has inserted has no stored row to delete.
@@ -313,8 +313,8 @@ class _Range(MappingView):
     def __init__(self, table: Table[Any, Any], start: Any, stop: Any, reverse: bool) -> None:
         super().__init__(table)
         # The row keys of the bounds; None: no bound. ``_stop`` itself is outside the range.
-        self._start = table._codec.key.bound(start)
-        self._stop = table._codec.key.bound(stop)
+        self._start = table._codec.key.encode_bound(start)
+        self._stop = table._codec.key.encode_bound(stop)
         self._reverse = reverse
 
     def _scan(self, reverse: bool, with_values: bool = False) -> Iterator[tuple[bytes, Any]]:
@@ -322,7 +322,7 @@ class _Range(MappingView):
 
     def _covers(self, key: object) -> bool:
         """Return whether a key lies between the bounds, whether or not the table has it."""
-        row_key = self._mapping._codec.key.find(key)
+        row_key = self._mapping._codec.key.encode_for_lookup(key)
         if self._start is not None and row_key < self._start:
             return False
         return self._stop is None or row_key < self._stop

@@ -71,14 +71,14 @@ class KeyCodec:
         #: Whether ``decode_key`` already returns the declared type, which it does not for an enum or a tuple.
         self._is_plain = kind in (int, str, bytes, float, bool, UUID, date, datetime)
 
-    def find(self, key: Any) -> bytes:
+    def encode_for_lookup(self, key: Any) -> bytes:
         """Return the row key under which ``key`` would be stored; b"" if it has another type."""
         try:
             return self._encode(key)
         except (TypeError, ValueError, OverflowError):
             return b""
 
-    def bound(self, key: Any) -> bytes | None:
+    def encode_bound(self, key: Any) -> bytes | None:
         """Encode the start or the stop of a range. Return None if ``key`` is None, which means no bound.
 
         Unlike a stored key, a bound that is a tuple may omit its last parts. Raises ``TypeError`` if the
@@ -92,16 +92,15 @@ class KeyCodec:
             error_class = TypeError if isinstance(problem, TypeError) else ValueError
             raise error_class(f"{repr(key)[:80]} cannot be a key of {self._name}: {problem}") from None
 
-    def check(self, key: Any) -> bytes:
+    def encode_for_insert(self, key: Any) -> bytes:
         """Return the row key of a new item.
 
         Raises:
             TypeError: The key does not have the declared type.
             ValueError: It is too long, out of range, or NaN.
         """
-        # ``bound`` encodes a key, but it also accepts two things that only make sense as the end of a range:
-        # None, and a tuple that lacks its last parts. Both are rejected below.
-        data = self.bound(key)
+        # Unlike a key, a bound may be None or a tuple that lacks its last parts. Both are rejected below.
+        data = self.encode_bound(key)
         if data is None:
             raise TypeError(f"None cannot be a key of {self._name}")
         if len(data) > KEY_BYTES_MAX:

@@ -24,7 +24,7 @@ from tercet.core.rpc_errors import Status
 from .arguments import encode_arguments
 from .codec import StoredModels, check_models, check_round_trip, encode, field_names, fill_defaults, to_json
 from .definition import Definition, Function
-from .errors import Failure, InvalidCall, describe, unexpected
+from .errors import Failure, InvalidCall, describe_exception, unexpected_failure
 from .layout import (
     EVENT_BYTES_MAX,
     EVENTS,
@@ -37,10 +37,10 @@ from .layout import (
     Timer,
     Write,
     event_key,
-    last_number,
+    last_event_number,
     short_key,
 )
-from .models import has_models, reader
+from .models import create_decoder, has_models
 from .subscriptions import UNACKNOWLEDGED_MAX, slowest
 
 __all__ = ["Outcome", "Scope", "Transaction", "event_readers"]
@@ -104,11 +104,11 @@ class Transaction(msgspec.Struct):
                 # transaction is an ``Activation``, which switches to a new version of the class and runs its
                 # ``upgrade`` method.
                 method = self.function.function if self.function else self.scope.definition.machine.upgrade
-                failure, trace = describe(problem, method)
+                failure, trace = describe_exception(problem, method)
             except BaseException:
                 # Describing an exception runs user code too, such as its ``__str__``.
                 trace = f"{self.name} raised an exception that cannot be formatted"
-                failure = unexpected(trace)
+                failure = unexpected_failure(trace)
             return Outcome(failure=failure, trace=trace)
 
     def execute(self) -> Outcome:
@@ -123,7 +123,7 @@ class Transaction(msgspec.Struct):
 
     def _read_arguments(self, function: Function) -> msgspec.Struct:
         """Decode and validate the arguments. The call of a timer overrides this."""
-        return function.read(self.arguments)
+        return function.decode_arguments(self.arguments)
 
     def _instance(self) -> Any:
         """Return a new instance of the user's class, whose fields are loaded through this transaction."""
@@ -132,9 +132,9 @@ class Transaction(msgspec.Struct):
         machine._transaction = self
         # A stored record can have attributes that this version of the class lacks. To keep them when the
         # record is written back, the codecs save the stored form of each record that a call reads in
-        # ``origins``. Discard what the previous call has left there.
-        if definition.origins:
-            definition.origins.clear()
+        # ``stored_forms``. Discard what the previous call has left there.
+        if definition.stored_forms:
+            definition.stored_forms.clear()
         return machine
 
     # ---- fields
@@ -156,7 +156,7 @@ class Transaction(msgspec.Struct):
         # Remember the Pydantic models that were read, so that they are not validated again if they are
         # written back unchanged.
         if field.codec.has_models and data is not None:
-            self.stored_models.add(field.codec.decode, data)
+            self.stored_models.record_read(field.codec.decode, data)
         return value
 
     def former_value(self, name: str) -> Any:
@@ -266,12 +266,12 @@ class Transaction(msgspec.Struct):
             raise ValueError(f"the delay of the timer {name!r} must be >= 0 seconds and finite, got {delay}")
         command = self._command_for_timer(name, method)
         # A later version of the class may run the timer, and its Pydantic models may have other defaults.
-        # With ``is_stored``, the JSON therefore includes the fields that the caller has left unset.
-        arguments = encode_arguments(command.function, args, named, is_stored=True)
+        # With ``for_timer``, the JSON therefore includes the fields that the caller has left unset.
+        arguments = encode_arguments(command.function, args, named, for_timer=True)
         # Check the arguments now, so that a mistake fails the command that sets the timer and reaches its
         # caller. When the timer fires, no caller is waiting.
         try:
-            command.check_timer(name, arguments, self.stored_models)
+            command.validate_timer_arguments(name, arguments, self.stored_models)
         except InvalidCall as problem:
             raise TypeError(f"the timer {name!r} has invalid arguments: {problem}") from None
         due = self.scope.time.elapsed + float(delay)
@@ -346,7 +346,7 @@ class Transaction(msgspec.Struct):
     def last_event(self) -> int:
         """Implement ``StateMachine.last_event``."""
         stored_events = self.scope.rows[self.scope.definition.name + EVENTS]
-        return last_number(stored_events) + len(self.events)
+        return last_event_number(stored_events) + len(self.events)
 
     def _timer_writes(self, timers: Mapping[str, Timer | None]) -> list[Write]:
         """Return the writes that store the timers that were set, and delete those that were cancelled."""
@@ -365,7 +365,7 @@ class Transaction(msgspec.Struct):
         """
         definition = self.scope.definition
         group = definition.name + EVENTS
-        last_stored = last_number(self.scope.rows[group])
+        last_stored = last_event_number(self.scope.rows[group])
         writes: list[Write] = []
         newest_by_class = {}
         for number, (class_name, text) in enumerate(events, start=last_stored + 1):
@@ -445,7 +445,7 @@ def _undeclared_event(definition: Definition, kind: type) -> str:
 @lru_cache(1024)
 def event_readers(kind: type) -> tuple[Callable[[bytes], Any], Callable[[bytes], Any] | None]:
     """Return two JSON decoders for a class of event: without validators, and with them if it has models."""
-    read = reader(msgspec.json.Decoder, kind)
+    read = create_decoder(msgspec.json.Decoder, kind)
     if not has_models(kind):
         return read, None
-    return read, reader(msgspec.json.Decoder, kind, validate=True)
+    return read, create_decoder(msgspec.json.Decoder, kind, validate=True)

@@ -8,7 +8,7 @@ import tercet
 from tercet.core.wire.proto import auth_pb2, machines_pb2
 from tercet.core.wire.proto import rpc_pb2 as rpc
 from tercet.net.client.rpc.client import RpcClient
-from tercet.net.statemachine.arguments import json_reader
+from tercet.net.statemachine.arguments import json_decoder_for
 from tercet.net.statemachine.definition import definition_of
 from tercet.sim.faults.operator import call_unary
 
@@ -65,9 +65,9 @@ def test_calls_of_inherited_methods_do_not_grow_the_decoder_cache() -> None:
     async def test(setting: ClusterEnv) -> None:
         async with setting.connect() as db:
             await db.call(Clicks.add, 1)
-            before = json_reader.cache_info().currsize
+            before = json_decoder_for.cache_info().currsize
             assert [await db.call(Clicks.add, 1) for _ in range(3)] == [2, 3, 4]
-            assert json_reader.cache_info().currsize == before
+            assert json_decoder_for.cache_info().currsize == before
 
     with_cluster(test, options={"machines": (definition_of(Clicks),)})
 

@@ -105,7 +105,7 @@ def rows(count: int, text: str = "") -> dict[str, Group]:
         SCHEMAS: {b"m": encode(_SCHEMA)},
         TIME: {b"": encode(Time(500, shift=100))},
         "m": {b"n": encode(7)},
-        "m.d": {KeyCodec(int, "d").check(n): encode(text) for n in numbers},
+        "m.d": {KeyCodec(int, "d").encode_for_insert(n): encode(text) for n in numbers},
         "m/timers": {one.name.encode(): encode(one) for one in timers},
         "m/events": {event_key(n): encode((n, "E", data)) for n in numbers},
     }
@@ -143,7 +143,7 @@ def test_pages_have_every_element_once_and_in_order(count: int, limit: int, size
     "selection",
     [
         {},
-        {"field": "d", "after": KeyCodec(int, "d").check(14_000).hex()},
+        {"field": "d", "after": KeyCodec(int, "d").encode_for_insert(14_000).hex()},
         {"part": "TIMERS"},
         {"part": "EVENTS", "after": "500"},
     ],

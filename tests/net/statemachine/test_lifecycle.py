@@ -356,9 +356,9 @@ _VALUES = st.recursive(
     max_leaves=6,
 )
 _TABLE_KEYS = st.one_of(
-    st.text().map(KeyCodec(str, "").find),
-    st.integers(-9, 9).map(KeyCodec(int, "").find),
-    st.tuples(st.binary(), st.booleans()).map(KeyCodec(tuple[bytes, bool], "").find),
+    st.text().map(KeyCodec(str, "").encode_for_lookup),
+    st.integers(-9, 9).map(KeyCodec(int, "").encode_for_lookup),
+    st.tuples(st.binary(), st.booleans()).map(KeyCodec(tuple[bytes, bool], "").encode_for_lookup),
 )
 
 
@@ -377,7 +377,7 @@ def test_file_is_json_lines_and_round_trips_any_row_exactly(place: tuple[str, by
 def test_file_shows_long_values_completely_and_plain_rows_without_base64() -> None:
     long = [b"\x00", *range(50_000)]
     rows = [
-        MachineRow(group=".items", key=KeyCodec(str, "").find("ann"), value=encode({"n": 1})),
+        MachineRow(group=".items", key=KeyCodec(str, "").encode_for_lookup("ann"), value=encode({"n": 1})),
         MachineRow(key=b"long", value=encode(long)),
         MachineRow(key=b"converted", value=stamp_prefix(2) + encode([5])),
     ]

@@ -19,7 +19,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 import tercet
 from tercet.net.statemachine.codec import Codec
-from tercet.net.statemachine.errors import Failure, error_of
+from tercet.net.statemachine.errors import Failure, typed_error_of
 from tercet.net.statemachine.shape import shape_of
 
 from .harness import Harness
@@ -523,5 +523,5 @@ def test_declared_error_carries_models() -> None:
         def pay(self) -> None:
             raise Declined([Card(number="1")])
 
-    error = error_of(Harness(Till).call("pay").to_message(), __name__)
+    error = typed_error_of(Harness(Till).call("pay").to_message(), __name__)
     assert isinstance(error, Declined) and error.cards == [Card(number="1")]

@@ -165,7 +165,7 @@ KINDS: list[tuple[Any, st.SearchStrategy[Any]]] = [
 @given(data=st.data())
 def test_rows_sort_as_their_keys_and_decode_to_them(kind: Any, keys: Any, data: st.DataObject) -> None:
     codec, drawn = KeyCodec(kind, "items"), data.draw(st.lists(keys, min_size=2, max_size=8))
-    decoded = [codec.decode(row) for row in sorted({codec.check(key) for key in drawn})]
+    decoded = [codec.decode(row) for row in sorted({codec.encode_for_insert(key) for key in drawn})]
     assert decoded == sorted(set(drawn)) and {type(key) for key in decoded} == {type(drawn[0])}
 
 
