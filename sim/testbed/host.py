@@ -120,7 +120,7 @@ class Program(Generic[T]):
         self._process = None
         process.was_killed = not self.exited or bool(current_kernel().state(process).threads)
         current_kernel().durations.note_end()
-        shutdown.clean_up(process)
+        shutdown.disable_finalizers_soon(process)
         if process.fatal_signal:
             self.host.log(f"{self.name} is killed by {process.fatal_signal}")
         if self.exited or isinstance(self._result, outcome.Error):

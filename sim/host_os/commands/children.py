@@ -10,10 +10,10 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Final, NoReturn
+from typing import Final, NoReturn
 
 from tercet.net.common.exception_groups import only_leaf
 
@@ -56,57 +56,57 @@ def start_child(
         Escape: The caller is the test function.
     """
     kernel = current_kernel()
-    # Starting a child is a system call, at which the caller can be preempted or killed.
-    parent = system_call()
+    parent = system_call()  # the caller can be preempted or killed here
     manager = parent.host.service_manager
-    # The test function runs in the main process of its host, whereas each program has its own.
-    if manager is None or parent is parent.host.process:
+    is_test_function = parent is parent.host.process
+    if manager is None or is_test_function:
         refuse("starting a process", "only a program on a host can have children; use host.run(command)")
-    # Notify the test runner that a command is about to start. It runs tests with commands in forked
-    # processes, so it may raise here to abandon this run and repeat it in such a process.
+    # The test runner may raise here, to repeat this run in a forked process, as runs with commands require.
     kernel.on_command()
 
     # A parent that is a function, and not a command, has no standard streams to pass on.
     parent_streams = kernel.state(parent).standard_streams or (INHERITED, INHERITED, INHERITED)
-    child_streams = _replace_inherited(streams, parent_streams)
+    child_streams = _fill_inherited_streams(streams, parent_streams)
     inherited = [number for number in (*child_streams, *descriptors) if number != INHERITED]
-    for number in inherited:
-        kernel.find(number)  # raises if it is closed
+    _require_open(inherited)
 
     is_stderr_redirected = child_streams[_STDERR] != parent_streams[_STDERR]
     child = _Child(command, target, child_streams, manager, is_stderr_redirected)
-    process = _spawn(parent, child, name)
-    # The child inherits these descriptors, and the parent's signal mask and process group.
+    process = _create_process(parent, child, name)
     family.adopt(process, inherited)
     # The host now runs several processes, so later runs may inject a fault that kills only one of them.
     manager.is_shared = True
     return process
 
 
-def _spawn(parent: Process, child: _Child, name: str) -> Process:
-    """Create the simulated process that runs ``child`` on the host of ``parent``.
-
-    The process gets a unique name, such as "gunicorn:python#2" for the second child of "gunicorn" whose
-    ``name`` is "python".
-    """
+def _require_open(descriptors: Iterable[int]) -> None:
+    """Raise ``OSError`` unless the calling process has all these descriptors open."""
     kernel = current_kernel()
-    name_counts = kernel.state(parent).child_names
-    name_counts[name] += 1
-    unique_name = f"{parent.name}:{name}"
-    if name_counts[name] > 1:
-        unique_name += f"#{name_counts[name]}"
+    for descriptor in descriptors:
+        kernel.find(descriptor)
 
-    # Starting a process takes time, so this may advance the clocks that programs read, as with
-    # ``time.time()``.
-    kernel.durations.add_start(machine_of(parent))
+
+def _create_process(parent: Process, child: _Child, name: str) -> Process:
+    """Create the simulated process that runs ``child`` on the host of ``parent``."""
+    kernel = current_kernel()
+    unique_name = _next_child_name(parent, name)
+    kernel.durations.add_start(machine_of(parent))  # starting a process may advance ``time.time()``
     process = kernel.sim.spawn(parent.host.name, child.run, f"{parent.host.name}: {unique_name}")
     process.name = unique_name
-    # ``on_end`` holds the callbacks for the end of the process, each under an arbitrary key.
-    process.on_end[child] = partial(child.on_end, process)
+    process.on_end[child] = partial(child.on_end, process)  # the key only has to be unique
     return process
 
 
-def _replace_inherited(streams: Sequence[int], replacements: Sequence[int]) -> list[int]:
+def _next_child_name(parent: Process, name: str) -> str:
+    """Return a unique name for a new child: first "gunicorn:python", then "gunicorn:python#2", and so on."""
+    name_counts = current_kernel().state(parent).child_names
+    name_counts[name] += 1
+    if name_counts[name] == 1:
+        return f"{parent.name}:{name}"
+    return f"{parent.name}:{name}#{name_counts[name]}"
+
+
+def _fill_inherited_streams(streams: Sequence[int], replacements: Sequence[int]) -> list[int]:
     """Return the three standard streams, with the corresponding replacement for each ``INHERITED``."""
     return [
         replacement if stream == INHERITED else stream
@@ -135,7 +135,7 @@ class _Child:
         #: The parent has redirected standard error, and so expects that the child can fail.
         self._is_stderr_redirected = is_stderr_redirected
         #: The child's program and Python's shutdown have both run to their end.
-        self._has_exited = False
+        self._has_finished_normally = False
 
     async def run(self, process: Process) -> None:
         """Run the command in the process's main thread, and then end the process with its exit status."""
@@ -147,7 +147,7 @@ class _Child:
                 # daemon, it becomes the main thread of the process.
                 main_thread = threading.Thread(name="MainThread", daemon=False)
                 status = await run_in_thread(self._main, main_thread)
-                self._has_exited = True
+                self._has_finished_normally = True
                 self._exit(status)
         finally:
             process.done.set()
@@ -155,16 +155,12 @@ class _Child:
     def on_end(self, process: Process) -> None:
         """Clean up after the process has exited or has been killed."""
         kernel = current_kernel()
-        # ``was_killed`` means that some code of the process was stopped midway. That is also true after a
-        # normal exit if daemon threads were still running.
+        # A process also counts as killed if its normal exit has stopped daemon threads midway.
         has_running_threads = bool(kernel.state(process).threads)
-        process.was_killed = has_running_threads or not self._has_exited
-        # A real start takes a while, so a process never reads the same ``time.time()`` as one that has ended
-        # before it. To imitate that, this call makes the next start of a process advance that time by 1 to 2
-        # ms.
+        process.was_killed = has_running_threads or not self._has_finished_normally
+        # The next process to start must read a later ``time.time()`` than this one did, as in reality.
         kernel.durations.note_end()
-        # Disable the finalizers of the process's objects, which must not run after its end.
-        shutdown.clean_up(process)
+        shutdown.disable_finalizers_soon(process)
         if process.fatal_signal:
             self._manager.log(f"{process.name} is killed by {process.fatal_signal}")
 
@@ -183,9 +179,7 @@ class _Child:
         # The stand-in for ``os._exit`` calls this.
         current_kernel().state().exit_now = self._exit
         status = self._run_command()  # None after an unhandled ``KeyboardInterrupt``
-        # Join the threads and run the exit handlers. The argument is a callback with which a caller can
-        # report that the exit waits for a thread that is still running. A child does not report that.
-        shutdown.shut_down(lambda: None)
+        shutdown.shut_down(on_lingering=lambda: None)  # joins the threads, and runs the exit handlers
         if status is None:
             # After an unhandled ``KeyboardInterrupt``, Python kills itself with SIGINT. The process is then
             # dead, so the returned status is never used.
@@ -202,18 +196,14 @@ class _Child:
         try:
             # An uncaught exception also fails the test. But a parent that has redirected standard error is
             # taken to expect failures of its child, so then only a failed assertion does.
-            with reporting_errors(is_expected=self._is_stderr_redirected):
+            with reporting_errors(is_failure_expected=self._is_stderr_redirected):
                 run_command(self._command, self._target, self._open_streams)
         except SystemExit as request:
-            if request.code is None:
-                return 0
-            if isinstance(request.code, int):
-                return request.code
-            _print_safely(print, request.code, file=sys.stderr)  # as in ``sys.exit("message")``
-            return 1
+            return _handle_system_exit(request)
         except BaseException as error:
             current_process().check()  # a killed process prints no traceback
-            _print_safely(sys.excepthook, type(error), error, error.__traceback__)
+            with suppress(Exception):  # standard error can be a broken pipe
+                sys.excepthook(type(error), error, error.__traceback__)
             if isinstance(error, KeyboardInterrupt):
                 return None
             return 1
@@ -227,29 +217,40 @@ class _Child:
         """
         streams = self._streams
         if INHERITED in streams:
-            logged_streams = open_standard_streams(Output(self._on_line), Output(self._on_line))
-            streams = _replace_inherited(streams, logged_streams)
+            logged_streams = open_standard_streams(
+                Output(self._log_output_line), Output(self._log_output_line)
+            )
+            streams = _fill_inherited_streams(streams, logged_streams)
         stdin, stdout, stderr = streams
         return stdin, stdout, stderr
 
-    def _on_line(self, line: str) -> None:
-        if line and not current_kernel().state().is_logging:  # the timeline already has the log record
+    def _log_output_line(self, line: str) -> None:
+        """Add a line of the child's output to the timeline, unless it is empty."""
+        # If a log handler is writing the line, the timeline already has it as a log record.
+        if line and not current_kernel().state().is_logging:
             self._manager.on_output(line)
 
 
-def _print_safely(function: Callable[..., object], *args: Any, **options: Any) -> None:
+def _handle_system_exit(request: SystemExit) -> int:
+    """Return the exit status for a ``SystemExit``. For ``sys.exit("text")``, also print the text."""
+    if request.code is None:
+        return 0
+    if isinstance(request.code, int):
+        return request.code
     with suppress(Exception):  # standard error can be a broken pipe
-        function(*args, **options)
+        print(request.code, file=sys.stderr)
+    return 1
 
 
 @contextmanager
-def reporting_errors(is_expected: bool = False) -> Iterator[None]:
+def reporting_errors(is_failure_expected: bool = False) -> Iterator[None]:
     """Fail the test if the body, which is a child's program, raises an exception that no fault explains.
 
     The exception propagates in any case.
 
     Args:
-        is_expected: The parent expects that the child can fail, so only a failed assertion fails the test.
+        is_failure_expected: The parent expects that the child can fail, so only a failed assertion fails
+            the test.
     """
     try:
         yield
@@ -261,7 +262,7 @@ def reporting_errors(is_expected: bool = False) -> Iterator[None]:
         process.check()  # an error while a killed process unwinds could not happen in reality
         leaf = only_leaf(error)  # unwraps exception groups that have a single member
         is_ordinary_error = isinstance(leaf, Exception) and not isinstance(leaf, AssertionError)
-        is_left_to_parent = is_expected and is_ordinary_error
+        is_left_to_parent = is_failure_expected and is_ordinary_error
         # ``explains_exit`` is true if an injected disk fault has caused the error.
         if is_left_to_parent or kernel.explains_exit(process, leaf):
             log_event(f"{process.name} ends with {type(leaf).__name__}")

@@ -31,17 +31,17 @@ __all__ = [
 ]
 
 #: A quoted string, an escaped character, or a character that has a meaning for the shell.
-_TOKEN: Final = re.compile(r"""'[^']*'|"(?:\\.|[^"\\])*"|\\.|\$\(|[|&;<>`]""", re.DOTALL)
-_VARIABLE: Final = re.compile(r"\$(?:(?P<bare>[A-Za-z_]\w*)|\{(?P<name>\w+)(?::-(?P<default>[^}]*))?\})")
+_QUOTING_OR_OPERATOR: Final = re.compile(r"""'[^']*'|"(?:\\.|[^"\\])*"|\\.|\$\(|[|&;<>`]""", re.DOTALL)
+_VARIABLE: Final = re.compile(r"\$(?:(?P<bare>[A-Za-z_]\w*)|\{(?P<braced>\w+)(?::-(?P<default>[^}]*))?\})")
 _ASSIGNMENT: Final = re.compile(r"[A-Za-z_]\w*=")
-_LITERAL_DOLLAR: Final = "\0"  # no argument can contain it
-_PYTHON: Final = re.compile(r"python(3(\.\d+)?)?")
+_DOLLAR_PLACEHOLDER: Final = "\0"  # no argument can contain it
+_PYTHON_PROGRAM_NAME: Final = re.compile(r"python(3(\.\d+)?)?")
 #: Python's options that make no difference in the simulator, without and with a value.
 _IGNORED_FLAGS: Final = re.compile(r"-[bBdEIPqsSu]+|-[WX].+")
-_IGNORED_OPTIONS: Final = ("-W", "-X")
+_IGNORED_OPTIONS_WITH_VALUE: Final = ("-W", "-X")
 #: Their subcommand ``run`` only selects a virtual environment.
 _LAUNCHERS: Final = ("uv", "poetry", "pipenv", "pdm", "hatch")
-_SCRIPTS_DIRECTORY: Final = sysconfig.get_path("scripts")
+_TEST_ENVIRONMENT_BIN: Final = sysconfig.get_path("scripts")
 _HEADER_BYTES: Final = 512  # pip writes a header of three lines if the interpreter's path is long
 
 
@@ -85,15 +85,17 @@ class NotPython(ValueError):
 
 def default_environment(host: str) -> dict[str, str]:
     """Return the variables that every command has. Like a container, it inherits none from the test."""
-    # ``pip install --target DIR`` puts the scripts of a package in ``DIR/bin``. Any directory from which the
-    # test imports may be such a ``DIR``, so its ``bin`` belongs on ``PATH`` if it exists.
-    candidates = [os.path.join(entry, "bin") for entry in sys.path if os.path.isabs(entry)]
-    with harness():
-        # ``isdir`` must look at the real disk, which ``harness`` gives access to. ``_SCRIPTS_DIRECTORY`` is
-        # the ``bin`` directory of the Python environment in which the test runs.
-        directories = [_SCRIPTS_DIRECTORY, *filter(os.path.isdir, candidates), "/usr/local/bin", "/usr/bin"]
     # "/data" is the simulated directory in which each process starts.
-    return {"PATH": os.pathsep.join(directories), "HOME": "/data", "HOSTNAME": host, "LANG": "C.UTF-8"}
+    return {"PATH": _default_search_path(), "HOME": "/data", "HOSTNAME": host, "LANG": "C.UTF-8"}
+
+
+def _default_search_path() -> str:
+    """Return a value for ``PATH`` with which a command finds the scripts of the test's packages."""
+    # ``pip install --target DIR`` puts scripts in ``DIR/bin``. Any entry of ``sys.path`` may be such a DIR.
+    candidates = [os.path.join(entry, "bin") for entry in sys.path if os.path.isabs(entry)]
+    with harness():  # look at the real disk
+        existing = [directory for directory in candidates if os.path.isdir(directory)]
+    return os.pathsep.join([_TEST_ENVIRONMENT_BIN, *existing, "/usr/local/bin", "/usr/bin"])
 
 
 def parse_command(line: str | Sequence[str], environment: Mapping[str, str], directory: str) -> Command:
@@ -110,7 +112,7 @@ def parse_command(line: str | Sequence[str], environment: Mapping[str, str], dir
     """
     variables = dict(environment)
     if isinstance(line, str):
-        words = _split_line(line, environment)
+        words = _split_and_expand(line, environment)
         variables |= _pop_leading_assignments(words)
     else:
         words = [os.fspath(word) for word in line]
@@ -119,15 +121,15 @@ def parse_command(line: str | Sequence[str], environment: Mapping[str, str], dir
     return Command(tuple(words), variables, directory)
 
 
-def _split_line(line: str, environment: Mapping[str, str]) -> list[str]:
+def _split_and_expand(line: str, environment: Mapping[str, str]) -> list[str]:
     """Split a line of the shell into words, and replace the variables in them with their values."""
     # The shell does not expand a dollar sign that is quoted or escaped. Splitting removes the quotes, so
     # such dollar signs are first replaced with a placeholder, and restored after the expansion.
-    protected_line = _TOKEN.sub(_hide_literal_dollars, line)
+    protected_line = _QUOTING_OR_OPERATOR.sub(_hide_literal_dollars, line)
     words = []
     for word in shlex.split(protected_line):
-        expanded = _VARIABLE.sub(partial(_value_of, environment=environment), word)
-        words.append(expanded.replace(_LITERAL_DOLLAR, "$"))
+        expanded = _VARIABLE.sub(partial(_expand_variable, environment=environment), word)
+        words.append(expanded.replace(_DOLLAR_PLACEHOLDER, "$"))
     return words
 
 
@@ -146,7 +148,7 @@ def _pop_leading_assignments(words: list[str]) -> dict[str, str]:
 
 
 def _hide_literal_dollars(token: re.Match[str]) -> str:
-    """Return a token with ``_LITERAL_DOLLAR`` in place of each dollar sign that the shell would not expand.
+    """Return a token with a placeholder for each dollar sign that the shell would not expand.
 
     Args:
         token: A quoted string, a backslash with the character after it, or an operator such as ``|``.
@@ -157,19 +159,18 @@ def _hide_literal_dollars(token: re.Match[str]) -> str:
     text = token[0]
     # In single quotes, every dollar sign is literal. Otherwise, only one after a backslash is.
     if text.startswith("'"):
-        return text.replace("$", _LITERAL_DOLLAR)
+        return text.replace("$", _DOLLAR_PLACEHOLDER)
     if text.startswith(('"', "\\")):
-        return text.replace("\\$", _LITERAL_DOLLAR)
+        return text.replace("\\$", _DOLLAR_PLACEHOLDER)
     raise ValueError(
         f"the command {token.string!r} needs a shell for {text!r}, but only Python programs are simulated."
         " Start each program with a call of its own; run migrations in the function for simulate(setup=...)"
     )
 
 
-def _value_of(variable: re.Match[str], environment: Mapping[str, str]) -> str:
+def _expand_variable(variable: re.Match[str], environment: Mapping[str, str]) -> str:
     """Return the value of ``$NAME``, ``${NAME}`` or ``${NAME:-default}``, as matched by ``_VARIABLE``."""
-    # The group "bare" matches the name in ``$NAME``, and "name" that in ``${NAME}``.
-    name = variable["bare"] or variable["name"]
+    name = variable["bare"] or variable["braced"]
     if variable["default"] is not None:
         # As in the shell, ``${NAME:-default}`` also gives the default for an empty value.
         return environment.get(name) or variable["default"]
@@ -197,7 +198,7 @@ def find_target(command: Command) -> Target:
             that is not simulated.
     """
     program, *arguments = command.arguments
-    if program == sys.executable or _PYTHON.fullmatch(os.path.basename(program)):
+    if program == sys.executable or _PYTHON_PROGRAM_NAME.fullmatch(os.path.basename(program)):
         return _parse_python_arguments(arguments)
     with harness():
         # Programs are installed on the real disk, which ``harness`` gives access to.
@@ -254,10 +255,8 @@ def _parse_python_arguments(arguments: list[str]) -> Target:
             kind = TargetKind.MODULE if option == "-m" else TargetKind.CODE
             source = attached_value if attached_value else arguments.pop(0)
             return Target(kind, source, tuple(arguments))
-        # Skip the options that make no difference in the simulator. Those in ``_IGNORED_OPTIONS``, such as
-        # ``-W``, take the next word as their value. Those that match ``_IGNORED_FLAGS``, such as ``-u``, are
-        # a single word.
-        if word in _IGNORED_OPTIONS:
+        # Skip the options that make no difference in the simulator, such as "-W error" and "-u".
+        if word in _IGNORED_OPTIONS_WITH_VALUE:
             del arguments[:1]  # skip the option's value, if there is one
         elif not _IGNORED_FLAGS.fullmatch(word):
             raise ValueError(f"Python's option {word} is not simulated; remove it from the command")

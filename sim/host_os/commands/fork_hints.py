@@ -18,7 +18,7 @@ _DEFAULT_HINT: Final = (
     "keep the program in the foreground, without an option such as --daemon, and let it use threads,"
     " subprocess or multiprocessing"
 )
-_OTHER_SERVER: Final = "serve the application with gunicorn or uvicorn"
+_USE_ANOTHER_SERVER: Final = "serve the application with gunicorn or uvicorn"
 #: By the name of a module, a package or a program. The most specific name applies.
 HINTS: Final = {
     "celery": "start Celery's worker with -P threads or -P solo, and run celery beat separately, without -B",
@@ -26,7 +26,7 @@ HINTS: Final = {
     "celery.platforms": "remove --detach",
     "daemon": "remove the option that starts a daemon, such as --daemon",
     "django_q": "set 'sync': True in Q_CLUSTER",
-    "granian": _OTHER_SERVER,
+    "granian": _USE_ANOTHER_SERVER,
     "gunicorn": "remove --dirty-app, and do not send SIGUSR2 to gunicorn",
     "gunicorn.util": "remove --daemon",
     "huey": "start huey's consumer with -k thread",
@@ -37,10 +37,10 @@ HINTS: Final = {
     "supervisor": "start each program of supervisord's configuration as a command of its own",
     "tornado": "start Tornado's server with one process, as with server.start(1)",
     "twisted": "start twistd with --nodaemon",
-    "uwsgi": _OTHER_SERVER,
+    "uwsgi": _USE_ANOTHER_SERVER,
 }
 #: These call ``fork`` themselves only as a server or a daemon, but are also on the stack of a request.
-_ONLY_AS_CALLER: Final = ("gunicorn", "socketserver", "tornado", "twisted", "sanic", "hypercorn", "granian")
+_SERVER_PACKAGES: Final = ("gunicorn", "socketserver", "tornado", "twisted", "sanic", "hypercorn", "granian")
 
 
 def hint_for_caller() -> str | None:
@@ -48,19 +48,22 @@ def hint_for_caller() -> str | None:
 
     The advice is that for the innermost module on the call stack that has an entry in ``HINTS``.
     """
-    modules = [str(frame.f_globals.get("__name__")) for frame, _ in walk_stack(sys._getframe())]
-    # The simulator and these wrappers only pass the call on, so they do not count as its caller.
-    callers = [name for name in modules if not name.startswith(("tercet.", "multiprocessing.", "contextlib"))]
-    for depth, module in enumerate(callers):
+    for depth, module in enumerate(_calling_modules()):
         is_direct_caller = depth == 0
         # A web server is also on the stack when a request handler forks. Advice about the options of the
         # server would then be misleading.
-        if not is_direct_caller and module.startswith(_ONLY_AS_CALLER):
+        if not is_direct_caller and module.startswith(_SERVER_PACKAGES):
             continue
         hint = _hint_for_module(module)
         if hint is not None:
             return hint
     return None
+
+
+def _calling_modules() -> list[str]:
+    """Return the module of each calling frame, innermost first. Omit those that only pass a call on."""
+    modules = [str(frame.f_globals.get("__name__")) for frame, _ in walk_stack(sys._getframe())]
+    return [name for name in modules if not name.startswith(("tercet.", "multiprocessing.", "contextlib"))]
 
 
 def _hint_for_module(name: str) -> str | None:
@@ -73,5 +76,5 @@ def _hint_for_module(name: str) -> str | None:
 
 
 def reject_fork(call: str, /, *_: object, **__: object) -> NoReturn:
-    """Stand in for the function ``call`` of ``FORKING_CALLS``."""
+    """Stand in for ``os.fork`` or another function that forks, named ``call``: fail the run with advice."""
     refuse(call, f"fork is not simulated; {hint_for_caller() or _DEFAULT_HINT}")

@@ -28,9 +28,9 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = ["ADAPTERS"]
 
-_TRUSTED: Final = "gunicorn's fork (its workers start afresh, without the master's memory)"
+_NOT_SIMULATED_NOTE: Final = "gunicorn's fork (its workers start afresh, without the master's memory)"
 #: Both would need features that are not simulated, and neither changes how requests are served.
-_SETTINGS: Final = {"reuse_port": False, "control_socket_disable": True}
+_FORCED_SETTINGS: Final = {"reuse_port": False, "control_socket_disable": True}
 
 
 class _Inheritance(NamedTuple):
@@ -42,16 +42,16 @@ class _Inheritance(NamedTuple):
     heartbeat: int  # a descriptor
 
 
-class _Workers(dict[Process, _Inheritance]):
-    """The workers of a run."""
+class _InheritanceByWorker(dict[Process, _Inheritance]):
+    """What each worker process of a run has got from its master."""
 
 
-def _inheritance() -> _Inheritance | None:
+def _inheritance_of_caller() -> _Inheritance | None:
     """Return what the calling worker has got from its master, or None if the caller is the master."""
-    return current_kernel().singleton(_Workers).get(current_process())
+    return current_kernel().singleton(_InheritanceByWorker).get(current_process())
 
 
-class _Timestamp(Description):
+class _SharedTimestamp(Description):
     """The shared part of a heartbeat."""
 
     def __init__(self) -> None:
@@ -70,9 +70,9 @@ class _Heartbeat:
     def __init__(self, _config: object) -> None:
         """Create a new timestamp in the master. In a worker, find the one that its master has created."""
         kernel = current_kernel()
-        inherited = _inheritance()
+        inherited = _inheritance_of_caller()
         if inherited is None:  # the caller is the master
-            descriptor = kernel.add(_Timestamp())
+            descriptor = kernel.add(_SharedTimestamp())
         else:
             descriptor = inherited.heartbeat
         #: The descriptor through which master and worker share the timestamp; -1 once it is closed.
@@ -83,6 +83,7 @@ class _Heartbeat:
         self._clock = time.monotonic if sys.modules["gunicorn"].version_info >= (22,) else time.time
 
     def notify(self) -> None:
+        """Record that the worker is still responsive."""
         self._timestamp.seconds = self._clock()
 
     def last_update(self) -> float:
@@ -98,8 +99,7 @@ class _Heartbeat:
 
 def _start_worker(arbiter: Any) -> int:
     """Start a worker as a child command, and return its PID. This replaces the master's ``spawn_worker``."""
-    # These steps, with their arguments, are copied from what gunicorn does before it forks. The "age" is the
-    # serial number of the worker.
+    # These steps are copied from what gunicorn does before it forks. The "age" is the worker's serial number.
     arbiter.worker_age += 1
     age = arbiter.worker_age
     worker = arbiter.worker_class(
@@ -107,23 +107,29 @@ def _start_worker(arbiter: Any) -> int:
     )
     arbiter.cfg.pre_fork(arbiter, worker)
 
-    # Instead of forking, start the master's own command again. Like a forked child, it gets the current
-    # environment, the listening sockets and the heartbeat.
-    master_command = current_commands().started[current_process()]
-    target = find_target(master_command)
-    worker_command = master_command._replace(environment=dict(os.environ))
-    listeners = [listener.fileno() for listener in arbiter.LISTENERS]
-    # gunicorn keeps the heartbeat in ``tmp``, which is a ``_Heartbeat`` here instead of a temporary file.
-    heartbeat = worker.tmp.fileno()
-    child = start_child(worker_command, target, name=f"worker-{age}", descriptors=[*listeners, heartbeat])
-    # The child has not run yet. From this entry, it will learn that it is a worker and not a master.
-    workers = current_kernel().singleton(_Workers)
-    workers[child] = _Inheritance(arbiter.pid, age, listeners, heartbeat)
+    child = _start_child_instead_of_fork(arbiter, worker, age)
 
     # Register the worker, as gunicorn does after the fork.
     worker.pid = child.pid
     arbiter.WORKERS[child.pid] = worker
     return child.pid
+
+
+def _start_child_instead_of_fork(arbiter: Any, worker: Any, age: int) -> Process:
+    """Start the master's own command again, as a child that will become the worker with the number ``age``.
+
+    Like a forked child, it gets the current environment, the listening sockets and the heartbeat.
+    """
+    master_command = current_commands().command_by_process[current_process()]
+    target = find_target(master_command)
+    worker_command = master_command._replace(environment=dict(os.environ))
+    listeners = [listener.fileno() for listener in arbiter.LISTENERS]
+    heartbeat = worker.tmp.fileno()  # ``tmp`` is a ``_Heartbeat``
+    child = start_child(worker_command, target, name=f"worker-{age}", descriptors=[*listeners, heartbeat])
+    # The child has not run yet. From this entry, it will learn that it is a worker and not a master.
+    inheritance_by_worker = current_kernel().singleton(_InheritanceByWorker)
+    inheritance_by_worker[child] = _Inheritance(arbiter.pid, age, listeners, heartbeat)
+    return child
 
 
 def _become_worker(module: Any, arbiter: Any, inherited: _Inheritance) -> None:
@@ -141,20 +147,27 @@ def _become_worker(module: Any, arbiter: Any, inherited: _Inheritance) -> None:
     arbiter.worker_age = inherited.age - 1  # ``spawn_worker`` increments it
     # Given descriptors, this wraps the master's sockets instead of binding new ones.
     arbiter.LISTENERS = module.sock.create_sockets(arbiter.cfg, arbiter.log, inherited.listeners)
-    real_init_process = arbiter.worker_class.init_process
+    _fail_test_on_worker_error(arbiter.worker_class)
+    _make_fork_return_zero(module)
+    arbiter.spawn_worker()
+
+
+def _fail_test_on_worker_error(worker_class: Any) -> None:
+    """Make an exception in a worker's loop fail the test. gunicorn would only log it."""
+    real_init_process = worker_class.init_process  # despite its name, it runs the worker's whole loop
 
     def init_process(worker: Any) -> None:
-        # This method runs the worker's whole loop. gunicorn would only log its error, which must fail
-        # the test.
         with reporting_errors():
             real_init_process(worker)
 
-    arbiter.worker_class.init_process = init_process
-    # In this copy of gunicorn, ``os.fork`` returns 0, so ``spawn_worker`` takes the branch of the child.
-    # The real ``os`` module is shared with all other processes, so a copy of it is changed.
+    worker_class.init_process = init_process
+
+
+def _make_fork_return_zero(module: Any) -> None:
+    """Make the calls of ``os.fork`` in ``module`` start nothing and return 0, as in a forked child."""
+    # All processes share the real ``os`` module, so change a copy of it.
     module.os = SimpleNamespace(**vars(os))
     module.os.fork = lambda: 0
-    arbiter.spawn_worker()
 
 
 def _adapt_arbiter(module: Any) -> None:
@@ -167,23 +180,15 @@ def _adapt_arbiter(module: Any) -> None:
 
     def setup(arbiter: Any, app: Any) -> None:
         """Reject or turn off the settings that cannot be simulated, and then apply the configuration."""
-        worker_class = str(app.cfg.settings["worker_class"].get())
-        if "gevent" in worker_class.lower() or "eventlet" in worker_class.lower():
-            refuse(
-                f"gunicorn -k {worker_class}", "green threads are not simulated; use -k gthread --threads 8"
-            )
-        # Older versions of gunicorn lack some of these settings.
-        for name in _SETTINGS.keys() & app.cfg.settings.keys():
-            app.cfg.set(name, _SETTINGS[name])
+        _reject_green_threads(app.cfg)
+        _force_settings(app.cfg)
         real_setup(arbiter, app)
 
     def run(arbiter: Any) -> None:
         """Run as the master, or as a worker if a master has started this process."""
-        inherited = _inheritance()
+        inherited = _inheritance_of_caller()
         if inherited is None:
-            # This is the master. Its forks are only imitated, so add a note to ``trusted``, the list of
-            # things that the test's summary reports as not simulated.
-            current_kernel().trusted.add(_TRUSTED)
+            current_kernel().trusted.add(_NOT_SIMULATED_NOTE)  # for the test's summary
             module.Arbiter.spawn_worker = _start_worker
             real_run(arbiter)
         else:
@@ -193,7 +198,22 @@ def _adapt_arbiter(module: Any) -> None:
     module.Arbiter.run = run
 
 
+def _reject_green_threads(config: Any) -> None:
+    """Fail the run if gunicorn's configuration selects workers that use gevent or eventlet."""
+    worker_class = str(config.settings["worker_class"].get())
+    if "gevent" in worker_class.lower() or "eventlet" in worker_class.lower():
+        refuse(f"gunicorn -k {worker_class}", "green threads are not simulated; use -k gthread --threads 8")
+
+
+def _force_settings(config: Any) -> None:
+    """Turn off the features in gunicorn's configuration that are not simulated."""
+    supported_names = _FORCED_SETTINGS.keys() & config.settings.keys()  # older versions lack some
+    for name in supported_names:
+        config.set(name, _FORCED_SETTINGS[name])
+
+
 def _adapt_heartbeat(module: Any) -> None:
+    """Patch a command's copy of ``gunicorn.workers.workertmp`` to keep heartbeats in memory."""
     module.WorkerTmp = _Heartbeat
 
 

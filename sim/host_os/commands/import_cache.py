@@ -40,7 +40,7 @@ _real_get_code = SourceFileLoader.get_code
 _real_compile_pattern = vars(re)["_compiler"].compile
 
 #: The name of a module, and the directories in which to look for it.
-_Query = tuple[str, tuple[str, ...]]
+_ModuleQuery = tuple[str, tuple[str, ...]]
 #: The directory with the metadata of an installed package, and the name of a file in it.
 _MetadataFile = tuple[str, str]
 
@@ -55,7 +55,7 @@ class _Location(NamedTuple):
 class WarmUp(NamedTuple):
     """What a run has added to its cache. It can be pickled, and ``ImportCache.preload`` repeats the work."""
 
-    locations: dict[_Query, _Location | None]
+    locations: dict[_ModuleQuery, _Location | None]
     sources: dict[str, str]  # the name of the module in each file
     metadata: dict[_MetadataFile, str | None]
     patterns: list[tuple[Any, int]]  # regular expressions with their flags
@@ -81,7 +81,7 @@ class ImportCache:
 
     def __init__(self) -> None:
         #: For each module name and search path, where the module was found. None: it does not exist.
-        self._locations: dict[_Query, _Location | None] = {}
+        self._locations: dict[_ModuleQuery, _Location | None] = {}
         #: The compiled code of each source file, by its path.
         self._code: dict[str, CodeType | None] = {}
         #: The text of each metadata file of an installed package, such as ``entry_points.txt``, or None if it
@@ -108,7 +108,8 @@ class ImportCache:
         if query not in self._locations:
             with harness():
                 spec = _real_find_spec(name, list(path))
-            if spec is not None and type(spec.loader) is not SourceFileLoader:
+            is_cacheable = spec is None or type(spec.loader) is SourceFileLoader
+            if not is_cacheable:
                 return spec
             self._locations[query] = None if spec is None else _location_of(spec)
             self.added.locations[query] = self._locations[query]
@@ -140,9 +141,9 @@ class ImportCache:
 
         ``re`` calls this only for a pattern that is missing from its own, much smaller cache.
         """
-        # Bypass this cache if it is full. Also bypass it unless the pattern is exactly a ``str`` or
-        # ``bytes``, because another type may not hash and compare by its text, as a key of the cache must.
-        if type(pattern) not in (str, bytes) or len(self._patterns) >= _PATTERNS_MAX:
+        is_usable_as_key = type(pattern) in (str, bytes)  # a subclass may not hash and compare by its text
+        is_cache_full = len(self._patterns) >= _PATTERNS_MAX
+        if not is_usable_as_key or is_cache_full:
             return _real_compile_pattern(pattern, flags)  # type: ignore[no-any-return]
         key = pattern, int(flags)
         if key not in self._patterns:
@@ -169,7 +170,7 @@ class ImportCache:
             self.added.derived_keys[cache_key] = derived_key
         return derived_key
 
-    def take_copy(self, file: str) -> str:
+    def take_extension_copy(self, file: str) -> str:
         """Return the name of a loaded copy of an extension module, which has its own static variables.
 
         The linker loads a file only once, so all commands would share the state of its C code. The caller
@@ -183,7 +184,7 @@ class ImportCache:
         if self._spare_copies[file]:
             return self._spare_copies[file].pop()
         with harness():
-            return _load_copy(file)
+            return _load_library_copy(file)
 
     def preload(self, warm_up: WarmUp) -> None:
         """Fill this cache with what a run in a forked process has added to its own copy of it.
@@ -203,17 +204,20 @@ class ImportCache:
         for name in warm_up.shared_modules:
             with suppress(Exception):  # the runs will import it themselves
                 importlib.import_module(name)
-        # An extension module keeps its state in static C variables, so each simulated process needs its own
-        # copy of the library. Load as many copies in advance as the finished run has used.
-        for file, count in warm_up.extensions.items():
-            spare = self._spare_copies[file]
-            missing = count - len(spare)
-            spare.extend([_load_copy(file) for _ in range(missing)])
+        for file, copies_used in warm_up.extensions.items():
+            self._load_spare_copies(file, copies_used)
         # The calls above have recorded their results as new. The next run must report only its own.
         self.added = _empty_warm_up()
 
+    def _load_spare_copies(self, file: str, count: int) -> None:
+        """Load copies of an extension module until ``count`` are ready for ``take_extension_copy``."""
+        spare = self._spare_copies[file]
+        missing = count - len(spare)
+        spare.extend([_load_library_copy(file) for _ in range(missing)])
+
 
 def _location_of(spec: ModuleSpec) -> _Location:
+    """Return the source file and the package directories of a module that has been found."""
     assert spec.origin is not None
     directories = spec.submodule_search_locations
     return _Location(spec.origin, None if directories is None else tuple(directories))
@@ -230,7 +234,7 @@ def _new_spec(name: str, location: _Location) -> ModuleSpec | None:
     )
 
 
-def _load_copy(file: str) -> str:
+def _load_library_copy(file: str) -> str:
     """Load a temporary copy of a shared library, and return its path.
 
     Under another name, the dynamic linker loads the library again, with separate static variables. The copy's
@@ -241,9 +245,7 @@ def _load_copy(file: str) -> str:
     # Load the original first. It finds the libraries that its wheel bundles by a path relative to its own
     # location, which would fail for the copy. The copy then uses the ones that are already loaded.
     ctypes.CDLL(file, mode)
-    # During a run, ``tempfile`` takes its names from the run's seeded generator. Whether this function is
-    # called depends on the cache, so using ``tempfile`` here would change the names that programs get later.
-    copy = os.path.join(_TEMPORARY_DIRECTORY, f"tercet-{os.urandom(8).hex()}-{os.path.basename(file)}")
+    copy = _unique_temporary_path(os.path.basename(file))
     with open(file, "rb") as source, open(copy, "xb") as target:
         try:
             shutil.copyfileobj(source, target, _COPY_BUFFER_BYTES)
@@ -252,3 +254,12 @@ def _load_copy(file: str) -> str:
         finally:
             os.unlink(copy)
     return copy
+
+
+def _unique_temporary_path(suffix: str) -> str:
+    """Return a new path in the real temporary directory, without using ``tempfile``.
+
+    During a run, ``tempfile`` takes its names from the run's seeded generator. Taking one only when the cache
+    misses would change the names that programs get later.
+    """
+    return os.path.join(_TEMPORARY_DIRECTORY, f"tercet-{os.urandom(8).hex()}-{suffix}")

@@ -66,9 +66,8 @@ class Importer:
         The replacements also receive the calls of the test itself, for which they behave like the originals.
         """
 
-        # The next two functions replace methods, so they must receive the loader or the distribution as their
-        # first argument. Python passes the instance only to a plain function, and not to a bound method such
-        # as ``self._get_code``.
+        # These two replace methods. Python passes the instance only to a plain function, and not to a bound
+        # method such as ``self._get_code``.
         def get_code(loader: SourceFileLoader, name: str) -> CodeType | None:
             return self._get_code(loader, name)
 
@@ -91,17 +90,27 @@ class Importer:
             # Each command has its own time zone.
             Attribute(time, "tzset"): self._switcher.update_zone,
         }
-        # Password hashes are slow by design, and every run would compute the same ones, so they are cached.
-        for name in ("pbkdf2_hmac", "scrypt"):
-            if hasattr(hashlib, name):  # it depends on the build of OpenSSL
-                stand_ins[Attribute(hashlib, name)] = partial(self._cache.derive_key, getattr(hashlib, name))
-        # A command must not change the real process: its environment is only its ``os.environ``, and its fork
-        # handlers would outlast the run.
-        for name in ("putenv", "unsetenv", "register_at_fork"):
-            stand_ins[Attribute(os, name)] = self._unless_in_command(name)
-        return stand_ins
+        return stand_ins | self._password_hash_stand_ins() | self._os_stand_ins()
 
-    def _unless_in_command(self, name: str) -> Callable[..., None]:
+    def _password_hash_stand_ins(self) -> dict[Attribute, Any]:
+        """Return cached versions of the password hashes, which are slow and the same in every run."""
+        return {
+            Attribute(hashlib, name): partial(self._cache.derive_key, getattr(hashlib, name))
+            for name in ("pbkdf2_hmac", "scrypt")
+            if hasattr(hashlib, name)  # it depends on the build of OpenSSL
+        }
+
+    def _os_stand_ins(self) -> dict[Attribute, Any]:
+        """Return the stand-ins that keep a command from changing the real process.
+
+        A command's environment is only its ``os.environ``, and its fork handlers would outlast the run.
+        """
+        return {
+            Attribute(os, name): self._skipped_in_commands(name)
+            for name in ("putenv", "unsetenv", "register_at_fork")
+        }
+
+    def _skipped_in_commands(self, name: str) -> Callable[..., None]:
         """Return a stand-in for a function of ``os`` that changes the real process. Commands skip it."""
         original: Any = getattr(os, name, None)  # Windows has no ``register_at_fork``
 
@@ -125,7 +134,7 @@ class Importer:
         if name in self._switcher.shared:
             return self._import_shared(name, import_)
         # The rest follows importlib's function, but with a simulated lock.
-        with _importing(self._switcher.active, name):
+        with _holding_import_lock(self._switcher.active, name):
             # Another thread may have imported the module while this one waited for the lock.
             module = sys.modules.get(name, MISSING)
             if module is MISSING:
@@ -153,13 +162,17 @@ class Importer:
         # Note the name, so that the module can be imported in advance for later runs.
         self._cache.added.shared_modules.append(name)
         # So far, the module and those that it has imported are only in the test's ``sys.modules``.
-        self._switcher.adopt_shared_modules()
+        self._switcher.copy_new_shared_modules()
         return module
 
     def _await_initialization(self, name: str) -> None:
-        """Wait for the import of a module. Python calls this if the module's top level is still running."""
+        """Wait until another thread has finished importing the module ``name``.
+
+        This stands in for importlib's ``_lock_unlock_module``, which Python calls if an import finds a module
+        whose top level is still running.
+        """
         if self._switcher.is_in_command and name not in self._switcher.shared:
-            _wait_for_importer(self._switcher.active, name)
+            _wait_for_import_lock(self._switcher.active, name)
         else:
             _real_lock_unlock_module(name)
 
@@ -169,7 +182,7 @@ class Importer:
             return _real_find_spec(name, path, target)
         if path is None:  # a top-level module
             path = sys.path
-        directories = [_absolute(entry) for entry in path if isinstance(entry, str)]
+        directories = [_absolute_path(entry) for entry in path if isinstance(entry, str)]
         return self._cache.find_spec(name, directories)
 
     def _get_code(self, loader: SourceFileLoader, name: str) -> CodeType | None:
@@ -177,12 +190,10 @@ class Importer:
         # A subclass of the loader may transform the source, so its code is not cached.
         if not self._switcher.is_in_command or type(loader) is not SourceFileLoader:
             return _real_get_code(loader, name)
-        # The module may patch the standard library. This makes the switcher look for such patches before
-        # another process runs.
-        self._switcher.active.has_imported = True
+        self._switcher.active.may_have_new_patches = True  # the module may patch the standard library
         # The cache reads the real disk, where a relative path would start in the wrong directory.
         if not loader.path.startswith("/"):
-            loader = SourceFileLoader(name, _absolute(loader.path))
+            loader = SourceFileLoader(name, _absolute_path(loader.path))
         return self._cache.get_code(loader, name)
 
     def _read_metadata(self, distribution: PathDistribution, name: str) -> str | None:
@@ -203,11 +214,9 @@ class Importer:
             return _real_create_dynamic(spec, *args)
         assert spec.origin is not None
         spec_of_copy = copy(spec)
-        # An error here may be due to the use of a copy. So it gets a note, which advises the user to let all
-        # commands share the package.
-        with _advising_to_share(spec.name):
+        with _advising_to_share_on_error(spec.name):
             try:
-                spec_of_copy.origin = self._cache.take_copy(spec.origin)
+                spec_of_copy.origin = self._cache.take_extension_copy(spec.origin)
             except OSError as error:
                 raise ImportError(str(error), name=spec.name, path=spec.origin) from None
             module = _real_create_dynamic(spec_of_copy)
@@ -216,13 +225,14 @@ class Importer:
         return module
 
     def _execute_extension(self, module: ModuleType) -> int:
+        """Stand in for ``_imp.exec_dynamic``, which initializes a loaded extension module."""
         if not self._switcher.is_in_command:
             return _real_exec_dynamic(module)
-        with _advising_to_share(module.__name__):
+        with _advising_to_share_on_error(module.__name__):
             return _real_exec_dynamic(module)
 
 
-def _absolute(entry: str) -> str:
+def _absolute_path(entry: str) -> str:
     """Resolve an entry of ``sys.path`` from the simulated working directory, and not from the real one."""
     if entry.startswith("/"):
         return entry
@@ -230,7 +240,7 @@ def _absolute(entry: str) -> str:
 
 
 @contextmanager
-def _advising_to_share(module: str) -> Iterator[None]:
+def _advising_to_share_on_error(module: str) -> Iterator[None]:
     """Add a note about ``shared_packages`` to an exception from the loading of an extension module."""
     try:
         yield
@@ -240,50 +250,52 @@ def _advising_to_share(module: str) -> Iterator[None]:
 
 
 @contextmanager
-def _importing(interpreter: Interpreter, name: str) -> Iterator[None]:
+def _holding_import_lock(interpreter: Interpreter, name: str) -> Iterator[None]:
     """Hold the simulated import lock of the module ``name`` during the body.
 
     Python's own import locks are real, so waiting for one would stop the whole simulation. The simulated lock
-    is an entry in ``interpreter.importers``, which maps the module to the thread that is importing it.
+    is the module's entry in ``interpreter.importer_by_module``.
     """
-    _wait_for_importer(interpreter, name)
-    # ``_wait_for_importer`` returns without waiting if that would be a deadlock, as in a circular import. The
-    # lock is then still taken, and like Python, this import continues without it.
-    if name in interpreter.importers:
+    _wait_for_import_lock(interpreter, name)
+    # In a circular import, the lock is still taken. Like Python, continue without it.
+    if name in interpreter.importer_by_module:
         yield
         return
     kernel = current_kernel()
-    interpreter.importers[name] = kernel.thread
+    interpreter.importer_by_module[name] = kernel.thread
     try:
-        # To preempt a thread in the middle of ordinary code, the simulator traces that code, but only up to a
-        # limit for each run. An import would use up this limit. So tracing is suspended, and the thread can
-        # be preempted only at simulated system calls.
+        # A run traces only a limited amount of code to find places for preemptions, and an import would use
+        # that up. So during the import, preempt the thread only at system calls.
         with kernel.preemptor.ignoring_code(kernel.thread):
             yield
     finally:
-        del interpreter.importers[name]
+        del interpreter.importer_by_module[name]
         interpreter.import_ended.fire()
 
 
-def _wait_for_importer(interpreter: Interpreter, name: str) -> None:
+def _wait_for_import_lock(interpreter: Interpreter, name: str) -> None:
     """Block the calling thread until no other thread is importing the module ``name``.
 
     Like Python, return immediately if waiting would be a deadlock, as in a circular import.
     """
+
+    def is_lock_free() -> bool:
+        return name not in interpreter.importer_by_module
+
     caller = current_kernel().thread
-    if name not in interpreter.importers:
+    if is_lock_free():
         return
     if caller is None:  # the caller is a Trio task, which cannot block
         return
     if _would_deadlock(interpreter, name, caller):
         return
     # With this record, other threads can detect that their own wait would be a deadlock.
-    interpreter.awaited_modules[caller] = name
+    interpreter.awaited_module_by_thread[caller] = name
     try:
         no_timeout = None
-        block("import", lambda: name not in interpreter.importers, no_timeout, interpreter.import_ended)
+        block("import", is_lock_free, no_timeout, interpreter.import_ended)
     finally:
-        del interpreter.awaited_modules[caller]
+        del interpreter.awaited_module_by_thread[caller]
 
 
 def _would_deadlock(interpreter: Interpreter, name: str, thread: HostThread) -> bool:
@@ -294,11 +306,12 @@ def _would_deadlock(interpreter: Interpreter, name: str, thread: HostThread) -> 
     """
     awaited_module: str | None = name
     # Take at most one step per import in progress. A longer chain would be a cycle of other threads.
-    for _ in range(len(interpreter.importers)):
-        if awaited_module not in interpreter.importers:  # None, or its import has ended: no one is blocked
+    for _ in range(len(interpreter.importer_by_module)):
+        # The chain ends at a thread that waits for no module, or for one whose import has ended.
+        if awaited_module not in interpreter.importer_by_module:
             return False
-        importer = interpreter.importers[awaited_module]
+        importer = interpreter.importer_by_module[awaited_module]
         if importer is thread:
             return True
-        awaited_module = interpreter.awaited_modules.get(importer)
+        awaited_module = interpreter.awaited_module_by_thread.get(importer)
     return False

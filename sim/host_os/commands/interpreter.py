@@ -41,7 +41,7 @@ __all__ = ["Interpreter", "Switcher"]
 
 _STREAMS: Final = ("stdin", "stdout", "stderr", "__stdin__", "__stdout__", "__stderr__")
 #: The attributes of shared objects for which each command has a value of its own.
-_PER_PROCESS: Final = (
+_PER_PROCESS_ATTRIBUTES: Final = (
     *(Attribute(sys, name) for name in ("argv", "orig_argv", "path", "meta_path", "path_hooks", *_STREAMS)),
     Attribute(sys, "excepthook"),
     Attribute(threading, "excepthook"),
@@ -54,10 +54,12 @@ _PER_PROCESS: Final = (
     Attribute(urllib.request, "_opener"),
 )
 #: Those of them that belong to modules, and not to ``os.environ``.
-_OF_MODULES: Final = frozenset(attribute for attribute in _PER_PROCESS if attribute.name != "_data")
+_PER_PROCESS_MODULE_ATTRIBUTES: Final = frozenset(
+    attribute for attribute in _PER_PROCESS_ATTRIBUTES if attribute.name != "_data"
+)
 #: The ``__dict__`` and the name of each of them, for a fast switch.
-_NAMESPACES: Final = tuple(vars(attribute.owner) for attribute in _PER_PROCESS)
-_NAMES: Final = tuple(attribute.name for attribute in _PER_PROCESS)
+_PER_PROCESS_NAMESPACES: Final = tuple(vars(attribute.owner) for attribute in _PER_PROCESS_ATTRIBUTES)
+_PER_PROCESS_NAMES: Final = tuple(attribute.name for attribute in _PER_PROCESS_ATTRIBUTES)
 #: Python ignores these warnings by default.
 _IGNORED_WARNINGS: Final = (DeprecationWarning, PendingDeprecationWarning, ImportWarning, ResourceWarning)
 _UTC: Final = "UTC"
@@ -70,11 +72,11 @@ _real_tzset = getattr(time, "tzset", lambda: None)  # not on Windows
 class Interpreter:
     """The state of one command, or that of the test. Its fields are outdated while it is the active one."""
 
-    def __init__(self, modules: dict[str, Any], values: list[Any], zone: str | None) -> None:
+    def __init__(self, modules: dict[str, Any], attribute_values: list[Any], zone: str | None) -> None:
         #: The contents of ``sys.modules``.
         self.modules = modules
-        #: The value of each attribute in ``_PER_PROCESS``.
-        self.values = values
+        #: The value of each attribute in ``_PER_PROCESS_ATTRIBUTES``.
+        self.attribute_values = attribute_values
         #: The time zone as in the variable TZ. None stands for that of the machine.
         self.zone = zone
         #: The default timeout of new sockets in seconds, or None.
@@ -84,11 +86,11 @@ class Interpreter:
         #: and the command's own values while it is not.
         self.overrides: dict[Attribute, Any] = {}
         #: The command has imported a module since it became active, and so may have made new patches.
-        self.has_imported = False
+        self.may_have_new_patches = False
         #: The thread that is importing each module; None stands for a Trio task.
-        self.importers: dict[str, HostThread | None] = {}
+        self.importer_by_module: dict[str, HostThread | None] = {}
         #: The module for which each thread waits.
-        self.awaited_modules: dict[HostThread | None, str] = {}
+        self.awaited_module_by_thread: dict[HostThread | None, str] = {}
         #: Fires when an import ends.
         self.import_ended = WaitQueue()
 
@@ -101,7 +103,7 @@ class Switcher(trio.abc.Instrument):
         self.shared = shared
         #: The state of the test, of the functions that it runs on hosts, and of the cluster's members. It
         #: starts empty, because an interpreter's state is saved only when another one becomes active.
-        self.test = Interpreter(modules={}, values=[], zone=_zone_of_test())
+        self.test = Interpreter(modules={}, attribute_values=[], zone=_time_zone_of_test())
         #: The interpreter whose state is in ``sys.modules`` and the other globals right now.
         self.active = self.test
         #: The interpreter of each process that runs a command. None is never a key, but is looked up for a
@@ -115,33 +117,31 @@ class Switcher(trio.abc.Instrument):
         """Whether the caller runs with the modules of a command."""
         return self.active is not self.test and escape_guard.is_guarded_thread()
 
-    def add(self, process: Process, environment: Mapping[str, str]) -> None:
+    def add_and_activate(self, process: Process, environment: Mapping[str, str]) -> None:
         """Create the interpreter of a command that is starting in the calling ``process``, and activate it.
 
         It starts with the shared modules, an empty main module, and the variables in ``environment``.
         """
         # A process without an interpreter uses the test's, so ``sys.modules`` below is that of the test.
         assert self.active is self.test
-        values = _initial_values(environment)
-        modules = self._shared_modules(sys.modules)
+        values = _initial_attribute_values(environment)
+        modules = self._select_and_watch_shared(sys.modules)
         modules["__main__"] = ModuleType("__main__")
         interpreter = Interpreter(modules, values, zone=environment.get("TZ", _UTC))
-        # All commands share the package ``concurrent.futures``, but each needs its own submodule ``process``,
-        # because that uses the command's own ``multiprocessing``. An override of ``MISSING`` removes an
-        # attribute while this command runs. The package then imports the submodule anew when the command
-        # first uses it.
-        for name in ("process", "ProcessPoolExecutor"):
-            interpreter.overrides[Attribute(concurrent.futures, name)] = MISSING
+        _hide_shared_process_pool(interpreter)
         self._interpreters[process] = interpreter
         self.activate(interpreter)
 
-    def adopt_shared_modules(self) -> None:
+    def copy_new_shared_modules(self) -> None:
         """Let the active command see the shared modules that have been imported since it started."""
-        for name, module in self._shared_modules(self.test.modules).items():
+        for name, module in self._select_and_watch_shared(self.test.modules).items():
             sys.modules.setdefault(name, module)
 
-    def _shared_modules(self, modules: Mapping[str, Any]) -> dict[str, Any]:
-        """Select the shared modules, and the entries of None, which make an import fail."""
+    def _select_and_watch_shared(self, modules: Mapping[str, Any]) -> dict[str, Any]:
+        """Return those of ``modules`` that a command shares with the test, and watch them for patches.
+
+        The result also has the entries of None, which make an import fail.
+        """
         selected = {name: module for name, module in modules.items() if module is None or name in self.shared}
         # Take a snapshot before a command can use them, so that its changes can be detected later.
         self._namespaces.watch(selected)
@@ -163,9 +163,8 @@ class Switcher(trio.abc.Instrument):
         self._save(old)
         _restore(new, previous=old)
         self.active = new
-        # The escape guard fails a run that uses real files or clocks. It exempts the code that runs during an
-        # import, because an ordinary import happens only once per real process. A command imports its modules
-        # again in every run, so their code must not be exempt.
+        # Code that runs during an import may normally use real files and clocks, because it runs only once
+        # per real process. A command imports its modules again in every run, so it gets no such exemption.
         escape_guard.set_modules_private(new is not self.test)
 
     def _save(self, interpreter: Interpreter) -> None:
@@ -174,66 +173,88 @@ class Switcher(trio.abc.Instrument):
         A *patch* is a change that a command has made to an attribute of the standard library. Other processes
         must not see it.
         """
-        # Searching the whole standard library for new patches is slow. So that happens only after an import,
-        # which is when packages usually make them.
-        if interpreter.has_imported:
-            self._record_patches(interpreter)
+        # Searching the standard library is slow, so it happens only after an import, which is when packages
+        # usually patch it.
+        if interpreter.may_have_new_patches:
+            self._record_new_patches(interpreter)
         interpreter.modules = sys.modules.copy()
-        # Read the attributes of which each process has its own value, such as ``sys.path``. ``_NAMESPACES``
-        # and ``_NAMES`` are parallel, and give the ``__dict__`` and the key of each. This runs at every
-        # switch, and ``map`` is faster than a loop.
-        interpreter.values = list(map(dict.get, _NAMESPACES, _NAMES))
+        # Read each per-process attribute, such as ``sys.path``. This runs at every switch, and ``map`` is
+        # faster than a loop over ``namespace.get(name)``.
+        interpreter.attribute_values = list(map(dict.get, _PER_PROCESS_NAMESPACES, _PER_PROCESS_NAMES))
         interpreter.socket_timeout = socket.getdefaulttimeout()
         # Put the shared values back in place of the interpreter's patches of the standard library.
-        _exchange(interpreter.overrides)
+        _swap_values(interpreter.overrides)
 
-    def _record_patches(self, interpreter: Interpreter) -> None:
+    def _record_new_patches(self, interpreter: Interpreter) -> None:
         """Find the patches that a command has made to the standard library, and keep them to that command.
 
         A package may patch a shared module or class when it is imported, as Sentry does with ``http.client``.
         Once such an attribute is in ``overrides``, every switch swaps its value, so only this command sees
         the patch.
         """
-        interpreter.has_imported = False
+        interpreter.may_have_new_patches = False
         # Every switch already swaps these attributes, so their changes need no attention.
-        already_swapped = _OF_MODULES.union(interpreter.overrides)
+        already_swapped = _PER_PROCESS_MODULE_ATTRIBUTES.union(interpreter.overrides)
         interpreter.overrides |= self._namespaces.private_changes(ignored=already_swapped)
-        # The caches of ``typing`` are shared too. A cached ``Optional["Order"]`` remembers the class that the
-        # name referred to in this process, and would hand that class to another one.
-        for clear_cache in vars(typing)["_cleanups"]:
-            clear_cache()
+        _clear_typing_caches()
 
     def update_zone(self) -> None:
         """Give the active interpreter the time zone of its variable TZ, as ``time.tzset`` does."""
         default = _UTC if self.is_in_command else None
         self.active.zone = os.environ.get("TZ", default)
-        _apply_zone(self.active.zone)
+        _set_real_time_zone(self.active.zone)
 
     def finish(self) -> None:
         """Leave the real process with the state of the test."""
         self.switch_to(None)
-        _apply_zone(os.environ.get("TZ"))
+        _set_real_time_zone(os.environ.get("TZ"))
 
 
 def _restore(interpreter: Interpreter, previous: Interpreter) -> None:
     """Give the real process the saved state of ``interpreter``, in place of that of ``previous``."""
-    # Replace the contents of ``sys.modules``. The watchdog, which detects a hung run, works in another real
-    # thread, and must never find ``sys.modules`` empty. Python switches threads only between bytecodes, so
-    # ``map`` is used to make both calls from C.
-    steps: list[Any] = [sys.modules.clear, partial(sys.modules.update, interpreter.modules)]
-    list(map(operator.call, steps))
-    # Set the attributes of which each process has its own value, such as ``sys.path``. The three sequences
-    # are parallel, and ``map`` does ``namespace[name] = value`` for each position faster than a loop.
-    list(map(operator.setitem, _NAMESPACES, _NAMES, interpreter.values))
+    _replace_sys_modules(interpreter.modules)
+    # Set each per-process attribute, such as ``sys.path``. This runs at every switch, and ``map`` is faster
+    # than a loop over ``namespace[name] = value``.
+    list(map(operator.setitem, _PER_PROCESS_NAMESPACES, _PER_PROCESS_NAMES, interpreter.attribute_values))
     if interpreter.socket_timeout != previous.socket_timeout:
         socket.setdefaulttimeout(interpreter.socket_timeout)
-    _exchange(interpreter.overrides)  # puts its patches of the standard library in place
+    _swap_values(interpreter.overrides)  # puts its patches of the standard library in place
     if interpreter.zone != previous.zone:
-        _apply_zone(interpreter.zone)
+        _set_real_time_zone(interpreter.zone)
 
 
-def _initial_values(environment: Mapping[str, str]) -> list[Any]:
-    """Return the value of each attribute in ``_PER_PROCESS`` for a new command.
+def _replace_sys_modules(modules: dict[str, Any]) -> None:
+    """Replace the contents of ``sys.modules`` atomically.
+
+    The watchdog runs in another real thread, and must never find ``sys.modules`` empty.
+    """
+    # Python switches threads only between bytecodes, so let ``map`` make both calls from C.
+    steps: list[Any] = [sys.modules.clear, partial(sys.modules.update, modules)]
+    list(map(operator.call, steps))
+
+
+def _hide_shared_process_pool(interpreter: Interpreter) -> None:
+    """Make a new command import its own ``concurrent.futures.process`` when it first uses that.
+
+    All commands share ``concurrent.futures``, but this submodule must use the command's own
+    ``multiprocessing``. The package imports the submodule whenever these attributes are missing.
+    """
+    for name in ("process", "ProcessPoolExecutor"):
+        interpreter.overrides[Attribute(concurrent.futures, name)] = MISSING
+
+
+def _clear_typing_caches() -> None:
+    """Clear the caches of ``typing``, which all processes share.
+
+    A cached ``Optional["Order"]`` remembers the class that the name referred to in one process, and would
+    hand that class to another one.
+    """
+    for clear_cache in vars(typing)["_cleanups"]:
+        clear_cache()
+
+
+def _initial_attribute_values(environment: Mapping[str, str]) -> list[Any]:
+    """Return the value of each attribute in ``_PER_PROCESS_ATTRIBUTES`` for a new command.
 
     Those that ``run_command`` sets, and those that Python creates on demand, are None.
     """
@@ -253,7 +274,7 @@ def _initial_values(environment: Mapping[str, str]) -> list[Any]:
         Attribute(warnings, "_showwarnmsg_impl"): _print_warning,
     }
     values: list[Any] = []
-    for attribute in _PER_PROCESS:
+    for attribute in _PER_PROCESS_ATTRIBUTES:
         if attribute.name == "_data":  # ``os.environ`` and ``os.environb`` share it
             values.append(variables)
         else:
@@ -261,22 +282,23 @@ def _initial_values(environment: Mapping[str, str]) -> list[Any]:
     return values
 
 
-def _exchange(overrides: dict[Attribute, Any]) -> None:
+def _swap_values(overrides: dict[Attribute, Any]) -> None:
     """Swap the current value of each attribute with the one in ``overrides``."""
     for attribute, value in overrides.items():
         overrides[attribute] = attribute.get()
         attribute.set(value)
 
 
-def _zone_of_test() -> str | None:
-    """Return the time zone of the test, as for ``Interpreter.zone``.
+def _time_zone_of_test() -> str | None:
+    """Return the test's time zone as a value of the variable TZ, or None for the zone of the machine.
 
-    If the machine's zone is UTC, return it by that name. Commands then need no switch, which reads a file.
+    If that zone is UTC, return "UTC" even if TZ is unset. Commands use "UTC" by default, and a switch between
+    equal values skips ``tzset``, which reads a file.
     """
     return _UTC if time.tzname == (_UTC, _UTC) else os.environ.get("TZ")
 
 
-def _apply_zone(zone: str | None) -> None:
+def _set_real_time_zone(zone: str | None) -> None:
     """Set the time zone of the real process. None selects that of the machine."""
     if zone is None:
         _real_unsetenv("TZ")
@@ -301,6 +323,7 @@ def _is_installed_at_startup(finder: object) -> bool:
 
 
 def _print_warning(message: warnings.WarningMessage) -> None:
+    """Write a warning to the running command's standard error, as Python does by default."""
     if sys.stderr is not None:
         text = warnings.formatwarning(message.message, message.category, message.filename, message.lineno)
         sys.stderr.write(text)

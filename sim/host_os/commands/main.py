@@ -44,9 +44,9 @@ class Commands:
         #: None until the first command starts.
         self._switcher: Switcher | None = None
         #: What each process that runs a command has started with.
-        self.started: dict[Process, Command] = {}
+        self.command_by_process: dict[Process, Command] = {}
         #: Undoes the replacements.
-        self._restore = ExitStack()
+        self._undo_patches = ExitStack()
 
     @property
     def is_in_command(self) -> bool:
@@ -56,13 +56,13 @@ class Commands:
     def begin(self, command: Command) -> None:
         """Give the calling process its own modules and environment."""
         if self._switcher is None:
-            self._switcher = self._install()
+            self._switcher = self._patch_python()
         current_kernel().state().runs_command = True
         current_kernel().state().arguments = command.arguments  # the simulated /proc shows them
-        self.started[current_process()] = command
-        self._switcher.add(current_process(), command.environment)
+        self.command_by_process[current_process()] = command
+        self._switcher.add_and_activate(current_process(), command.environment)
 
-    def _install(self) -> Switcher:
+    def _patch_python(self) -> Switcher:
         """Patch Python so that each command can have its own modules. ``close`` undoes all of this.
 
         Returns:
@@ -70,13 +70,11 @@ class Commands:
         """
         kernel = current_kernel()
         switcher = Switcher(SharedNames(kernel.shared_packages))
-        # The test has asked that all commands use one copy of these packages. The simulator cannot check that
-        # this is safe. So add it to ``trusted``, the unchecked assumptions that the test's summary shows to
-        # the user.
+        # The simulator cannot check that sharing these packages is safe, so the test's summary says so.
         kernel.trusted.update(f"that commands can share {name}" for name in kernel.shared_packages)
         self._replace_import_system(switcher)
         # Hash objects by the seed instead of by address, so that sets have the same order in a replay.
-        self._restore.enter_context(seeded_hashes(switcher))
+        self._undo_patches.enter_context(seeded_hashes(switcher))
         self._start_switching(switcher)
         return switcher
 
@@ -85,7 +83,7 @@ class Commands:
         importer = Importer(switcher, self.lasting_cache or ImportCache())
         for attribute, stand_in in importer.stand_ins().items():
             original = attribute.get()
-            self._restore.callback(attribute.set, original)
+            self._undo_patches.callback(attribute.set, original)
             attribute.set(stand_in)
 
     def _start_switching(self, switcher: Switcher) -> None:
@@ -93,16 +91,15 @@ class Commands:
         # Trio calls an instrument before each step of a task.
         trio.lowlevel.add_instrument(switcher)
         # These run in reverse order: the switching stops before ``finish`` restores the state of the test.
-        self._restore.callback(switcher.finish)
-        self._restore.callback(trio.lowlevel.remove_instrument, switcher)
-        # A simulated thread normally runs within a step of its own Trio task, which the instrument covers.
-        # But a task that needs a lock runs the thread that holds it directly (``HostThread.hurry``). The
-        # instrument does not see that, so the kernel then calls this function.
+        self._undo_patches.callback(switcher.finish)
+        self._undo_patches.callback(trio.lowlevel.remove_instrument, switcher)
+        # A task that needs a lock can resume the thread that holds it (``HostThread.hurry``). Trio does not
+        # see that switch, so the kernel reports it.
         current_kernel().switch_to = switcher.switch_to
 
     def close(self) -> None:
         """Restore the real process at the end of the run."""
-        self._restore.close()
+        self._undo_patches.close()
 
 
 def current_commands() -> Commands:
@@ -124,16 +121,14 @@ def run_command(command: Command, target: Target, open_streams: Callable[[], tup
     # The command finds the same packages as the test. A relative entry would mean something else in the
     # command's working directory.
     path_of_test = [entry for entry in sys.path if os.path.isabs(entry)]
-    # A failure report lists the program's system calls. The calls below only prepare its start, so this flag
-    # keeps them out of the report. ``_end_preparation`` clears it just before the program's own code runs.
+    # Keep the system calls below out of a failure report, until ``_start_logging_calls``.
     current_kernel().state().is_starting = True
     # From here on, ``sys`` and ``os.environ`` hold this command's own values, and can be changed freely.
     current_commands().begin(command)
     os.chdir(command.directory)
     _set_standard_streams(open_streams())
     sys.orig_argv = [sys.executable, *_python_arguments(target)]
-    python_path = command.environment.get("PYTHONPATH", "").split(os.pathsep)
-    sys.path = [os.path.abspath(entry) for entry in python_path if entry] + path_of_test
+    sys.path = _python_path(command) + path_of_test
 
     # ``begin`` has created an empty main module.
     namespace = vars(sys.modules["__main__"])
@@ -144,6 +139,12 @@ def run_command(command: Command, target: Target, open_streams: Callable[[], tup
         _run_code(target, namespace)
     else:
         _run_script(target, namespace)
+
+
+def _python_path(command: Command) -> list[str]:
+    """Return the absolute paths of the directories in a command's variable PYTHONPATH."""
+    entries = command.environment.get("PYTHONPATH", "").split(os.pathsep)
+    return [os.path.abspath(entry) for entry in entries if entry]
 
 
 def _python_arguments(target: Target) -> list[str]:
@@ -177,7 +178,7 @@ def _run_module(target: Target, working_directory: str) -> None:
     """Run a module as the main module, as ``python -m NAME`` does."""
     sys.argv = ["-m", *target.arguments]
     sys.path.insert(0, working_directory)
-    _end_preparation()
+    _start_logging_calls()
     run_module_as_main = vars(runpy)["_run_module_as_main"]  # the private function that ``python -m`` calls
     run_module_as_main(target.source)
 
@@ -186,7 +187,7 @@ def _run_code(target: Target, namespace: dict[str, Any]) -> None:
     """Run source code in the ``namespace`` of the main module, as ``python -c CODE`` does."""
     sys.argv = ["-c", *target.arguments]
     sys.path.insert(0, "")  # the empty entry stands for the working directory
-    _end_preparation()
+    _start_logging_calls()
     code = compile(target.source, "<string>", "exec", dont_inherit=True)
     exec(code, namespace)
 
@@ -202,10 +203,10 @@ def _run_script(target: Target, namespace: dict[str, Any]) -> None:
         code = compile(file.read(), path, "exec", dont_inherit=True)
     namespace["__file__"] = path
     namespace["__cached__"] = None  # a script has no file of cached bytecode
-    _end_preparation()  # from here on, a failure report lists the system calls of this process
+    _start_logging_calls()
     exec(code, namespace)
 
 
-def _end_preparation() -> None:
+def _start_logging_calls() -> None:
     """Note that the caller's further system calls are the program's own, which a failure report lists."""
     current_kernel().state().is_starting = False

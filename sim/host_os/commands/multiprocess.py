@@ -41,7 +41,7 @@ _NO_FORK: Final = 'fork is not simulated, so multiprocessing starts every proces
 _PICKLING_HINT: Final = "use a module-level function as the target, and arguments that can be pickled"
 
 #: Its attribute ``name`` is that of the process which the thread is starting.
-_starting: Final = threading.local()
+_process_being_started: Final = threading.local()
 
 
 # -- semaphores -----------------------------------------------------------------------------------
@@ -52,7 +52,7 @@ class _Counter:
 
     def __init__(self, value: int) -> None:
         self.value = value
-        self.raised = WaitQueue()  # fires when the value increases
+        self.increased = WaitQueue()
 
 
 class _Counters(list[_Counter]):
@@ -79,6 +79,7 @@ class _SemLock:
 
     @classmethod
     def _rebuild(cls, handle: int, kind: int, maxvalue: int, name: object) -> _SemLock:
+        """Return an instance for an existing semaphore. A child calls this when it unpickles one."""
         semaphore = cls.__new__(cls)
         semaphore._attach(handle, kind, maxvalue)
         return semaphore
@@ -127,7 +128,7 @@ class _SemLock:
         is_still_held = self.kind == _RECURSIVE_MUTEX and self._acquisitions > 0
         if not is_still_held:
             self._counter.value += 1
-            self._counter.raised.fire()
+            self._counter.increased.fire()
         # This can run a signal handler. It comes last, so that the handler's exception cannot prevent the
         # release.
         system_call()
@@ -139,9 +140,11 @@ class _SemLock:
         self.release()
 
     def _count(self) -> int:
+        """Return how many acquisitions this process has not released yet."""
         return self._acquisitions
 
     def _is_mine(self) -> bool:
+        """Return whether the calling thread holds this lock."""
         return self._acquisitions > 0 and self._holder is threading.current_thread()
 
     def _get_value(self) -> int:
@@ -157,10 +160,11 @@ class _SemLock:
 
 def _wait_until_positive(counter: _Counter, seconds: float | None) -> bool:
     """Wait until the counter is positive. Return False if ``seconds`` pass first."""
-    return block("multiprocessing's acquire", lambda: counter.value > 0, seconds, counter.raised)
+    return block("multiprocessing's acquire", lambda: counter.value > 0, seconds, counter.increased)
 
 
 def _adapt_synchronize(module: Any) -> None:
+    """Make the locks and semaphores of ``multiprocessing.synchronize`` simulated ones."""
     module._multiprocessing = SimpleNamespace(SemLock=_SemLock)
 
 
@@ -192,14 +196,17 @@ def _open_arena(arena: Any, size: int, fd: int = _NEW_ARENA) -> None:
 
 
 def _adapt_heap(module: Any) -> None:
+    """Make ``multiprocessing.heap`` allocate simulated shared memory."""
     module.Arena.__init__ = _open_arena
 
 
 def _adapt_shared_memory(module: Any) -> None:
+    """Make each use of named shared memory fail the run, with advice."""
     module.SharedMemory.__init__ = lambda *_, **__: refuse("SharedMemory", NO_SHARED_MEMORY)
 
 
 def _adapt_resource_tracker(module: Any) -> None:
+    """Turn off the helper process that removes named semaphores and memory. A simulation has neither."""
     for name in ("ensure_running", "getfd", "register", "unregister"):
         setattr(module, name, lambda *_: None)
 
@@ -207,7 +214,7 @@ def _adapt_resource_tracker(module: Any) -> None:
 # -- processes ------------------------------------------------------------------------------------
 
 
-def _spawn(path: object, arguments: Sequence[Any], descriptors: Sequence[int | None]) -> int:
+def _start_spawned_child(path: object, arguments: Sequence[Any], descriptors: Sequence[int | None]) -> int:
     """Replace ``util.spawnv_passfds``: start a Python child process, and return its PID.
 
     Args:
@@ -221,14 +228,15 @@ def _spawn(path: object, arguments: Sequence[Any], descriptors: Sequence[int | N
     command = Command((sys.executable, option, code, fork_flag), dict(os.environ), os.getcwd())
     target = Target(TargetKind.CODE, source=code, arguments=(fork_flag,))
     inherited = [number for number in descriptors if number is not None]
-    # If ``Process.start`` has led here, it has left the name of its ``Process`` in this thread-local.
-    name = getattr(_starting, "name", target.name)
+    # ``Process.start`` leaves the name of its process in this thread-local variable.
+    name = getattr(_process_being_started, "name", target.name)
     child: Process = start_child(command, target, name, inherited)
     return child.pid
 
 
 def _adapt_util(module: Any) -> None:
-    module.spawnv_passfds = _spawn
+    """Make ``multiprocessing`` start its children as simulated processes."""
+    module.spawnv_passfds = _start_spawned_child
 
 
 def _adapt_context(module: Any) -> None:
@@ -237,9 +245,8 @@ def _adapt_context(module: Any) -> None:
 
     def start(process: Any) -> Any:
         """Replace ``_Popen``, the method with which ``multiprocessing`` creates the child."""
-        # ``real_start`` ends up calling our ``_spawn``, which needs the name of the process for reports but
-        # does not receive it as an argument. So pass the name in a thread-local variable.
-        _starting.name = process.name
+        # ``real_start`` leads to ``_start_spawned_child``, which needs the name but has no parameter for it.
+        _process_being_started.name = process.name
         try:
             return real_start(process)
         except (pickle.PicklingError, AttributeError, TypeError) as error:

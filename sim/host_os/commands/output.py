@@ -12,7 +12,7 @@ from ..kernel import Description, current_kernel, os_error
 
 __all__ = ["Output", "open_standard_streams"]
 
-_BYTES_MAX: Final = 1 << 20  # of each stream; older output is discarded
+_KEPT_BYTES_MAX: Final = 1 << 20  # of each stream; older output is discarded
 _LINE_BYTES_MAX: Final = 4096  # a longer line is reported in parts
 
 
@@ -25,7 +25,7 @@ class Output:
 
     def __init__(self, on_line: Callable[[str], None]) -> None:
         self._on_line = on_line
-        #: The latest output, at most ``_BYTES_MAX`` bytes.
+        #: The latest output, at most ``_KEPT_BYTES_MAX`` bytes.
         self._data = bytearray()
         #: The bytes after the last line ending.
         self._partial_line = b""
@@ -36,10 +36,14 @@ class Output:
         return self._data.decode(errors="replace")
 
     def add(self, data: bytes) -> None:
-        """Append what the command has written."""
+        """Append what the command has written, and pass each line that is now complete to ``on_line``."""
         self._data += data
         # Keep only the newest bytes.
-        del self._data[:-_BYTES_MAX]
+        del self._data[:-_KEPT_BYTES_MAX]
+        self._report_lines(data)
+
+    def _report_lines(self, data: bytes) -> None:
+        """Pass each line that ``data`` completes to ``on_line``, and keep the rest for the next call."""
         lines = (self._partial_line + data).split(b"\n")
         self._partial_line = lines.pop()
         # Output that never has a line ending must neither pile up nor stay unreported.
@@ -50,7 +54,7 @@ class Output:
             self._on_line(line.decode(errors="replace").rstrip())
 
 
-class _Sink(Description):
+class _OutputPipe(Description):
     """Behaves like a pipe whose reader is always ready."""
 
     file_type = stat.S_IFIFO
@@ -69,6 +73,9 @@ class _Sink(Description):
 
 
 def open_standard_streams(output: Output, errors: Output) -> tuple[int, int, int]:
-    """Return the caller's descriptors for an empty standard input, standard output and standard error."""
+    """Open three descriptors in the calling process: for standard input, output and error.
+
+    The input is empty. What is written to the other two goes to ``output`` and ``errors``.
+    """
     kernel = current_kernel()
-    return os.open(os.devnull, os.O_RDONLY), kernel.add(_Sink(output)), kernel.add(_Sink(errors))
+    return os.open(os.devnull, os.O_RDONLY), kernel.add(_OutputPipe(output)), kernel.add(_OutputPipe(errors))

@@ -11,9 +11,8 @@ import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
 
-from ..process.hashes import next_hash
+from ..process.hashes import AssignedHash, next_hash
 from ..process.thread_locks import set_methods
 from .interpreter import Switcher
 
@@ -32,30 +31,27 @@ def seeded_hashes(switcher: Switcher) -> Iterator[None]:
     Args:
         switcher: Knows whether a command is running, and which modules it shares with the test.
     """
-    # For each object that has been hashed, by its usual hash: the hash that it was given, and a weak
-    # reference to it. The callback of that reference removes the entry when the object dies.
-    entries: dict[int, tuple[int, weakref.ref[Any]]] = {}
+    # By the usual hash of each live object that has been hashed, the hash that it was given.
+    assigned_hashes: dict[int, AssignedHash] = {}
 
     def __hash__(self: object) -> int:
         """Return an object's recorded hash. At the first call for the object, choose and record it."""
         address = _address_hash(self)
-        entry = entries.get(address)
-        if entry is not None:
-            recorded_hash, _ = entry
-            return recorded_hash
+        assigned = assigned_hashes.get(address)
+        if assigned is not None:
+            return assigned.value
 
         cls = type(self)
-        # If the object does not support weak references, nothing would remove its entry when it dies, and the
-        # next object at its address would get that entry. So such an object keeps its usual hash.
-        if not cls.__weakrefoffset__:
+        # Without a weak reference, the entry would outlive the object, and pass to the next one at its
+        # address.
+        supports_weak_references = cls.__weakrefoffset__ != 0
+        if not supports_weak_references:
             return address
         is_class_of_command = switcher.is_in_command and cls.__module__ not in switcher.shared
         # Even the usual hash is recorded, because a hash must not change when another process asks for it.
         new_hash = next_hash(cls.__qualname__) if is_class_of_command else address
-        # When the object dies, Python calls ``remove_entry`` with the weak reference as an argument. That
-        # becomes the default value of ``pop``, and has no effect.
-        remove_entry = partial(entries.pop, address)
-        entries[address] = (new_hash, weakref.ref(self, remove_entry))
+        remove_entry = partial(assigned_hashes.pop, address)  # called when the object is freed
+        assigned_hashes[address] = AssignedHash(new_hash, weakref.ref(self, remove_entry))
         return new_hash
 
     # An ordinary assignment cannot change a built-in type.

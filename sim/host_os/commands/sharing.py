@@ -20,7 +20,7 @@ __all__ = ["MISSING", "Attribute", "SharedNames", "SharedNamespaces"]
 #: The value of an attribute that does not exist.
 MISSING: Final[Any] = object()
 #: The packages of the standard library whose state is the configuration of one process.
-_PRIVATE: Final = frozenset({"logging", "multiprocessing"})
+_PRIVATE_STANDARD_PACKAGES: Final = frozenset({"logging", "multiprocessing"})
 #: It is private too, because it builds on ``multiprocessing``.
 _PROCESS_POOL: Final = "concurrent.futures.process"
 #: The simulator and the test runner. ``typing_extensions`` has no state, and changes ``typing``.
@@ -48,7 +48,9 @@ class SharedNames:
     """The names of the shared modules. ``packages`` are top-level names that the test adds."""
 
     def __init__(self, packages: Iterable[str] = ()) -> None:
-        self._packages = (sys.stdlib_module_names - _PRIVATE) | _INFRASTRUCTURE | frozenset(packages)
+        self._packages = (
+            (sys.stdlib_module_names - _PRIVATE_STANDARD_PACKAGES) | _INFRASTRUCTURE | frozenset(packages)
+        )
 
     def __contains__(self, module: object) -> bool:
         if not isinstance(module, str) or module == _PROCESS_POOL:
@@ -109,7 +111,7 @@ class SharedNamespaces:
             if is_standard and name in self._shared and type(module) is ModuleType:
                 # ``vars(owner)`` is a live view, so ``current`` follows later changes, whereas ``saved`` is a
                 # copy.
-                for owner in (module, *_classes_of(module, name)):
+                for owner in (module, *_mutable_classes_of(module, name)):
                     self._snapshots.append(_Snapshot(owner, current=vars(owner), saved=dict(vars(owner))))
 
     def private_changes(self, ignored: Collection[Attribute]) -> dict[Attribute, Any]:
@@ -131,11 +133,10 @@ class SharedNamespaces:
         return old_values
 
     def _private_removals(self, snapshot: _Snapshot, ignored: Collection[Attribute]) -> dict[Attribute, Any]:
-        """Return the attributes that the running command has deleted from a shared class since its snapshot.
+        """Return the old value of each attribute that the running command has deleted from a shared class.
 
-        Only that command may see such a deletion. So the result maps each attribute to its old value, which
-        the other processes keep. If the snapshot is that of a module, a deletion applies to all processes
-        instead: it is made in the snapshot too, and the result is empty.
+        Other processes must keep seeing those values. A deletion from a module applies to all processes
+        instead, so it only updates the snapshot.
 
         Args:
             ignored: The attributes to skip, because the command already has values of its own for them.
@@ -155,10 +156,10 @@ class SharedNamespaces:
     def _private_assignments(
         self, snapshot: _Snapshot, ignored: Collection[Attribute]
     ) -> dict[Attribute, Any]:
-        """Return the attributes that have been set to a private object since the snapshot.
+        """Return the old value of each attribute that the running command has set to a private object.
 
-        Each attribute comes with its old value, which the other processes keep. A new value whose code is in
-        a shared module is safe for all processes, so it only updates the snapshot.
+        An object is private if its code is in one of the command's own modules. Other processes must keep
+        seeing the old values. Any other assignment is safe for them, so it only updates the snapshot.
 
         Args:
             ignored: The attributes to skip, because the command already has values of its own for them.
@@ -179,18 +180,19 @@ class SharedNamespaces:
         return old_values
 
 
-def _classes_of(module: ModuleType, name: str) -> Iterator[type]:
+def _mutable_classes_of(module: ModuleType, name: str) -> Iterator[type]:
     """Yield the changeable classes that the module ``name`` defines itself."""
     for value in list(vars(module).values()):
         # ``isinstance`` would read ``value.__class__``, which makes a lazy proxy object load its target.
         is_class = issubclass(type(value), type)
         # Only a heap type, such as one from a ``class`` statement, can have its attributes changed.
-        if is_class and value.__flags__ & _HEAP_TYPE:
-            if vars(value).get("__module__") == name:
-                yield value
+        is_mutable_class = is_class and value.__flags__ & _HEAP_TYPE
+        if is_mutable_class and vars(value).get("__module__") == name:
+            yield value
 
 
 def _has_changed(snapshot: _Snapshot) -> bool:
+    """Return whether the attributes differ from the saved ones, or cannot be compared with them."""
     with suppress(Exception):  # from the ``__eq__`` of a new value; identical values are not compared
         return snapshot.current != snapshot.saved
     return True

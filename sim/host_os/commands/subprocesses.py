@@ -1,8 +1,8 @@
 """Stand-ins for the calls that start a program. The rest of ``subprocess`` runs as it is.
 
 A *command* is a Python program that a simulated host starts from a command line. It has its own modules and
-standard streams. A program that the test starts as a function has neither. ``refuse`` and ``_reject`` fail
-the run because of a call that cannot be simulated.
+standard streams. A program that the test starts as a function has neither. ``refuse`` fails the run because
+of a call that cannot be simulated.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ __tracebackhide__ = True  # hide these frames in pytest tracebacks
 __all__ = ["execute", "execute_child", "system"]
 
 #: Applications query these for a version or the machine, and must cope with a container that lacks them.
-_NOT_INSTALLED: Final = frozenset(
+_TOOLS_REPORTED_MISSING: Final = frozenset(
     {
         "git",
         "hg",
@@ -45,7 +45,7 @@ _NOT_INSTALLED: Final = frozenset(
 )
 #: The numbers of SIGHUP, SIGINT, SIGQUIT, SIGUSR1, SIGUSR2, SIGALRM and SIGTERM on Linux.
 _FORWARDED_SIGNALS: Final = (1, 2, 3, 10, 12, 14, 15)
-_COMMAND_NOT_FOUND: Final = (
+_COMMAND_NOT_FOUND_CODE: Final = (
     "import sys; print(f'sh: {sys.argv[1]}: not found', file=sys.stderr); sys.exit(127)"
 )
 
@@ -85,15 +85,15 @@ def execute_child(
     words = _words_of(args)
     if executable is not None and not shell:
         words[0] = os.fsdecode(executable)
-    requested = Command(tuple(words), _environment(env), _working_directory(cwd))
+    requested = Command(tuple(words), _child_environment(env), _child_directory(cwd))
     command, target = _resolve_for_popen(requested, shell)
     _reject_unsupported_options(words[0], uid, gid, preexec_fn)
 
     # A command's standard streams are simulated descriptors with higher numbers. Map 0, 1 and 2 to those.
     inherited = [descriptors.resolve_standard(number) for number in pass_fds]
     if not close_fds:
-        inherited += _inheritable()
-    streams = (_stream(child_stdin), _stream(child_stdout), _stream(child_stderr))
+        inherited += _inheritable_descriptors()
+    streams = (_child_stream(child_stdin), _child_stream(child_stdout), _child_stream(child_stderr))
     child = start_child(command, target, target.name, inherited, streams)
 
     # The child has not run yet, so it is not too late for what ``Popen`` does between fork and exec.
@@ -128,22 +128,22 @@ def _resolve_for_popen(command: Command, shell: bool) -> tuple[Command, Target]:
     # The caller may be the top-level code of a module that all runs share. Python imports such a module only
     # once, so only the first run would start this child, and the run could not be replayed.
     if is_importing():
-        _reject(program, "all processes and runs share this module, so import it before the run")
+        _reject_popen(program, "all processes and runs share this module, so import it before the run")
     try:
         if shell:
-            return _resolve_line(command)
-        return command, _resolve(command)
+            return _resolve_shell_line(command)
+        return command, _find_child_target(command)
     except ValueError as error:
-        _reject(program, str(error))
+        _reject_popen(program, str(error))
 
 
 def _reject_unsupported_options(program: str, uid: int | None, gid: int | None, preexec_fn: Any) -> None:
     """Fail the run if ``Popen`` would have to change the user or group, or to run code after a fork."""
     if uid not in (None, os.getuid()) or gid not in (None, os.getgid()):
-        _reject(program, "all programs run as the user of the test")
+        _reject_popen(program, "all programs run as the user of the test")
     # ``_set_process_group`` imitates these two functions.
     if preexec_fn not in (None, os.setsid, os.setpgrp):
-        _reject(program, "preexec_fn needs fork; use start_new_session, process_group or umask")
+        _reject_popen(program, "preexec_fn needs fork; use start_new_session, process_group or umask")
 
 
 def _set_process_group(child: Process, starts_session: bool, group: int, preexec_fn: Any) -> None:
@@ -161,7 +161,7 @@ def _set_process_group(child: Process, starts_session: bool, group: int, preexec
         state.group = child.pid
     elif group > 0:
         state.group = group
-    elif group == 0 or preexec_fn is not None:
+    elif group == 0 or preexec_fn is not None:  # the only other function allowed is ``os.setpgrp``
         state.group = child.pid
 
 
@@ -189,18 +189,18 @@ def execute(path: Any, argv: Sequence[Any], env: Mapping[Any, Any] | None = None
     # A real exec ends the other threads. Here they would keep running in the caller.
     if not state.runs_command or len(state.threads) > 1:
         refuse(call, "only a command with one thread can call it; use subprocess")
-    command = Command(tuple(words), _environment(env), os.getcwd())
+    command = Command(tuple(words), _child_environment(env), os.getcwd())
     try:
-        target = _resolve(command)
+        target = _find_child_target(command)
     except ValueError as error:
         refuse(call, str(error))
 
-    child = start_child(command, target, target.name, _inheritable())
+    child = start_child(command, target, target.name, _inheritable_descriptors())
     # The child has its own descriptors. Ours would keep pipes and sockets open after it has closed them.
     for descriptor in kernel.descriptors_of(current_process()):
         kernel.close(descriptor)
     _forward_signals_to(child)
-    _end_like(child)
+    _wait_and_exit_like(child)
 
 
 def _forward_signals_to(child: Process) -> None:
@@ -223,7 +223,7 @@ def _forward_signals_to(child: Process) -> None:
     state.signal_handlers.pop(signal.SIGCHLD, None)
 
 
-def _end_like(child: Process) -> NoReturn:
+def _wait_and_exit_like(child: Process) -> NoReturn:
     """Wait for the end of ``child``, and end the calling process with the same exit status or signal."""
     _, wait_status = os.waitpid(child.pid, 0)
     code = os.waitstatus_to_exitcode(wait_status)
@@ -233,24 +233,26 @@ def _end_like(child: Process) -> NoReturn:
     exit_now(code)
 
 
-def _inheritable() -> list[int]:
+def _inheritable_descriptors() -> list[int]:
     """Return the caller's descriptors that lack the flag close-on-exec."""
     kernel = current_kernel()
     return [number for number in kernel.descriptors_of(current_process()) if number in kernel.inheritable]
 
 
-def _environment(variables: Mapping[Any, Any] | None) -> dict[str, str]:
+def _child_environment(variables: Mapping[Any, Any] | None) -> dict[str, str]:
     """Return a child's environment as strings. None stands for the caller's."""
     if variables is None:
         variables = os.environ
     return {os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()}
 
 
-def _reject(program: str, reason: str) -> NoReturn:
+def _reject_popen(program: str, reason: str) -> NoReturn:
+    """Fail the run, because ``Popen`` cannot start ``program`` in the simulation."""
     refuse(f"subprocess.Popen({program!r})", reason)
 
 
-def _working_directory(cwd: Any) -> str:
+def _child_directory(cwd: Any) -> str:
+    """Return the absolute path for ``Popen``'s option ``cwd``. Raise ``OSError`` if it is no directory."""
     if cwd is None:
         return os.getcwd()
     if not os.path.isdir(cwd):
@@ -258,7 +260,7 @@ def _working_directory(cwd: Any) -> str:
     return os.path.abspath(os.fsdecode(cwd))
 
 
-def _stream(descriptor: int) -> int:
+def _child_stream(descriptor: int) -> int:
     """Return the simulated descriptor for a child's standard stream, or ``INHERITED``.
 
     Args:
@@ -267,19 +269,18 @@ def _stream(descriptor: int) -> int:
     """
     # A command's standard streams are simulated descriptors with higher numbers. Map 0, 1 and 2 to those.
     descriptor = descriptors.resolve_standard(descriptor)
-    # Simulated descriptors have the numbers from ``FIRST_DESCRIPTOR``, and real ones are below it.
-    if descriptor == INHERITED or descriptor >= FIRST_DESCRIPTOR:
+    is_simulated = descriptor >= FIRST_DESCRIPTOR
+    if descriptor == INHERITED or is_simulated:
         return descriptor
-    # The descriptor is real, which happens if the parent is a function and not a command. A child cannot use
-    # a real file. The test's own standard streams are tolerated, and count as if no descriptor had been
-    # given. ``require_standard_stream`` fails the run for anything but standard output and error, so it is
-    # skipped for standard input, which is 0.
-    if descriptor != 0:
+    # A parent that is a function, and not a command, can pass a real descriptor, which a child cannot use.
+    # The test's own standard streams count as no descriptor, and any other real one fails the run.
+    is_standard_input = descriptor == 0
+    if not is_standard_input:
         descriptors.require_standard_stream("subprocess.Popen", descriptor)
     return INHERITED
 
 
-def _resolve(command: Command) -> Target:
+def _find_child_target(command: Command) -> Target:
     """Return the code that a command runs.
 
     Raises:
@@ -290,7 +291,7 @@ def _resolve(command: Command) -> Target:
     name = os.path.basename(program)
     # Applications run tools such as git to learn a version, and cope if those are missing. So these tools
     # appear to be missing, whereas any other program that is not written in Python is an error.
-    if name in _NOT_INSTALLED:
+    if name in _TOOLS_REPORTED_MISSING:
         log_event(f"{current_process().name} cannot start {name}, which a simulated host does not have")
         raise os_error(errno.ENOENT, program)
     try:
@@ -302,21 +303,21 @@ def _resolve(command: Command) -> Target:
         raise NotPython(f"{error}; {hint}") from None
 
 
-def _resolve_line(shell_command: Command) -> tuple[Command, Target]:
+def _resolve_shell_line(shell_command: Command) -> tuple[Command, Target]:
     """Return the command that ``sh -c LINE`` would start, and the Python code that it runs.
 
     The line is the first argument of ``shell_command``.
     """
     line = shell_command.arguments[0]
     words = line.split()
-    # ``_resolve`` reports the tools in ``_NOT_INSTALLED``, such as git, as missing, so their arguments do not
-    # matter. Drop them, because they may include a redirection, which ``parse_command`` would reject.
-    if words and words[0] in _NOT_INSTALLED:
+    # A tool such as git will be reported as missing, so its arguments do not matter. Drop them, because they
+    # may include a redirection, which ``parse_command`` would reject.
+    if words and words[0] in _TOOLS_REPORTED_MISSING:
         line = words[0]
     command = parse_command(line, shell_command.environment, shell_command.directory)
     try:
-        return command, _resolve(command)
+        return command, _find_child_target(command)
     except FileNotFoundError:
         # A real shell would start nevertheless, print an error and exit. This code imitates that.
         program = command.arguments[0]
-        return command, Target(TargetKind.CODE, source=_COMMAND_NOT_FOUND, arguments=(program,))
+        return command, Target(TargetKind.CODE, source=_COMMAND_NOT_FOUND_CODE, arguments=(program,))

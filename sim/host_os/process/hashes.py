@@ -18,28 +18,41 @@ from itertools import count
 from typing import Any
 from zlib import crc32
 
+import msgspec
+
 from ...engine.escape_guard import is_guarded_thread
 from ..kernel import current_kernel
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["Future", "Task", "as_completed", "can_number", "next_hash", "numbered_hash", "numbering"]
+__all__ = [
+    "AssignedHash", "Future", "Task", "as_completed", "can_number", "next_hash", "numbered_hash", "numbering",
+]  # fmt: skip
 
-#: The hash of each numbered object by its ``id``, and the reference that removes the entry.
-_hashes: dict[int, tuple[int, weakref.ref[Any]]] = {}
+
+class AssignedHash(msgspec.Struct):
+    """The hash that an object was given, as an entry of a table."""
+
+    value: int
+    #: A weak reference to the object. Its callback removes this entry from the table.
+    reference: weakref.ref[Any]
+
+
+#: The hash of each numbered object, by its ``id``.
+_hashes: dict[int, AssignedHash] = {}
 _real_as_completed = asyncio.as_completed
 #: Numbers the objects that are created outside a simulation.
-_unsimulated = count()
+_numbers_outside_runs = count()
 
 
-def _next(name: str) -> tuple[int, int]:
+def _next_number_and_hash(name: str) -> tuple[int, int]:
     """Return the serial number and the hash for a new instance of the class with this name.
 
     The hashes vary with the seed, as addresses would vary between real runs.
     """
     # Outside a simulation there is no seed, and any distinct hashes will do.
     if not is_guarded_thread():
-        number = next(_unsimulated)
+        number = next(_numbers_outside_runs)
         return number, number
     kernel = current_kernel()
     number = kernel.instances.get(name, 0) + 1
@@ -50,11 +63,11 @@ def _next(name: str) -> tuple[int, int]:
 
 def next_hash(name: str) -> int:
     """Return the hash for the next object of the class with this qualified name."""
-    _, hash_value = _next(name)
+    _, hash_value = _next_number_and_hash(name)
     return hash_value
 
 
-def _number(item: object) -> None:
+def _assign_hash(item: object) -> None:
     """Assign a hash that does not depend on its address to a new object, unless it already has one."""
     key = id(item)
     if key in _hashes:  # the ``__init__`` of a subclass has assigned it, and is now calling that of its base
@@ -63,7 +76,7 @@ def _number(item: object) -> None:
     # Python can reuse the ``id`` once the object is freed, so the callback of a weak reference removes the
     # entry then. The callback receives that reference, which ``pop`` takes as its unused default.
     forget = partial(_hashes.pop, key)
-    _hashes[key] = (hash_value, weakref.ref(item, forget))
+    _hashes[key] = AssignedHash(hash_value, weakref.ref(item, forget))
 
 
 def numbered_hash(item: object) -> int:
@@ -71,8 +84,7 @@ def numbered_hash(item: object) -> int:
     entry = _hashes.get(id(item))
     if entry is None:
         return object.__hash__(item)
-    hash_value, _ = entry
-    return hash_value
+    return entry.value
 
 
 def can_number(kind: Any) -> bool:
@@ -104,7 +116,7 @@ def numbering(initialize: Callable[..., None]) -> Callable[..., None]:
     @wraps(initialize)
     def __init__(self: object, /, *args: Any, **options: Any) -> None:
         if is_guarded_thread():  # the caller is inside a simulation
-            _number(self)
+            _assign_hash(self)
         initialize(self, *args, **options)
 
     return __init__
@@ -125,9 +137,11 @@ class Task(asyncio.Task[Any]):
     """The result of ``loop.create_task``. Its thread closes it if the process dies."""
 
     def __init__(self, coro: Any, *, name: Any = None, **options: Any) -> None:
-        number, self._hash = _next("Task")
+        number, self._hash = _next_number_and_hash("Task")
         super().__init__(coro, name=name or f"Task-{number}", **options)  # the name appears in logs
-        if is_guarded_thread() and (thread := current_kernel().thread) is not None:
+        # Register the task with its simulated thread, which closes it if the process dies.
+        thread = current_kernel().thread if is_guarded_thread() else None
+        if thread is not None:
             thread.tasks[number] = self
 
     def __hash__(self) -> int:

@@ -23,7 +23,7 @@ from .finalizers import current_owners, register_for_module
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = [
-    "clean_up",
+    "disable_finalizers_soon",
     "end_threads",
     "has_work",
     "register",
@@ -131,7 +131,7 @@ class _Wakeup:
         return True
 
 
-def clean_up(process: Process) -> None:
+def disable_finalizers_soon(process: Process) -> None:
     """Disable the finalizers of a process that has just ended, as soon as its code has stopped."""
     kernel = current_kernel()
     if kernel.sim.is_running:  # otherwise the end of the run does it
