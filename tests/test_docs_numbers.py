@@ -472,7 +472,7 @@ def state_machine_phrases() -> list[str]:
         f"nested more than {codec.NESTING_MAX} levels",
         f"It does so {call_watchdog.CONFIRM_SECONDS} seconds after",
         f"does not answer for {attempt_checks.ANSWER_SECONDS:g} seconds",
-        f"share the rejection for {attempts._REJECTED_SECONDS:g} seconds",
+        f"share the rejection for {attempts._REJECTION_RETENTION_SECONDS:g} seconds",
         f"more than {user_code.CPU_SECONDS:g} seconds of CPU time",
         f"in batches of about {milliseconds(rewrite._SECONDS)}",
     ]

@@ -136,7 +136,7 @@ net/startup/recovery.py:
   _defragment: No backend has a free megabyte.
   is_obsolete: The segments after a missing one must have only hard states, which is rare.
 net/statemachine/activation.py:
-  Activation._moved: No table that becomes a dict is larger than --max-request-bytes.
+  Activation._read_moved_field: No table that becomes a dict is larger than --max-request-bytes.
 net/statemachine/attempts.py:
   code_identity: All conversions and upgrades of the workloads are plain functions.
   Attempts.decide: A second request must repeat a call whose leader stays down, which few runs draw.
@@ -178,9 +178,9 @@ net/statemachine/errors.py:
   _find_error_class: Simulated clients share a process with the members, so they have every error class.
 net/statemachine/evaluator.py:
   Evaluator._fire_timer: A timer must end two leaders, which few runs draw.
-  Evaluator._commit_timer: A timer must lack a thread right after an election, which few runs draw.
-  Evaluator._run_single: A command must end two leaders before the faults heal, which few runs draw.
-  Evaluator._needs_space: A command must clear a table while the database is full, which is rare.
+  Evaluator._finish_timer: A timer must lack a thread right after an election, which few runs draw.
+  Evaluator._run_call_with_checks: A command must end two leaders before the faults heal, which few runs draw.
+  Evaluator._exceeds_quota: A command must clear a table while the database is full, which is rare.
 net/statemachine/idempotency.py:
   IdempotencyKeys._drop_outcome: It needs small ROW_BYTES_MAX and OUTCOME_BYTES_MAX and several large outcomes, which is rare.
   IdempotencyKeys._make_room_for_outcome: It needs a small OUTCOME_BYTES_MAX and several outcomes, which few runs draw.
@@ -188,15 +188,15 @@ net/statemachine/idempotency.py:
 net/statemachine/inspection.py:
   summarize: Only the offline commands for snapshot files and data directories call it.
 net/statemachine/lifecycle.py:
-  Lifecycle._import: The database must fill up between two requests of an import, which is rare.
+  Lifecycle._import_rows: The database must fill up between two requests of an import, which is rare.
   Lifecycle._check_can_replace: The workload finishes a renaming before it deletes the old name.
 net/statemachine/operations.py:
-  logged_changes: No entry ends and starts an operation on one name.
+  operation_log_lines: No entry ends and starts an operation on one name.
 net/statemachine/preview.py:
   _Reader._show_extension: No workload stores a msgpack extension type other than a timestamp.
 net/statemachine/rewrite.py:
-  Rewrite._convert_timer: No release removes the command of a timer whose conversion is still pending.
-  Rewrite.skip.fail_to_convert: The conversion of an event must be interrupted twice, which few runs draw.
+  RewriteBatch._convert_timer: No release removes the command of a timer whose conversion is still pending.
+  RewriteBatch.skip_value.fail_to_convert: The conversion of an event must be interrupted twice, which few runs draw.
 net/statemachine/schema.py:
   _check_order: No conversion moves a nested record that an earlier version converts.
   Merger._merge_alternative: This incompatible schema is one of many that machine-lifecycle draws.

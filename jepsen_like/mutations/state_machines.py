@@ -33,7 +33,7 @@ _send = CommandSender._send
 _fetch = Subscription._fetch
 _set_timer = Transaction.set_timer
 _init = Evaluator.__init__
-_known = Sessions.known
+_known = Sessions.calls_to_skip
 _propose = Node.propose_internal
 _evaluate = Queries._evaluate
 
@@ -69,7 +69,7 @@ def _init_with_applied_rows(self: Evaluator, definitions: Any, applied: MachineR
 def _sessions_from_applied_rows() -> Iterator[None]:
     with (
         replaced(Evaluator, "__init__", _init_with_applied_rows),
-        replaced(Sessions, "known", _known_if_applied),
+        replaced(Sessions, "calls_to_skip", _known_if_applied),
     ):
         yield
 
@@ -78,9 +78,9 @@ def _known_if_applied(self: Sessions, name: str, calls: Calls) -> dict[int, byte
     known, session = _known(self, name, calls), self._user(name).sessions.get(calls.session)
     applied = vars(self._rows)["applied"].groups.get(SESSIONS, ())
     for position, sequence in enumerate(calls.sequences):
-        if session is not None and (key := session.row_of.get(sequence)) and key not in applied:
-            session.rows = [row for row in session.rows if row[1] != key]
-            session.row_of = {one: row for one, row in session.row_of.items() if row != key}
+        if session is not None and (key := session.row_by_sequence.get(sequence)) and key not in applied:
+            session.result_rows = [row for row in session.result_rows if row[1] != key]
+            session.row_by_sequence = {one: row for one, row in session.row_by_sequence.items() if row != key}
             del known[position]
     return known
 
@@ -102,7 +102,7 @@ async def _send_without_session(
 
 
 def _remove_from_index(self: TimerQueue, timer: Timer) -> int:
-    self._rows[self._due].pop(_due_key(timer), None)  # without a write for the next entry
+    self._rows[self._due_group].pop(_due_key(timer), None)  # without a write for the next entry
     return 0
 
 

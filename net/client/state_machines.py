@@ -24,7 +24,7 @@ from tercet.net.statemachine.base import StateMachine
 from tercet.net.statemachine.declare import Method
 from tercet.net.statemachine.errors import NOT_ANNOUNCED, NOT_HELD, typed_error_of
 from tercet.net.statemachine.models import create_decoder
-from tercet.net.statemachine.subscriptions import check_name, method_of
+from tercet.net.statemachine.subscriptions import check_name, pseudo_method_name
 
 from .conflict import Conflict
 from .encoding import decode
@@ -347,7 +347,7 @@ class NamedSubscription(Subscription[E]):
 
     @asynccontextmanager
     async def _take_turn(self) -> AsyncIterator[None]:
-        lock = WaitQueue(self._client, f"machine/{self._machine}/{method_of(self._name)}")
+        lock = WaitQueue(self._client, f"machine/{self._machine}/{pseudo_method_name(self._name)}")
         async with lock.hold(b"", self._ttl, None) as held:
             self._held = held
             try:

@@ -12,7 +12,7 @@ from tercet.core.command import HEADER, ApplyResult, Command
 from tercet.core.machine import Machine, command_of
 from tercet.core.raft.types import Entry, EntryKind
 
-from ..statemachine.operations import OPERATIONS_MARK, logged_changes
+from ..statemachine.operations import OPERATIONS_MARK, operation_log_lines
 from ..telemetry.admin_log import ADMIN_COMMANDS, AdminLog
 from ..telemetry.metrics import Histogram, histogram_of
 from ..world import World
@@ -56,7 +56,7 @@ class ApplyObserver:
         if success and kind in ADMIN_COMMANDS:
             self._admin_log.record(entry.index, data, machine.alarms)
         elif success and data[0] == _MACHINE_WRITES and OPERATIONS_MARK in data:
-            for message, fields in logged_changes(data[HEADER.size :]):
+            for message, fields in operation_log_lines(data[HEADER.size :]):
                 self._probe.log("info", message, **fields, index=entry.index)
 
     def on_puts(self, count: int, seconds: float) -> None:

@@ -31,7 +31,7 @@ from .transaction import Outcome, Transaction
 __all__ = ["Activation"]
 
 #: A dict that becomes a table may write this many times the limit, because its keys take more space as rows.
-_MOVE_FACTOR: Final = 4
+_MOVE_WRITE_LIMIT_FACTOR: Final = 4
 
 
 class Activation(Transaction):
@@ -61,18 +61,18 @@ class Activation(Transaction):
         writes += _delete_replaced_fields(definition.name, plan)
 
         # This replaces ``scope.definition`` by a copy that reads the rows as ``schema`` describes them.
-        self._switch_to(schema, plan)
-        outcome = self._upgrade(self.scope.definition, plan)
+        self._switch_to_schema(schema, plan)
+        outcome = self._run_upgrade(self.scope.definition, plan)
         # The deletions come first, because ``upgrade`` may write the same rows again.
         return replace(outcome, writes=[*writes, *outcome.writes])
 
-    def _switch_to(self, schema: Schema, plan: Plan) -> None:
+    def _switch_to_schema(self, schema: Schema, plan: Plan) -> None:
         """Make this transaction read and write the fields as the new active ``schema`` stores them."""
         writes_max = self.scope.writes_max
         if plan.moved:
             # The items of a dict take more space as the rows of a table, so the limit on the writes is
             # raised.
-            writes_max *= _MOVE_FACTOR
+            writes_max *= _MOVE_WRITE_LIMIT_FACTOR
         definition = self.scope.definition.bind(schema)
         self.scope = replace(self.scope, definition=definition, writes_max=writes_max)
 
@@ -126,22 +126,23 @@ class Activation(Transaction):
                 writes.append((group, row_key, None))
         return writes
 
-    def _upgrade(self, definition: Definition, plan: Plan) -> Outcome:
+    def _run_upgrade(self, definition: Definition, plan: Plan) -> Outcome:
         """Run the user's ``upgrade`` for each new version, and return the writes of the changed fields.
 
         This also fills the fields that change between a dict and a table, and stores the initial values of
         the new fields that ``upgrade`` has not used.
         """
-        machine = self._instance()
+        machine = self._new_instance()
         # A field is loaded from the rows only if the instance's ``__dict__`` lacks it. So ``upgrade`` sees
-        # the values that are put there now, and ``finish`` later stores all values that it finds there.
+        # the values that are put there now, and ``build_outcome`` later stores all values that it finds
+        # there.
         fields = vars(machine)
         for name, steps in plan.moved.items():
-            fields[name] = self._moved(name, plan.before[name], steps)
+            fields[name] = self._read_moved_field(name, plan.before[name], steps)
         for name in plan.unreadable:
             if name in definition.schema.fields:
                 # The class declares this field with a type that cannot read the stored value, so give it the
-                # value as plain data. ``finish`` checks the type, and so fails unless ``upgrade`` has
+                # value as plain data. ``build_outcome`` checks the type, and so fails unless ``upgrade`` has
                 # assigned a suitable value.
                 fields[name] = self.former_value(name)
 
@@ -156,9 +157,9 @@ class Activation(Transaction):
                 # A field without a row reads as the initial value of whichever class is active. Store that
                 # value now, so that a later class with another one does not change the state.
                 fields[name] = self.load(name)
-        # The stored rows of the unreadable fields are about to be deleted. ``replaced`` makes ``finish``
-        # write their new values even if those have the same encoding as the old ones.
-        return self.finish(result=b"", fields=fields, replaced=plan.unreadable)
+        # The stored rows of the unreadable fields are about to be deleted. ``replaced`` makes
+        # ``build_outcome`` write their new values even if those have the same encoding as the old ones.
+        return self.build_outcome(result=b"", fields=fields, replaced=plan.unreadable)
 
     def _check_not_renamed(self, added: str, plan: Plan) -> None:
         """Raise ``TypeError`` if ``upgrade`` has ignored both a new field and a similar removed one.
@@ -181,7 +182,7 @@ class Activation(Transaction):
                     f'tercet.field(formerly="{name}"). Otherwise assign or clear self.{added} in upgrade'
                 )
 
-    def _moved(self, name: str, stored: Stored, steps: Sequence[Step]) -> Any:
+    def _read_moved_field(self, name: str, stored: Stored, steps: Sequence[Step]) -> Any:
         """Return the items of a field that changes between a dict and a table, as a dict of the new types.
 
         Args:
@@ -192,10 +193,11 @@ class Activation(Transaction):
             ValueError: A table is too large for a dict, which each command must be able to write whole.
         """
         definition = self.scope.definition
-        # ``_switch_to`` has multiplied the limit on writes by ``_MOVE_FACTOR`` for this activation only.
-        # Later commands must write the dict within the original limit. A limit of 0 means that there is none.
+        # ``_switch_to_schema`` has multiplied the limit on writes by ``_MOVE_WRITE_LIMIT_FACTOR`` for this
+        # activation only. Later commands must write the dict within the original limit. A limit of 0 means
+        # that there is none.
         activation_bytes_max = self.scope.writes_max or inf
-        command_bytes_max = activation_bytes_max / _MOVE_FACTOR
+        command_bytes_max = activation_bytes_max / _MOVE_WRITE_LIMIT_FACTOR
         too_large = f"the table {name} is too large for a dict: keep it a tercet.Table"
 
         # Reject a table that is far too large without reading it. Rows take more space than the same items in

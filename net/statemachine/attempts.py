@@ -34,10 +34,10 @@ __all__ = [
     "FAILURES_MAX",
     "GIVEN_UP",
     "Attempts",
+    "CrashSuspect",
     "Decision",
-    "Suspect",
     "code_identity",
-    "suspect",
+    "identify_suspect",
 ]
 
 #: A suspect is given up after this many attempts that have stopped a member.
@@ -47,8 +47,10 @@ FAILURES_MAX: Final = 2
 ATTEMPTS_MAX: Final = 8
 #: Follows the name of such a call in a message.
 GIVEN_UP: Final = "was not run again, because members stopped or were blocked during its earlier attempts"
-_KEPT_SECONDS: Final = 600.0  # the row of an attempt expires after this long if its caller does not retry
-_REJECTED_SECONDS: Final = 60.0  # retries of equal calls share a rejection for this long
+_ATTEMPT_RETENTION_SECONDS: Final = (
+    600.0  # the row of an attempt expires after this long if its caller does not retry
+)
+_REJECTION_RETENTION_SECONDS: Final = 60.0  # retries of equal calls share a rejection for this long
 #: ``Attempt.member`` of a suspect that was given up.
 _NO_MEMBER: Final = 0
 #: ``Attempt.request`` if the attempt counts against all requests with an equal call.
@@ -65,7 +67,7 @@ class Decision(Enum):
     AWAIT_MEMBER = auto()  # the member that made the last attempt has not reported on it
 
 
-class Suspect(msgspec.Struct, frozen=True):
+class CrashSuspect(msgspec.Struct, frozen=True):
     """Identifies a call that may have stopped an earlier leader, and the row that counts its attempts."""
 
     group: str  # of the row
@@ -89,7 +91,7 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True):
     failures: int  # how many earlier attempts have stopped a member
     member: int  # the ID of the member that makes the attempt, or ``_NO_MEMBER``
     time: float  # a value of ``Time.elapsed``
-    is_upgrade: bool  # see ``Suspect``; such a row never expires
+    is_upgrade: bool  # see ``CrashSuspect``; such a row never expires
     request: bytes  # the only request that is blamed if the member does not respond, or ``_ALL_REQUESTS``
 
     @property
@@ -97,13 +99,15 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True):
         """Whether the suspect gets no further attempt."""
         return self.member == _NO_MEMBER
 
-    def blames_other_request(self, suspected: Suspect) -> bool:
-        """Return whether this attempt counts against one request only, and ``suspected`` is another."""
-        return self.request not in (_ALL_REQUESTS, suspected.request)
+    def blames_other_request(self, suspect: CrashSuspect) -> bool:
+        """Return whether this attempt counts against one request only, and ``suspect`` is another."""
+        return self.request not in (_ALL_REQUESTS, suspect.request)
 
 
-def suspect(machine: str, *identity: object, is_upgrade: bool = False, request: object = None) -> Suspect:
-    """Return the ``Suspect`` for a call, a timer, an upgrade or a batch of a rewrite.
+def identify_suspect(
+    machine: str, *identity: object, is_upgrade: bool = False, request: object = None
+) -> CrashSuspect:
+    """Return the ``CrashSuspect`` for a call, a timer, an upgrade or a batch of a rewrite.
 
     Args:
         machine: The name of the state machine.
@@ -115,7 +119,9 @@ def suspect(machine: str, *identity: object, is_upgrade: bool = False, request: 
         request: For a call, a value that the retries of one request share, such as its idempotency key.
     """
     request_hash = b"" if request is None else _hash(request)
-    return Suspect(group=machine + ATTEMPTS, key=_hash(identity), is_upgrade=is_upgrade, request=request_hash)
+    return CrashSuspect(
+        group=machine + ATTEMPTS, key=_hash(identity), is_upgrade=is_upgrade, request=request_hash
+    )
 
 
 def _hash(value: object) -> bytes:
@@ -139,100 +145,102 @@ def code_identity(function: object) -> tuple[object, ...]:
 class Attempts:
     """Decides for one leader whether a suspect may run, and records its attempts in the rows.
 
-    If an earlier leader has left an attempt without an outcome, ``decide`` adds it to ``questions``. A task
-    on the event loop (``AttemptChecks``) then asks that member whether its process ended inside the call, and
-    reports back in ``answers`` and ``unanswered``. It may do so while the evaluator runs in another thread.
-    All of these attributes identify an attempt by its ``token``.
+    If an earlier leader has left an attempt without an outcome, ``decide`` adds it to ``members_to_ask``. A
+    task on the event loop (``AttemptChecks``) then asks that member whether its process ended inside the
+    call, and reports back in ``crash_reports`` and ``unanswered_tokens``. It may do so while the evaluator
+    runs in another thread. All of these attributes identify an attempt by its ``token``.
     """
 
     def __init__(self, rows: PendingRows, member: int) -> None:
         #: The token of the attempt that this leader has written, until its entry has taken effect; else "".
-        self.replicating = ""
+        self.replicating_token = ""
         #: For each attempt that the leader has yet to ask about, the ID of the member that made it.
-        self.questions: dict[str, int] = {}
+        self.members_to_ask: dict[str, int] = {}
         #: For each attempt whose question is settled, whether its member has stopped inside the call.
-        self.answers: dict[str, bool] = {}
+        self.crash_reports: dict[str, bool] = {}
         #: The attempts whose members did not respond when they were last asked.
-        self.unanswered: set[str] = set()
+        self.unanswered_tokens: set[str] = set()
         self._rows = rows
         self._member = member  # the ID of this leader
         self._has_written = False  # an attempt was written since the last ``take_written``
-        self._own: set[tuple[str, bytes]] = set()  # group and key of the attempts that this leader wrote
+        self._own_rows: set[tuple[str, bytes]] = set()  # group and key of the attempts that this leader wrote
 
-    def has(self, suspected: Suspect) -> bool:
+    def is_recorded(self, suspect: CrashSuspect) -> bool:
         """Return whether a suspect has an attempt without an outcome."""
-        return suspected.key in self._rows[suspected.group]
+        return suspect.key in self._rows[suspect.group]
 
-    def token(self, suspected: Suspect) -> str:
+    def token(self, suspect: CrashSuspect) -> str:
         """Return the name of the stored attempt of a suspect, in hexadecimal digits."""
-        row = self._rows[suspected.group][suspected.key]
-        return blake2b(suspected.key + row, digest_size=16).hexdigest()
+        row = self._rows[suspect.group][suspect.key]
+        return blake2b(suspect.key + row, digest_size=16).hexdigest()
 
-    def decide(self, suspected: Suspect, now: float) -> Decision:
+    def decide(self, suspect: CrashSuspect, now: float) -> Decision:
         """Return whether a suspect may run now, must wait, or is given up.
 
         The leader asks again until the suspect no longer has to wait. Usually, the first call writes an
         attempt and returns ``AWAIT_ENTRY``, and a call after that entry has taken effect returns ``RUN``.
         """
-        is_written_by_this_leader = (suspected.group, suspected.key) in self._own and self.has(suspected)
+        is_written_by_this_leader = (suspect.group, suspect.key) in self._own_rows and self.is_recorded(
+            suspect
+        )
         if is_written_by_this_leader:
-            is_still_replicating = self.token(suspected) == self.replicating
+            is_still_replicating = self.token(suspect) == self.replicating_token
             return Decision.AWAIT_ENTRY if is_still_replicating else Decision.RUN
 
-        last = self._load(suspected, now)
+        last = self._load(suspect, now)
         if last is None:
             # The log has no attempt yet. But a call or a timer becomes a suspect only after an unrecorded
             # attempt has failed, and ``unlogged_failures`` counts that one.
-            return self._attempt_or_give_up(suspected, now, count=0, failures=suspected.unlogged_failures)
+            return self._attempt_or_give_up(suspect, now, count=0, failures=suspect.unlogged_failures)
         if last.is_given_up:
             # Equal calls of different requests share one row. If the call was given up only because a member
             # did not respond, the rejection applies only to the request that this member was running. Any
             # other request still gets an attempt.
-            if last.blames_other_request(suspected):
-                return self._attempt_for_all_requests(suspected, last, now)
+            if last.blames_other_request(suspect):
+                return self._attempt_for_all_requests(suspect, last, now)
             return Decision.GIVE_UP
-        return self._decide_after_unfinished_attempt(suspected, last, now)
+        return self._decide_after_unfinished_attempt(suspect, last, now)
 
-    def _decide_after_unfinished_attempt(self, suspected: Suspect, last: Attempt, now: float) -> Decision:
+    def _decide_after_unfinished_attempt(self, suspect: CrashSuspect, last: Attempt, now: float) -> Decision:
         """Decide on a suspect whose attempt ``last``, by an earlier leader, has no outcome in the log.
 
         Either the suspect has stopped that leader, or the leader was lost for another reason. Only the member
         that made the attempt can tell, so the decision waits for its answer. If that member stays silent, the
         answer eventually defaults to "stopped".
         """
-        token = self.token(suspected)
-        is_member_silent = token in self.unanswered
+        token = self.token(suspect)
+        is_member_silent = token in self.unanswered_tokens
         # Equal calls share one row, so ``last`` may belong to another request. This request need not wait for
         # a member that does not respond about that one.
-        if is_member_silent and last.blames_other_request(suspected):
-            return self._attempt_for_all_requests(suspected, last, now)
-        if token not in self.answers:
-            self.questions[token] = last.member  # the leader sends the question after this evaluation
+        if is_member_silent and last.blames_other_request(suspect):
+            return self._attempt_for_all_requests(suspect, last, now)
+        if token not in self.crash_reports:
+            self.members_to_ask[token] = last.member  # the leader sends the question after this evaluation
             return Decision.AWAIT_MEMBER
 
         failures = last.failures
-        has_stopped_member = self.answers[token]
+        has_stopped_member = self.crash_reports[token]
         if has_stopped_member:
             failures += 1
         # A member that does not respond may have crashed for an unrelated reason. If the suspect is given up
         # now, the rejection then applies only to the request of ``last``, and not to all equal calls.
         blamed = last.request if is_member_silent else _ALL_REQUESTS
-        return self._attempt_or_give_up(suspected, now, count=last.count, failures=failures, blamed=blamed)
+        return self._attempt_or_give_up(suspect, now, count=last.count, failures=failures, blamed=blamed)
 
-    def _attempt_for_all_requests(self, suspected: Suspect, last: Attempt, now: float) -> Decision:
+    def _attempt_for_all_requests(self, suspect: CrashSuspect, last: Attempt, now: float) -> Decision:
         """Start an attempt for a request, after the attempt of an equal call in another request has failed.
 
         The member that made the attempt ``last`` has not responded, so it may have crashed for an unrelated
         reason. The failures of ``last`` are therefore not carried over. A second such coincidence is
         unlikely, so if the new attempt fails too, that counts against all requests with an equal call.
         """
-        for_all_requests = replace(suspected, request=_ALL_REQUESTS)
+        for_all_requests = replace(suspect, request=_ALL_REQUESTS)
         # Restart the failures at the number with which every suspect begins.
-        failures = suspected.unlogged_failures
+        failures = suspect.unlogged_failures
         return self._attempt_or_give_up(for_all_requests, now, count=last.count, failures=failures)
 
     def _attempt_or_give_up(
-        self, suspected: Suspect, now: float, *, count: int, failures: int, blamed: bytes = _ALL_REQUESTS
+        self, suspect: CrashSuspect, now: float, *, count: int, failures: int, blamed: bytes = _ALL_REQUESTS
     ) -> Decision:
         """Write the next attempt of a suspect, unless it has had too many or must wait for its turn.
 
@@ -246,41 +254,41 @@ class Attempts:
         if failures >= FAILURES_MAX or count >= ATTEMPTS_MAX:
             # Store the rejection, so that retries get it too. Such a row names no member.
             rejection = Attempt(
-                count, failures, member=_NO_MEMBER, time=now, is_upgrade=suspected.is_upgrade, request=blamed
+                count, failures, member=_NO_MEMBER, time=now, is_upgrade=suspect.is_upgrade, request=blamed
             )
-            self._store(suspected, rejection)
+            self._store(suspect, rejection)
             return Decision.GIVE_UP
-        if self.replicating:
+        if self.replicating_token:
             # Only one attempt is replicated at a time. If a leader crashed and stayed down with several
             # unfinished attempts in the log, each of them would count as a failure.
             return Decision.AWAIT_TURN
 
-        attempt = Attempt(count + 1, failures, self._member, now, suspected.is_upgrade, suspected.request)
-        self._store(suspected, attempt)
-        self._own.add((suspected.group, suspected.key))
+        attempt = Attempt(count + 1, failures, self._member, now, suspect.is_upgrade, suspect.request)
+        self._store(suspect, attempt)
+        self._own_rows.add((suspect.group, suspect.key))
         self._has_written = True
         # The suspect must not run before this attempt is in the log, or a crash in it would go uncounted.
-        self.replicating = self.token(suspected)
+        self.replicating_token = self.token(suspect)
         return Decision.AWAIT_ENTRY
 
     def take_written(self) -> bool:
         """Return whether an attempt was written since the last call.
 
         The leader calls this once for each entry, to learn whether that entry contains the attempt. If so, it
-        clears ``replicating`` when the entry has taken effect.
+        clears ``replicating_token`` when the entry has taken effect.
         """
         has_written = self._has_written
         self._has_written = False
         return has_written
 
-    def forget(self, suspected: Suspect) -> None:
+    def forget(self, suspect: CrashSuspect) -> None:
         """Delete the row of a suspect, in the entry that has its outcome."""
-        self._own.discard((suspected.group, suspected.key))
-        self._rows.write(suspected.group, suspected.key, value=None)
+        self._own_rows.discard((suspect.group, suspect.key))
+        self._rows.write(suspect.group, suspect.key, value=None)
 
-    def _load(self, suspected: Suspect, now: float) -> Attempt | None:
+    def _load(self, suspect: CrashSuspect, now: float) -> Attempt | None:
         """Return the last attempt of a suspect; None if it has none, or if its rejection has expired."""
-        data = self._rows[suspected.group].get(suspected.key)
+        data = self._rows[suspect.group].get(suspect.key)
         if data is None:
             return None
         last = _decode(data)
@@ -288,12 +296,12 @@ class Attempts:
             return None
         return last
 
-    def _store(self, suspected: Suspect, attempt: Attempt) -> None:
+    def _store(self, suspect: CrashSuspect, attempt: Attempt) -> None:
         """Write the row of a suspect, and delete the expired rows of the others in its state machine."""
-        for key, data in list(self._rows[suspected.group].items()):
-            if key != suspected.key and _has_expired(_decode(data), attempt.time):
-                self.forget(Suspect(suspected.group, key, is_upgrade=False))
-        self._rows.write(suspected.group, suspected.key, msgspec.msgpack.encode(attempt))
+        for key, data in list(self._rows[suspect.group].items()):
+            if key != suspect.key and _has_expired(_decode(data), attempt.time):
+                self.forget(CrashSuspect(suspect.group, key, is_upgrade=False))
+        self._rows.write(suspect.group, suspect.key, msgspec.msgpack.encode(attempt))
 
 
 _decode: Final = msgspec.msgpack.Decoder(Attempt).decode
@@ -303,5 +311,5 @@ def _has_expired(attempt: Attempt, now: float) -> bool:
     """Return whether the row of an attempt is old enough to be deleted."""
     if attempt.is_upgrade:
         return False
-    seconds = _REJECTED_SECONDS if attempt.is_given_up else _KEPT_SECONDS
+    seconds = _REJECTION_RETENTION_SECONDS if attempt.is_given_up else _ATTEMPT_RETENTION_SECONDS
     return now >= attempt.time + seconds

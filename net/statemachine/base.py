@@ -209,7 +209,7 @@ class StateMachine(metaclass=_MachineClass):
         """Return the transaction of the running call, or in a unit test the one for code between calls."""
         if self._transaction is not None:
             return self._transaction
-        return self._standalone().outside_calls()
+        return self._standalone().direct_transaction()
 
     def _standalone(self) -> Standalone:
         """Return the rows and the time of this instance. Raises ``TypeError`` inside a call."""

@@ -12,10 +12,10 @@ from .definition import Definition
 from .errors import Failure, unexpected_failure
 from .transaction import Outcome, Transaction
 
-__all__ = ["CallLog", "Job", "unknown_method"]
+__all__ = ["CallLog", "UserCodeJob", "unknown_method"]
 
 #: Work for ``World.user_code``.
-Job: TypeAlias = Generator[Transaction, Outcome | Interrupted, None]
+UserCodeJob: TypeAlias = Generator[Transaction, Outcome | Interrupted, None]
 _LOGGED_MAX: Final = 16  # failures per job
 
 
@@ -30,33 +30,33 @@ class CallLog:
     """Collects the metrics and failures of a job, which cannot use the probe from its thread."""
 
     def __init__(self) -> None:
-        #: The arguments of each ``count``: state machine, method, calls, errors and seconds.
+        #: The arguments of each ``record_metrics``: state machine, method, calls, errors and seconds.
         self._counts: list[tuple[str, str, int, int, float]] = []
         self._failures: list[dict[str, Any]] = []  # the fields of each log line
         #: Ordinary fields that have become large, as ``shop.orders``, with their sizes in bytes.
         self.large_fields: list[tuple[str, int]] = []
 
-    def count(self, machine: str, method: str, calls: int, errors: int, seconds: float) -> None:
+    def record_metrics(self, machine: str, method: str, calls: int, errors: int, seconds: float) -> None:
         """Record calls of a method that exists."""
         self._counts.append((machine, method, calls, errors, seconds))
 
-    def log(self, call: str, error: str) -> None:
+    def record_error(self, call: str, error: str) -> None:
         """Record an error of the method ``call``, which has the form ``counter.add``."""
         if len(self._failures) < _LOGGED_MAX:
             machine, _, method = call.partition(".")
             self._failures.append({"machine": machine, "method": method, "error": error})
 
-    def failure_in(self, call: Transaction, outcome: Outcome | Interrupted) -> Failure | None:
+    def log_and_return_failure(self, call: Transaction, outcome: Outcome | Interrupted) -> Failure | None:
         """Return the failure of a call; None if it has succeeded.
 
         An interruption or a bug in the method is also recorded for the log, but a deliberate rejection is
         not.
         """
         if isinstance(outcome, Interrupted):
-            self.log(call.name, f"{outcome.reason}\n{outcome.stack}".rstrip())
+            self.record_error(call.name, f"{outcome.reason}\n{outcome.stack}".rstrip())
             return unexpected_failure(f"{call.name} {outcome.reason}")
         if outcome.trace:  # only a bug has a traceback
-            self.log(call.name, outcome.trace)
+            self.record_error(call.name, outcome.trace)
         return outcome.failure
 
     def publish(self, probe: Probe) -> None:

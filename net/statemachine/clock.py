@@ -54,7 +54,7 @@ class LeaderClock:
         """
         self._floor = max(self._floor, elapsed - _SLEW_RATE * monotonic)
 
-    def after(self, last: Time, monotonic: float) -> Time:
+    def next_entry_time(self, last: Time, monotonic: float) -> Time:
         """Return the replicated time for the next entry.
 
         It normally follows the agreed wall clock. If that is behind or unknown, it continues on this member's

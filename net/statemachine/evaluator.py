@@ -29,8 +29,8 @@ from tercet.core.wire.proto.machines_pb2 import ManageRequest
 
 from ..world import Interrupted
 from .activation import Activation
-from .attempts import GIVEN_UP, Attempts, Decision, Suspect, code_identity, suspect
-from .call_log import CallLog, Job, unknown_method
+from .attempts import GIVEN_UP, Attempts, CrashSuspect, Decision, code_identity, identify_suspect
+from .call_log import CallLog, UserCodeJob, unknown_method
 from .clock import TOLERANCE_SECONDS
 from .codec import encode
 from .compatibility import contents_of, why_unreadable
@@ -40,7 +40,7 @@ from .idempotency import IdempotencyKeys, KeyedCall
 from .layout import ATTEMPTS, EVENTS, NEWEST_EVENTS, TIME, PendingRows, Time, Timer, Write, stored_time
 from .lifecycle import Lifecycle
 from .requests import Action, Calls, Options, Request
-from .rewrite import Rewrite, Rewriter, TimerCall
+from .rewrite import RewriteBatch, Rewriter, TimerCall
 from .schema import Schema, stored_schemas
 from .sessions import Sessions
 from .subscriptions import change_subscription
@@ -58,8 +58,8 @@ ENTRIES_IN_FLIGHT: Final = 4
 #: Timers of one state machine per entry, so that they leave room for calls.
 TIMERS_PER_ENTRY: Final = 256
 #: A timer that needs space in a full database, or a thread, is retried after this many seconds.
-_BLOCKED_SECONDS: Final = 1.0
-_ANSWER_POLL_SECONDS: Final = 0.05  # while a timer waits for the member that made its last attempt
+_BLOCKED_RETRY_SECONDS: Final = 1.0
+_CRASH_REPORT_POLL_SECONDS: Final = 0.05  # while a timer waits for the member that made its last attempt
 _KEY_EXPIRY_INTERVAL_SECONDS: Final = 1
 _TIMER_ACTIONS: Final = (Action.RETRY_TIMERS, Action.CANCEL_TIMERS)
 #: The outcome of an action that has succeeded. Such an outcome is JSON, and this is ``None``.
@@ -71,7 +71,15 @@ _RESPONSE_FULL: Final = Failure(Status.RESOURCE_EXHAUSTED, RESPONSE_FULL)
 class Progress:
     """A request and the outcomes so far. A long request spans several entries."""
 
-    __slots__ = ("has_lost_lock", "is_complete", "is_full", "outcomes", "request", "result_bytes", "waits")
+    __slots__ = (
+        "has_lost_lock",
+        "is_complete",
+        "is_response_full",
+        "outcomes",
+        "request",
+        "result_bytes",
+        "wait_reason",
+    )
 
     def __init__(self, request: Request) -> None:
         self.request = request
@@ -80,19 +88,19 @@ class Progress:
         self.is_complete = False  # every call has an outcome
         # Set by the leader if it holds too many unsent results. The remaining calls then fail without
         # running.
-        self.is_full = False
+        self.is_response_full = False
         # Set by the leader if the request requires a lock (``Options.held``) that the caller no longer holds.
         self.has_lost_lock = False
         # If the request is a retry whose call may not run yet, what it waits for (see ``attempts``).
-        self.waits: Decision | None = None
+        self.wait_reason: Decision | None = None
 
 
 class Batch(msgspec.Struct):
     """The input and the output of one evaluation."""
 
     time: Time  # the replicated time of the entry
-    wall: float  # the agreed wall clock, in Unix seconds
-    room: float  # bytes by which the database may grow
+    wall_clock: float  # the agreed wall clock, in Unix seconds
+    free_bytes: float  # bytes by which the database may grow
     requests: Sequence[Progress]  # authorized, and only for state machines that the evaluator ``serves``
     activations: Sequence[Definition]  # the classes to make active
     started: int = 0  # how many of the requests the evaluation has reached
@@ -114,7 +122,7 @@ class Batch(msgspec.Struct):
             self.is_closed = True
 
 
-class _OverdueTimers(msgspec.Struct):
+class _SuspectTimerRange(msgspec.Struct):
     """Bounds the timers of a state machine that an earlier leader may have run in entries that were lost."""
 
     latest_due: float  # a value of ``Time.elapsed``
@@ -150,18 +158,20 @@ class Evaluator:
         self._writes_max = writes_max
         self._clock = clock
         self._rows = PendingRows(applied.groups)
-        self._large_fields: set[tuple[str, bytes]] = set()  # group and key of those already warned about
+        self._reported_large_fields: set[tuple[str, bytes]] = (
+            set()
+        )  # group and key of those already warned about
         self.lifecycle = Lifecycle(self._rows)
         self._sessions: Sessions | None = None  # the first evaluation builds this index
         self._fences: list[Fence] = []  # the locks that must still be held when the next entry is applied
-        self._keys_expire_at = 0.0  # when to look for expired idempotency keys, as ``Time.elapsed``
+        self._next_key_expiry = 0.0  # when to look for expired idempotency keys, as ``Time.elapsed``
         self.attempts = Attempts(self._rows, member)
         #: The state machines whose next timer or rewrite waits until an attempt has been replicated.
-        self.waiting_timers: set[str] = set()
-        self._overdue: dict[str, _OverdueTimers] = {}  # by state machine
-        self._have_timers_changed = False  # ``next_timer`` must be computed again
+        self.awaiting_attempt: set[str] = set()
+        self._suspect_ranges: dict[str, _SuspectTimerRange] = {}  # by state machine
+        self._is_next_due_outdated = False  # ``next_due`` must be computed again
         #: By state machine: until when its first timer cannot run, as ``Time.elapsed``.
-        self._blocked_until: dict[str, float] = {}
+        self._timers_paused_until: dict[str, float] = {}
         #: By state machine: this member's class, if it has the active schema, and the rewriter of its values.
         self._served: dict[str, Definition] = {}
         self._rewriters: dict[str, Rewriter] = {}
@@ -170,7 +180,7 @@ class Evaluator:
             if definition.schema == self.schemas.get(name):
                 self._start_serving(definition)
         #: When a timer or a rewrite is due, as ``Time.elapsed``; None: there is none. 0: not known yet.
-        self.next_timer: float | None = 0.0 if self._served else None
+        self.next_due: float | None = 0.0 if self._served else None
 
     def _start_serving(self, definition: Definition) -> None:
         """Accept calls and rewrite old values for a class whose schema is the active one."""
@@ -183,7 +193,7 @@ class Evaluator:
         """Return whether this member has the class of a state machine, with the active schema."""
         return machine in self._served
 
-    def evaluate(self, batch: Batch) -> Job:
+    def evaluate(self, batch: Batch) -> UserCodeJob:
         """Do the work for one entry: activations, due timers and rewrites, and then the requests.
 
         This stops early when the batch is closed. ``take_entry`` returns the writes afterward.
@@ -196,19 +206,19 @@ class Evaluator:
             self._sessions = Sessions(self._rows)
         sessions = self._sessions
         sessions.expire(now)
-        if now >= self._keys_expire_at:
-            self._expire_keys(now)
+        if now >= self._next_key_expiry:
+            self._expire_idempotency_keys(now)
 
         for definition in batch.activations:
             yield from self._activate(batch, definition)
-        is_timer_due = self.next_timer is not None and self.next_timer <= now
-        # ``waiting_timers`` has the state machines whose timer or rewrite could not run until an earlier
-        # entry had taken effect. ``next_timer`` does not cover those.
-        if is_timer_due or self.waiting_timers:
+        is_timer_due = self.next_due is not None and self.next_due <= now
+        # ``awaiting_attempt`` has the state machines whose timer or rewrite could not run until an earlier
+        # entry had taken effect. ``next_due`` does not cover those.
+        if is_timer_due or self.awaiting_attempt:
             yield from self._run_timers_and_rewrites(batch)
         if self.lifecycle.has_work:
             # Delete or move some rows for an unfinished deletion, import or renaming.
-            self.lifecycle.advance()
+            self.lifecycle.advance_operation()
 
         # The first request is served even if the timers have closed the batch, so they cannot starve it.
         for progress in batch.requests:
@@ -217,35 +227,35 @@ class Evaluator:
             yield from self._serve(batch, progress, sessions)
             if batch.is_closed:
                 break
-        if self._have_timers_changed:
-            self._find_next_timer()
+        if self._is_next_due_outdated:
+            self._update_next_due()
 
-    def _run_timers_and_rewrites(self, batch: Batch) -> Job:
+    def _run_timers_and_rewrites(self, batch: Batch) -> UserCodeJob:
         """For each state machine, fire the timers that are due, and then continue its rewrite."""
         # All state machines are tried again. One that must still wait for an attempt adds itself back.
-        self.waiting_timers = set()
-        self._have_timers_changed = True
+        self.awaiting_attempt = set()
+        self._is_next_due_outdated = True
         for machine in sorted(self._served):
             yield from self._fire_timers(batch, machine)
-            yield from self._rewrite(batch, machine)
+            yield from self._continue_rewrite(batch, machine)
 
-    def _find_next_timer(self) -> None:
-        """Set ``next_timer`` to when the earliest timer or batch of a rewrite can run."""
+    def _update_next_due(self) -> None:
+        """Set ``next_due`` to when the earliest timer or batch of a rewrite can run."""
         due_times = []
         for name in self._served:
             timer_due = TimerQueue(self._rows, name).next_due()
             rewrite_due = self._rewriters[name].next_due()
-            if name in self.waiting_timers:
+            if name in self.awaiting_attempt:
                 # Its work waits for an attempt to be replicated, and not for a certain time. The leader
-                # resumes it through ``waiting_timers``.
+                # resumes it through ``awaiting_attempt``.
                 continue
             if timer_due is not None:
                 # A due timer may be blocked for a while, for example because the database is full.
-                due_times.append(max(timer_due, self._blocked_until.get(name, 0.0)))
+                due_times.append(max(timer_due, self._timers_paused_until.get(name, 0.0)))
             if rewrite_due is not None:
                 due_times.append(rewrite_due)
-        self.next_timer = min(due_times, default=None)
-        self._have_timers_changed = False
+        self.next_due = min(due_times, default=None)
+        self._is_next_due_outdated = False
 
     def take_entry(self, term: int, number: int, auth_revision: int) -> Writes:
         """Return the payload of the next log entry, and start collecting writes for the one after it.
@@ -271,57 +281,57 @@ class Evaluator:
         """Whether there are writes since the last entry."""
         return self._rows.has_writes
 
-    def _expire_keys(self, now: float) -> None:
+    def _expire_idempotency_keys(self, now: float) -> None:
         """Delete a bounded number of expired idempotency keys, and schedule the next deletion."""
         for name in sorted(self._served):
             has_more = IdempotencyKeys(self._rows, name).expire(now)
             if has_more:
-                self._keys_expire_at = now  # the next entry continues
+                self._next_key_expiry = now  # the next entry continues
                 return
-        self._keys_expire_at = now + _KEY_EXPIRY_INTERVAL_SECONDS
+        self._next_key_expiry = now + _KEY_EXPIRY_INTERVAL_SECONDS
 
     def _scope(self, machine: str) -> Scope:
         return Scope(self._served[machine], self._rows, self.time, self._writes_max)
 
-    def _attempt(
-        self, call: Transaction, suspected: Suspect | None
+    def _run_if_allowed(
+        self, call: Transaction, suspect: CrashSuspect | None
     ) -> Generator[Transaction, Outcome | Interrupted, Outcome | Interrupted | Decision]:
         """Run a call and return its outcome. If it is a suspect that may not run now, return the reason.
 
         Args:
-            suspected: Identifies the call as a suspect. With None, the call simply runs.
+            suspect: Identifies the call as a suspect. With None, the call simply runs.
         """
-        if suspected is None:
+        if suspect is None:
             return (yield call)
-        decision = self.attempts.decide(suspected, self.time.elapsed)
+        decision = self.attempts.decide(suspect, self.time.elapsed)
         if decision is not Decision.RUN:
             return decision
         # If the process ends inside the call, this token lets the member report that to the next leader.
-        call.attempt = self.attempts.token(suspected)
+        call.attempt = self.attempts.token(suspect)
         outcome = yield call
         # The call has an outcome, so the same entry deletes the record of its attempt.
-        self.attempts.forget(suspected)
+        self.attempts.forget(suspect)
         return outcome
 
-    def _activate(self, batch: Batch, definition: Definition) -> Job:
+    def _activate(self, batch: Batch, definition: Definition) -> UserCodeJob:
         """Make a class the active one, which runs its ``upgrade``.
 
         If that fails or must wait, the state machine is listed in ``batch.problems`` or ``batch.postponed``.
         """
         name = definition.name
         previous_schema = self.schemas.get(name)  # None: the state machine is new
-        suspected = None
+        suspect = None
         if previous_schema is not None:
             reason = self._why_unreadable(definition, previous_schema)
             if reason:
                 batch.problems[name] = reason
                 return
             if definition.has_upgrade:
-                suspected = _upgrade_suspect(definition)
+                suspect = _upgrade_suspect(definition)
 
         scope = Scope(definition, self._rows, self.time, self._writes_max)
         activation = Activation(scope, previous_schema=previous_schema)
-        outcome = yield from self._attempt(activation, suspected)
+        outcome = yield from self._run_if_allowed(activation, suspect)
         if outcome is Decision.GIVE_UP:
             batch.problems[name] = f"{activation.name} {GIVEN_UP}: change it, or raise the version"
             return
@@ -332,7 +342,7 @@ class Evaluator:
         # An activation is exempt from the quota, as if it had freed unlimited space. Commands run only once
         # their class is active, so rejecting it in a full database would also block the commands that free
         # space.
-        failure = self._commit(batch, activation, outcome, freed_bytes=inf)
+        failure = self._add_to_entry(batch, activation, outcome, freed_bytes=inf)
         if failure is not None:
             batch.problems[name] = failure.message
             return
@@ -341,7 +351,7 @@ class Evaluator:
         if previous_schema is None:
             # An import or a renaming may overwrite a state machine that still has only these initial rows.
             self.lifecycle.record_initial_state(name)
-        self.next_timer = 0.0  # look immediately, because the new class may have timers or values to rewrite
+        self.next_due = 0.0  # look immediately, because the new class may have timers or values to rewrite
 
     def _why_unreadable(self, definition: Definition, active_schema: Schema) -> str:
         """Return why a new class cannot read the leader's rows; "" if it can.
@@ -353,7 +363,7 @@ class Evaluator:
         candidate = definition.candidate(self._writes_max)
         return why_unreadable(candidate, definition.name, active_schema, contents)
 
-    def _rewrite(self, batch: Batch, machine: str) -> Job:
+    def _continue_rewrite(self, batch: Batch, machine: str) -> UserCodeJob:
         """Convert the next old values of a state machine, if its rewrite is due."""
         rewriter = self._rewriters[machine]
         now = self.time.elapsed
@@ -361,26 +371,31 @@ class Evaluator:
         if due is None or due > now or batch.is_closed:
             return
 
-        call, suspected = rewriter.next_batch(self._scope(machine), self.attempts)
+        call, suspect = rewriter.next_batch(self._scope(machine), self.attempts)
         began = self._clock()
-        outcome = yield from self._attempt(call, suspected)
+        outcome = yield from self._run_if_allowed(call, suspect)
         if outcome is Decision.GIVE_UP:
             error = rewriter.give_up(call)
-            batch.log.log(call.name, error)
+            batch.log.record_error(call.name, error)
         elif outcome is Decision.AWAIT_MEMBER:
             # A member must first report on its earlier attempt to convert these values, so look again
             # shortly.
-            rewriter.paused_until = now + _ANSWER_POLL_SECONDS
+            rewriter.paused_until = now + _CRASH_REPORT_POLL_SECONDS
         elif isinstance(outcome, Decision):
             # The call may run only after the log has recorded its attempt. That attempt, or one of another
-            # suspect, is still being replicated. The leader evaluates ``waiting_timers`` again when that is
+            # suspect, is still being replicated. The leader evaluates ``awaiting_attempt`` again when that is
             # done.
-            self.waiting_timers.add(machine)
+            self.awaiting_attempt.add(machine)
         else:
-            self._commit_rewrite(batch, rewriter, call, outcome, began)
+            self._finish_rewrite_batch(batch, rewriter, call, outcome, began)
 
-    def _commit_rewrite(
-        self, batch: Batch, rewriter: Rewriter, call: Rewrite, outcome: Outcome | Interrupted, began: float
+    def _finish_rewrite_batch(
+        self,
+        batch: Batch,
+        rewriter: Rewriter,
+        call: RewriteBatch,
+        outcome: Outcome | Interrupted,
+        began: float,
     ) -> None:
         """Add the values that ``call`` has converted to the entry, and schedule the rest of the rewrite.
 
@@ -392,29 +407,31 @@ class Evaluator:
             began: The value of ``_clock`` before the call.
         """
         if call.values_max == 1 and _has_run_and_failed(outcome):
-            failure = batch.log.failure_in(call, outcome)
+            failure = batch.log.log_and_return_failure(call, outcome)
             assert failure is not None
-            outcome = call.skip(failure.message)  # a successful outcome, which records the value as failed
+            outcome = call.skip_value(
+                failure.message
+            )  # a successful outcome, which records the value as failed
 
-        failure = self._commit(batch, call, outcome)
+        failure = self._add_to_entry(batch, call, outcome)
         if failure is not None:
             # Nothing was written. Retry after a pause, with one value per call.
-            rewriter.slow_down(until=self.time.elapsed + _BLOCKED_SECONDS)
+            rewriter.slow_down(until=self.time.elapsed + _BLOCKED_RETRY_SECONDS)
             return
         assert isinstance(outcome, Outcome)
-        error = rewriter.record(call, outcome, seconds=self._clock() - began)
+        error = rewriter.record_success(call, outcome, seconds=self._clock() - began)
         if error:
-            batch.log.log(call.name, error)
+            batch.log.record_error(call.name, error)
 
-    def _fire_timers(self, batch: Batch, machine: str) -> Job:
+    def _fire_timers(self, batch: Batch, machine: str) -> UserCodeJob:
         """Run the due timers of a state machine in order, until one must wait or the entry is full."""
         now = self.time.elapsed
-        if machine not in self._overdue:
+        if machine not in self._suspect_ranges:
             # This leader fires timers of this state machine for the first time. The previous leader may have
             # crashed in one of those that are due, so record their attempts before they run.
-            self._suspect_timers(machine)
+            self._mark_due_timers_as_suspects(machine)
         # Timers fire in order, so none runs while the first one waits, for example for free space.
-        if self._blocked_until.get(machine, 0.0) > now:
+        if self._timers_paused_until.get(machine, 0.0) > now:
             return
         scope = self._scope(machine)
         timers = TimerQueue(self._rows, machine)
@@ -422,19 +439,19 @@ class Evaluator:
             timer = timers.first_due(now)
             if timer is None:
                 return
-            suspected = self._as_suspect(machine, timer)
-            is_handled = yield from self._fire_timer(batch, scope, timer, suspected)
+            suspect = self._timer_suspect(machine, timer)
+            is_handled = yield from self._fire_timer(batch, scope, timer, suspect)
             if not is_handled:
                 return
-            if suspected is not None:
+            if suspect is not None:
                 # ``remaining`` starts at the most timers that the previous leader can have run in entries
                 # that were lost. When it reaches 0, timers run without the cost of recording their attempts.
-                self._overdue[machine].remaining -= 1
+                self._suspect_ranges[machine].remaining -= 1
             if batch.is_closed:
                 return
 
     def _fire_timer(
-        self, batch: Batch, scope: Scope, timer: Timer, suspected: Suspect | None
+        self, batch: Batch, scope: Scope, timer: Timer, suspect: CrashSuspect | None
     ) -> Generator[Transaction, Outcome | Interrupted, bool]:
         """Run the command of a due timer, or record why it has failed.
 
@@ -451,26 +468,26 @@ class Evaluator:
 
         call = TimerCall(scope, function, timer.arguments, timer=timer)
         began = self._clock()
-        outcome = yield from self._attempt(call, suspected)
+        outcome = yield from self._run_if_allowed(call, suspect)
         if outcome is Decision.GIVE_UP:
-            assert suspected is not None
-            self.attempts.forget(suspected)  # so that the timer gets new attempts if an operator retries it
+            assert suspect is not None
+            self.attempts.forget(suspect)  # so that the timer gets new attempts if an operator retries it
             given_up = unexpected_failure(f"{call.name} {GIVEN_UP}")
             self._handle_failed_timer(batch, machine, timer, given_up, is_given_up=True)
             return True
         if outcome is Decision.AWAIT_MEMBER:
             # A member must first report on its earlier attempt of this timer, so look again shortly.
-            self._blocked_until[machine] = self.time.elapsed + _ANSWER_POLL_SECONDS
+            self._timers_paused_until[machine] = self.time.elapsed + _CRASH_REPORT_POLL_SECONDS
             return False
         if isinstance(outcome, Decision):
             # The call may run only after the log has recorded its attempt. That attempt, or one of another
-            # suspect, is still being replicated. The leader evaluates ``waiting_timers`` again when that is
+            # suspect, is still being replicated. The leader evaluates ``awaiting_attempt`` again when that is
             # done.
-            self.waiting_timers.add(machine)
+            self.awaiting_attempt.add(machine)
             return False
-        return self._commit_timer(batch, call, outcome, began)
+        return self._finish_timer(batch, call, outcome, began)
 
-    def _commit_timer(
+    def _finish_timer(
         self, batch: Batch, call: TimerCall, outcome: Outcome | Interrupted, began: float
     ) -> bool:
         """Remove a timer in the same entry as the writes of its command, so that it fires exactly once.
@@ -488,9 +505,11 @@ class Evaluator:
         timers = TimerQueue(self._rows, machine)
         # The removal comes first, because the command may have set a new timer with the same name.
         freed_bytes = timers.remove(timer)
-        failure = self._commit(batch, call, outcome, freed_bytes)
+        failure = self._add_to_entry(batch, call, outcome, freed_bytes)
         errors = 0 if failure is None else 1
-        batch.log.count(machine, call.function.name, calls=1, errors=errors, seconds=self._clock() - began)
+        batch.log.record_metrics(
+            machine, call.function.name, calls=1, errors=errors, seconds=self._clock() - began
+        )
         if failure is None:
             return True
 
@@ -499,12 +518,12 @@ class Evaluator:
             # The command is not at fault, so the timer is put back without counting a failure. Timers fire in
             # order, so all timers of this state machine pause before the next try.
             timers.put(timer)
-            self._blocked_until[machine] = self.time.elapsed + _BLOCKED_SECONDS
+            self._timers_paused_until[machine] = self.time.elapsed + _BLOCKED_RETRY_SECONDS
             return False
         self._handle_failed_timer(batch, machine, timer, failure)
         return True
 
-    def _suspect_timers(self, machine: str) -> None:
+    def _mark_due_timers_as_suspects(self, machine: str) -> None:
         """Treat the timers that are due about now as suspects, so that their attempts are recorded.
 
         An earlier leader may have run them and crashed in one. Its last entries would then be lost, so the
@@ -513,18 +532,18 @@ class Evaluator:
         # That leader's clock may have been up to ``TOLERANCE_SECONDS`` ahead, so slightly later timers are
         # included. It had at most ``ENTRIES_IN_FLIGHT`` unfinished entries, which limits how many timers it
         # can have run without a trace in the log.
-        self._overdue[machine] = _OverdueTimers(
+        self._suspect_ranges[machine] = _SuspectTimerRange(
             latest_due=self.time.elapsed + TOLERANCE_SECONDS,
             remaining=ENTRIES_IN_FLIGHT * TIMERS_PER_ENTRY,
         )
 
-    def _as_suspect(self, machine: str, timer: Timer) -> Suspect | None:
-        """Return the ``Suspect`` that identifies a due timer; None if no earlier leader can have run it.
+    def _timer_suspect(self, machine: str, timer: Timer) -> CrashSuspect | None:
+        """Return the ``CrashSuspect`` that identifies a due timer; None if no earlier leader can have run it.
 
         An earlier leader may have run the timer if it was already due when the leader changed, or if the log
         has an attempt of it without an outcome.
         """
-        overdue = self._overdue[machine]
+        overdue = self._suspect_ranges[machine]
         # ``remaining`` counts down from the most timers that an earlier leader can have run in entries that
         # were lost. Once it is 0, this leader has got past all of those.
         was_due_for_earlier_leader = overdue.remaining > 0 and timer.due <= overdue.latest_due
@@ -532,9 +551,9 @@ class Evaluator:
             # The state machine has no recorded attempts at all, so there is no need to compute the hash that
             # would identify one of this timer.
             return None
-        suspected = suspect(machine, "timer", timer.name, timer.method, timer.arguments)
-        if was_due_for_earlier_leader or self.attempts.has(suspected):
-            return suspected
+        suspect = identify_suspect(machine, "timer", timer.name, timer.method, timer.arguments)
+        if was_due_for_earlier_leader or self.attempts.is_recorded(suspect):
+            return suspect
         return None
 
     def _handle_failed_timer(
@@ -556,7 +575,7 @@ class Evaluator:
             # The timer's row is written again, which takes space in the entry.
             batch.add_bytes(len(timer.name) + len(timer.arguments))
         text = f"the timer {timer.name!r} failed and {consequence}: {failure.message}"
-        batch.log.log(f"{machine}.{timer.method}", text)
+        batch.log.record_error(f"{machine}.{timer.method}", text)
 
     def _change_timers(self, batch: Batch, progress: Progress) -> None:
         """Retry or cancel timers for an operator until the entry is full, and update ``progress``."""
@@ -566,7 +585,7 @@ class Evaluator:
         if not progress.outcomes:
             progress.outcomes.append([])
         outcomes = progress.outcomes[0]
-        self._have_timers_changed = True
+        self._is_next_due_outdated = True
         # Earlier entries may have handled some of the names, so continue after them.
         for name in names[len(outcomes) :]:
             outcome = self._change_timer(batch, progress.request.action, calls.machine, name)
@@ -593,7 +612,7 @@ class Evaluator:
             return Failure(Status.FAILED_PRECONDITION, text)
         return _NO_RESULT
 
-    def _serve(self, batch: Batch, progress: Progress, sessions: Sessions) -> Job:
+    def _serve(self, batch: Batch, progress: Progress, sessions: Sessions) -> UserCodeJob:
         """Start or continue a request. It stays incomplete if the entry fills up or a call must wait."""
         request = progress.request
         # A change of a subscription has the action CALL too, so only its options identify it.
@@ -612,7 +631,7 @@ class Evaluator:
             if len(outcomes[index]) == len(calls.arguments):
                 continue  # every call of this group has an outcome
             yield from self._run_calls(batch, progress, calls, sessions)
-            if progress.waits:  # the call is a suspect that may not run yet
+            if progress.wait_reason:  # the call is a suspect that may not run yet
                 return
             if batch.is_closed:
                 has_more_calls = len(outcomes[index]) < len(calls.arguments)
@@ -632,12 +651,12 @@ class Evaluator:
             session_id = request.groups[0].session
             sessions.open(request.user.name, session_id, self.time.elapsed)
         elif request.action == Action.MANAGE:
-            progress.outcomes.append([self._manage(batch, request)])
+            progress.outcomes.append([self._serve_lifecycle_request(batch, request)])
         elif request.options is not None and request.options.subscription is not None:
             # A change of a subscription has the action CALL too, so only its options identify it.
             progress.outcomes.append([self._change_subscription(batch, progress, request.options)])
         elif request.action == Action.RESET_TIME:
-            self._reset_time(batch.wall)
+            self._reset_time(batch.wall_clock)
         else:
             assert request.action in _TIMER_ACTIONS
             # This may take several entries, so it sets ``is_complete`` itself.
@@ -651,7 +670,7 @@ class Evaluator:
         ahead_of_wall_clock = max(0.0, self.time.elapsed - wall_clock)
         self.time = Time(self.time.elapsed, shift=ahead_of_wall_clock)
 
-    def _manage(self, batch: Batch, request: Request) -> bytes | Failure:
+    def _serve_lifecycle_request(self, batch: Batch, request: Request) -> bytes | Failure:
         """Start or continue an import, a renaming or a deletion. Return the encoded ``ManageResponse``."""
         # The leader has checked that the state machines of the later requests in this batch exist. This
         # operation may remove one of them, so leave those requests to a later batch, which checks them again.
@@ -659,7 +678,7 @@ class Evaluator:
         message = ManageRequest.FromString(request.message)
         try:
             response = self.lifecycle.serve(
-                message, request.user.name, free_bytes=batch.room, time_shift=self.time.shift
+                message, request.user.name, free_bytes=batch.free_bytes, time_shift=self.time.shift
             )
         except RpcRejected as error:
             if error is NO_SPACE:
@@ -668,7 +687,7 @@ class Evaluator:
             return Failure(error.code, error.message)
         return response.SerializeToString()
 
-    def _run_calls(self, batch: Batch, progress: Progress, calls: Calls, sessions: Sessions) -> Job:
+    def _run_calls(self, batch: Batch, progress: Progress, calls: Calls, sessions: Sessions) -> UserCodeJob:
         """Run the ``calls`` that have no outcome yet, and append their outcomes to ``progress``.
 
         This stops early if the entry is full or a call must wait. A retry that the session recognizes gets
@@ -679,31 +698,31 @@ class Evaluator:
         scope = self._scope(calls.machine)
         function = scope.definition.methods.get(calls.method)
         # The positions of the calls that must not run, such as retries whose outcome the session has stored.
-        skipped = sessions.known(request.user.name, calls) if calls.session else {}
-        progress.waits = None
+        skipped = sessions.calls_to_skip(request.user.name, calls) if calls.session else {}
+        progress.wait_reason = None
         first_position = len(outcomes)  # an earlier entry may have run the calls before it
         error_count = 0
         began = self._clock()
 
         for position in range(first_position, len(calls.arguments)):
             result: bytes | Failure | None
-            if progress.is_full or progress.result_bytes > RESULT_BYTES_MAX:
+            if progress.is_response_full or progress.result_bytes > RESULT_BYTES_MAX:
                 # There is no room for another result, so the call fails without running. Marking it as
                 # skipped keeps the session from storing this failure, so the client can send the call again.
                 result = _RESPONSE_FULL
                 skipped[position] = result
             elif position in skipped:
-                result = _stored_outcome(batch, sessions, calls, position, skipped[position])
+                result = _outcome_of_skipped_call(batch, sessions, calls, position, skipped[position])
             elif request.options is not None or request.is_retry:  # such a request has only one call
-                result = yield from self._run_single(batch, progress, scope, function)
+                result = yield from self._run_call_with_checks(batch, progress, scope, function)
                 if result is None:
-                    return  # the call must wait, and ``progress.waits`` tells why
+                    return  # see ``progress.wait_reason``
             elif function is None:
                 result = unknown_method(scope.definition, calls.method)
             else:
                 call = Transaction(scope, function, calls.arguments[position])
                 outcome = yield call
-                failure = self._commit(batch, call, outcome)
+                failure = self._add_to_entry(batch, call, outcome)
                 result = outcome.result if failure is None else failure  # type: ignore[union-attr]
 
             outcomes.append(result)
@@ -719,15 +738,15 @@ class Evaluator:
             sessions.record(request.user.name, calls, sequences, new_outcomes, self.time.elapsed)
         if new_outcomes and function is not None:
             seconds = self._clock() - began
-            batch.log.count(calls.machine, function.name, len(new_outcomes), error_count, seconds)
+            batch.log.record_metrics(calls.machine, function.name, len(new_outcomes), error_count, seconds)
 
-    def _run_single(
+    def _run_call_with_checks(
         self, batch: Batch, progress: Progress, scope: Scope, function: Function | None
     ) -> Generator[Transaction, Outcome | Interrupted, bytes | Failure | None]:
         """Run the only call of a request that is a retry, or has options such as an idempotency key.
 
-        Return its JSON result or its failure. Return None, and set ``progress.waits``, if it may not run yet.
-        ``function`` is None if the class lacks the method.
+        Return its JSON result or its failure. Return None, and set ``progress.wait_reason``, if it may not
+        run yet. ``function`` is None if the class lacks the method.
         """
         request = progress.request
         calls = request.groups[0]
@@ -752,21 +771,21 @@ class Evaluator:
 
         call = Transaction(scope, function, calls.arguments[0])
         # A client retries when it got no response, which may be because this call stopped the leader.
-        suspected = _call_suspect(request) if request.is_retry else None
-        outcome = yield from self._attempt(call, suspected)
+        suspect = _call_suspect(request) if request.is_retry else None
+        outcome = yield from self._run_if_allowed(call, suspect)
         if outcome is Decision.GIVE_UP:
-            batch.log.log(call.name, GIVEN_UP)
+            batch.log.record_error(call.name, GIVEN_UP)
             return unexpected_failure(f"{call.name} {GIVEN_UP}")
         if isinstance(outcome, Decision):
-            progress.waits = outcome
+            progress.wait_reason = outcome
             return None
         if request.is_retry and isinstance(outcome, Outcome) and outcome.timers:
             # The earlier leader may have run this call, fired a timer that the call had set, and crashed in
             # that timer before it replicated either of them. So the timers that the retry sets are suspects
             # too.
-            self._suspect_timers(calls.machine)
+            self._mark_due_timers_as_suspects(calls.machine)
 
-        failure = self._commit(batch, call, outcome)
+        failure = self._add_to_entry(batch, call, outcome)
         result = outcome.result if failure is None else failure  # type: ignore[union-attr]
         if keyed_call is not None:
             # Store the outcome in the same entry as the writes, so that a repetition of the key gets it.
@@ -796,7 +815,7 @@ class Evaluator:
         self._fences.append(lock)
         batch.add_bytes(len(lock.key))
 
-    def _commit(
+    def _add_to_entry(
         self, batch: Batch, call: Transaction, outcome: Outcome | Interrupted, freed_bytes: float = 0
     ) -> Failure | None:
         """Add the writes of a call to the next entry, and return None.
@@ -810,25 +829,28 @@ class Evaluator:
             freed_bytes: What was deleted for this call besides its writes, such as the row of its timer.
         """
         if type(outcome) is not Outcome or outcome.failure is not None:  # it was interrupted, or has raised
-            failure = batch.log.failure_in(call, outcome)
+            failure = batch.log.log_and_return_failure(call, outcome)
             assert failure is not None
             batch.add_bytes(len(failure.message) + len(failure.exception))
             return failure
-        # ``batch.room`` is the free quota. Writes that replace rows grow the database by less than their
-        # size, but that net growth is slow to compute. So compute it only if the full size does not fit.
-        if outcome.size > batch.room and self._needs_space(outcome.writes, batch.room, freed_bytes):
+        # ``batch.free_bytes`` is the free quota. Writes that replace rows grow the database by less than
+        # their size, but that net growth is slow to compute. So compute it only if the full size does not
+        # fit.
+        if outcome.size > batch.free_bytes and self._exceeds_quota(
+            outcome.writes, batch.free_bytes, freed_bytes
+        ):
             batch.exceeds_quota = True
             return _NO_SPACE
 
         if outcome.timers:
             # This must precede the writes, because it looks up the timers that they replace.
             TimerQueue(self._rows, call.scope.definition.name).update_indexes(outcome.timers)
-            self._have_timers_changed = True
+            self._is_next_due_outdated = True
         for group, key, value in outcome.writes:
             self._rows.write(group, key, value)
         if outcome.size > LARGE_FIELD_BYTES:
             self._warn_of_large_fields(batch, call.scope.definition, outcome.writes)
-        batch.room -= outcome.size
+        batch.free_bytes -= outcome.size
         batch.size += outcome.size + len(outcome.result)
         if batch.size >= ENTRY_BYTES:
             batch.is_closed = True
@@ -840,11 +862,11 @@ class Evaluator:
             # The fields that are not tables are the rows of the group with the state machine's name.
             if group != definition.name or not key or value is None:
                 continue
-            if len(value) > LARGE_FIELD_BYTES and (group, key) not in self._large_fields:
-                self._large_fields.add((group, key))
+            if len(value) > LARGE_FIELD_BYTES and (group, key) not in self._reported_large_fields:
+                self._reported_large_fields.add((group, key))
                 batch.log.large_fields.append((f"{group}.{key.decode()}", len(value)))
 
-    def _needs_space(self, writes: Sequence[Write], room: float, freed_bytes: float) -> bool:
+    def _exceeds_quota(self, writes: Sequence[Write], room: float, freed_bytes: float) -> bool:
         """Return whether the writes would grow the database by more than ``room`` bytes.
 
         The result is False for a call that shrinks the state, even if the events that it emits take more
@@ -888,20 +910,21 @@ def _has_run_and_failed(outcome: Outcome | Interrupted) -> bool:
     return outcome.failure is not None
 
 
-def _stored_outcome(
+def _outcome_of_skipped_call(
     batch: Batch, sessions: Sessions, calls: Calls, position: int, known: bytes | Failure
 ) -> bytes | Failure:
     """Return the outcome of a call that its session does not allow to run, and count its size in ``batch``.
 
     Args:
         position: The index of the call in ``calls``.
-        known: What ``Sessions.known`` has returned for the call: either its failure, such as an expired
+        known: What ``Sessions.calls_to_skip`` has returned for the call: either its failure, such as an
+        expired
             session, or the key of the row that holds the outcome of its first run.
     """
     if isinstance(known, Failure):
         batch.add_bytes(outcome_size(known))
         return known
-    outcome, decoded_bytes = sessions.outcome(key=known, sequence=calls.sequences[position])
+    outcome, decoded_bytes = sessions.stored_outcome(key=known, sequence=calls.sequences[position])
     # A stored outcome adds no write to the entry. But the evaluation ends only when the batch is full, so
     # count the decoded bytes, or many retries could keep it running for long.
     batch.add_bytes(max(decoded_bytes, outcome_size(outcome)))
@@ -947,8 +970,8 @@ def _why_rejected(
     return None
 
 
-def _call_suspect(request: Request) -> Suspect:
-    """Return the ``Suspect`` for the only call of a retried request.
+def _call_suspect(request: Request) -> CrashSuspect:
+    """Return the ``CrashSuspect`` for the only call of a retried request.
 
     Calls of one user with the same method and arguments share one count of attempts. The suspect also
     identifies the request, because some failures count against only one request (see ``attempts``).
@@ -959,10 +982,10 @@ def _call_suspect(request: Request) -> Suspect:
     if request.options is not None and request.options.idempotency_key:
         request_id = request.options.idempotency_key
     identity = ("call", request.user.name, calls.method, calls.arguments[0])
-    return suspect(calls.machine, *identity, request=request_id)
+    return identify_suspect(calls.machine, *identity, request=request_id)
 
 
-def _upgrade_suspect(definition: Definition) -> Suspect:
+def _upgrade_suspect(definition: Definition) -> CrashSuspect:
     """Identify an upgrade by its code, so that a release which corrects it gets new attempts."""
     identity = code_identity(definition.machine.upgrade)
-    return suspect(definition.name, "upgrade", definition.schema.version, identity, is_upgrade=True)
+    return identify_suspect(definition.name, "upgrade", definition.schema.version, identity, is_upgrade=True)

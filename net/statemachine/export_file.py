@@ -34,8 +34,8 @@ __all__ = ["DamagedExport", "ExportReader", "ExportWriter"]
 
 _LINE_BYTES_MAX: Final = 256 << 20
 _TRAILER: Final = re.compile(rb'\{"sha256": ?"([0-9a-f]{64})"\}\n')
-_TABLE_KEYS: Final = {kind: KeyCodec(kind, "a table") for kind in (str, int)}
-_UNENCODABLE: Final = (msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError)
+_KEY_CODECS: Final = {kind: KeyCodec(kind, "a table") for kind in (str, int)}
+_CODEC_ERRORS: Final = (msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError)
 
 _Line = TypeVar("_Line")
 
@@ -51,7 +51,7 @@ class _Value(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fi
     raw: bytes | UnsetType = UNSET  # the stored msgpack, if ``value`` does not determine it
     stamp: int = 0  # see ``conversion``
 
-    def stored(self) -> bytes:
+    def to_stored_bytes(self) -> bytes:
         """Return the bytes of the row."""
         if self.raw is UNSET:
             data = msgpack.encode(json.decode(self.value))
@@ -91,7 +91,7 @@ def _value_fields(stored: bytes) -> dict[str, Any]:
         stamp = 0
         data = stored
     # Try the trip to JSON and back. If that fails or changes the bytes, ``value`` is only for human readers.
-    with suppress(*_UNENCODABLE):
+    with suppress(*_CODEC_ERRORS):
         text = json.encode(msgpack.decode(data))
         is_lossless = msgpack.encode(json.decode(text)) == data
         if is_lossless:
@@ -122,7 +122,7 @@ def _stored_key(group: str, key: Any) -> bytes | None:
     """
     if group.startswith("."):  # a table
         # Only str and int keys keep their type in JSON.
-        codec = _TABLE_KEYS.get(type(key))
+        codec = _KEY_CODECS.get(type(key))
         if codec is None:
             return None
         return codec.encode_for_lookup(key) or None  # b"" stands for an invalid key
@@ -138,13 +138,13 @@ class ExportWriter:
     def __init__(self, machine: str) -> None:
         self._machine = machine
         self._digest = sha256()  # of all lines so far
-        self.rows = 0  # the number of rows so far
+        self.rows_written = 0  # the number of rows so far
         self.row_count: int | None = None  # the total that the first response announces; None before it
 
     def add(self, response: rpc.ExportResponse) -> bytes:
         """Return the lines for the next response."""
         lines = [_row_line(row) for row in response.rows]
-        self.rows += len(lines)
+        self.rows_written += len(lines)
         if self.row_count is None:  # the first response also yields the header
             self.row_count = response.row_count
             header = _Header(
@@ -162,8 +162,8 @@ class ExportWriter:
 
     def finish(self) -> bytes:
         """Return the last line. Raises ``DamagedExport`` if responses are missing."""
-        if self.rows != self.row_count:
-            raise DamagedExport(f"the export has ended after {self.rows:,} rows")
+        if self.rows_written != self.row_count:
+            raise DamagedExport(f"the export has ended after {self.rows_written:,} rows")
         return json.encode({"sha256": self._digest.hexdigest()}) + b"\n"
 
 
@@ -174,11 +174,11 @@ class ExportReader:
         self._file = file
         self._digest = sha256()  # of the lines that have been decoded
         self._line_number = 0  # of the last line that was read, from 1
-        header = self._decode(self._read_line(), json.Decoder(_Header))
+        header = self._hash_and_decode(self._read_line(), json.Decoder(_Header))
         self.machine = header.machine
         self.row_count = header.rows
         self.time_shift = header.time_shift  # ``Time.shift`` of the exporting cluster
-        self.schema = self._stored(header.schema)  # in msgpack
+        self.schema = self._stored_bytes(header.schema)  # in msgpack
         #: The SHA-256 of the file in hexadecimal digits. It is known once ``rows`` has ended.
         self.checksum = ""
 
@@ -195,12 +195,12 @@ class ExportReader:
             trailer = _TRAILER.fullmatch(line)
             if trailer is not None:
                 break
-            row = self._decode(line, decoder)
+            row = self._hash_and_decode(line, decoder)
             count += 1
             key = _stored_key(row.group, row.key) if row.raw_key is UNSET else row.raw_key
             if key is None:
                 raise DamagedExport(f"the key in line {self._line_number} needs a raw_key")
-            yield row.group, key, self._stored(row)
+            yield row.group, key, self._stored_bytes(row)
         self._verify_end(checksum=trailer[1].decode(), count=count)
 
     def _verify_end(self, checksum: str, count: int) -> None:
@@ -220,17 +220,17 @@ class ExportReader:
             raise DamagedExport(f"it is truncated in line {self._line_number}")
         return line
 
-    def _decode(self, line: bytes, decoder: json.Decoder[_Line]) -> _Line:
+    def _hash_and_decode(self, line: bytes, decoder: json.Decoder[_Line]) -> _Line:
         """Add a line to the checksum, and decode it."""
         self._digest.update(line)
         try:
             return decoder.decode(line)
-        except _UNENCODABLE as problem:
+        except _CODEC_ERRORS as problem:
             raise DamagedExport(f"line {self._line_number} is not valid: {problem}") from None
 
-    def _stored(self, value: _Value) -> bytes:
+    def _stored_bytes(self, value: _Value) -> bytes:
         """Return the bytes of a value in the current line. Raises ``DamagedExport`` if it is invalid."""
         try:
-            return value.stored()
-        except _UNENCODABLE as problem:
+            return value.to_stored_bytes()
+        except _CODEC_ERRORS as problem:
             raise DamagedExport(f"the value in line {self._line_number} is not valid: {problem}") from None

@@ -69,11 +69,11 @@ class KeyedCall:
     """The hashes that identify a call with an idempotency key."""
 
     def __init__(self, user: str, key: str, calls: Calls) -> None:
-        self.user = _hash(user.encode())
-        self.index = _hash(self.user + key.encode())  # the key of its row in the index
+        self.user_hash = _hash(user.encode())
+        self.index_key = _hash(self.user_hash + key.encode())  # the key of its row in the index
         self.key = key  # for messages
         self.method = calls.method
-        self.arguments = _hash(_canonical(calls.arguments[0]))
+        self.arguments_hash = _hash(_canonical_json(calls.arguments[0]))
 
 
 class IdempotencyKeys:
@@ -81,22 +81,21 @@ class IdempotencyKeys:
 
     def __init__(self, rows: PendingRows, machine: str) -> None:
         self._rows = rows
-        # The names of the three groups.
-        self._users = machine + _USERS
-        self._records = machine + _RECORDS
-        self._index = machine + _INDEX
+        self._users_group = machine + _USERS
+        self._records_group = machine + _RECORDS
+        self._index_group = machine + _INDEX
 
     def find(self, call: KeyedCall) -> bytes | Failure | None:
         """Return the stored outcome for the idempotency key of a call; None if the key is new.
 
         The result is a failure if the key was used for another call, or if its outcome is no longer stored.
         """
-        row = self._rows[self._index].get(call.index)
-        if row is None:
+        record_key = self._rows[self._index_group].get(call.index_key)
+        if record_key is None:
             return None
-        record = self._load(row)
-        if record.method != call.method or record.arguments != call.arguments:
-            return _mismatch(call, record)
+        record = self._load_record(record_key)
+        if record.method != call.method or record.arguments != call.arguments_hash:
+            return _key_reuse_failure(call, record)
         return DROPPED if record.outcome is None else record.outcome
 
     def record(self, call: KeyedCall, outcome: bytes | Failure, now: float) -> int:
@@ -107,27 +106,27 @@ class IdempotencyKeys:
         """
         if isinstance(outcome, Failure) and not outcome.is_deliberate_rejection:
             return 0
-        usage = self._usage(call.user)
-        record = _Record(call.index, now, call.method, call.arguments, outcome=None)
+        usage = self._load_usage(call.user_hash)
+        record = _Record(call.index_key, now, call.method, call.arguments_hash, outcome=None)
         outcome_bytes = outcome_size(outcome)
         # An outcome that is too large is not stored. The key still keeps the command from running again.
         if outcome_bytes <= ROW_BYTES_MAX:
             record.outcome = outcome
             usage.outcome_bytes += outcome_bytes
 
-        row = _row(call.user, number=usage.end)  # the next unused number among this user's keys
+        record_key = _record_key(call.user_hash, number=usage.end)  # the user's next unused number
         usage.end += 1
         data = msgspec.msgpack.encode(record)
-        self._rows.write(self._records, row, data)
-        self._rows.write(self._index, call.index, row)
+        self._rows.write(self._records_group, record_key, data)
+        self._rows.write(self._index_group, call.index_key, record_key)
         written_bytes = len(data)
 
         key_count = usage.end - usage.first
         if key_count > KEYS_MAX:
-            self._delete_oldest(call.user, usage)
+            self._delete_oldest_key(call.user_hash, usage)
         if usage.outcome_bytes > OUTCOME_BYTES_MAX:
-            written_bytes += self._make_room_for_outcome(call.user, usage, new_row=row)
-        self._store(call.user, usage)
+            written_bytes += self._make_room_for_outcome(call.user_hash, usage, new_record_key=record_key)
+        self._store_usage(call.user_hash, usage)
         return written_bytes
 
     def expire(self, now: float) -> bool:
@@ -138,46 +137,46 @@ class IdempotencyKeys:
         deleted_keys = 0
         deleted_bytes = 0
         is_limit_reached = False
-        for user in list(self._rows[self._users]):
-            usage = self._usage(user)
+        for user_hash in list(self._rows[self._users_group]):
+            usage = self._load_usage(user_hash)
             deleted_keys_before = deleted_keys
-            while not is_limit_reached and self._has_expired_key(user, usage, now):
-                deleted_bytes += self._delete_oldest(user, usage)
+            while not is_limit_reached and self._has_expired_key(user_hash, usage, now):
+                deleted_bytes += self._delete_oldest_key(user_hash, usage)
                 deleted_keys += 1
                 is_limit_reached = deleted_keys >= _STEP_KEYS or deleted_bytes >= ROW_BYTES_MAX
             # Write the user's row only if it has changed, so that an idle check causes no write.
             if deleted_keys > deleted_keys_before:
-                self._store(user, usage)
+                self._store_usage(user_hash, usage)
             if is_limit_reached:
                 break
         return is_limit_reached
 
-    def _has_expired_key(self, user: bytes, usage: _Usage, now: float) -> bool:
+    def _has_expired_key(self, user_hash: bytes, usage: _Usage, now: float) -> bool:
         """Return whether the oldest key of a user has expired."""
         if usage.first >= usage.end:
             return False
-        oldest = self._load(_row(user, usage.first))
+        oldest = self._load_record(_record_key(user_hash, usage.first))
         return oldest.time + RETENTION_SECONDS <= now
 
-    def _usage(self, user: bytes) -> _Usage:
-        data = self._rows[self._users].get(user)
+    def _load_usage(self, user_hash: bytes) -> _Usage:
+        data = self._rows[self._users_group].get(user_hash)
         return _Usage() if data is None else msgspec.msgpack.decode(data, type=_Usage)
 
-    def _store(self, user: bytes, usage: _Usage) -> None:
+    def _store_usage(self, user_hash: bytes, usage: _Usage) -> None:
         """Write the row of a user, or delete it if the user has no key left."""
         has_keys = usage.first < usage.end
         data = msgspec.msgpack.encode(usage) if has_keys else None
-        self._rows.write(self._users, user, data)
+        self._rows.write(self._users_group, user_hash, data)
 
-    def _load(self, row: bytes) -> _Record:
-        return msgspec.msgpack.decode(self._rows[self._records][row], type=_Record)
+    def _load_record(self, record_key: bytes) -> _Record:
+        return msgspec.msgpack.decode(self._rows[self._records_group][record_key], type=_Record)
 
-    def _delete_oldest(self, user: bytes, usage: _Usage) -> int:
+    def _delete_oldest_key(self, user_hash: bytes, usage: _Usage) -> int:
         """Delete the oldest key of a user, update ``usage``, and return the size of the key's outcome."""
-        row = _row(user, usage.first)
-        record = self._load(row)
-        self._rows.write(self._records, row, None)
-        self._rows.write(self._index, record.index, None)
+        record_key = _record_key(user_hash, usage.first)
+        record = self._load_record(record_key)
+        self._rows.write(self._records_group, record_key, None)
+        self._rows.write(self._index_group, record.index, None)
         size = 0 if record.outcome is None else outcome_size(record.outcome)
         usage.first += 1
         # ``first_outcome`` is the next key to lose its outcome, so it must not be a deleted one.
@@ -185,32 +184,32 @@ class IdempotencyKeys:
         usage.outcome_bytes -= size
         return size
 
-    def _make_room_for_outcome(self, user: bytes, usage: _Usage, new_row: bytes) -> int:
+    def _make_room_for_outcome(self, user_hash: bytes, usage: _Usage, new_record_key: bytes) -> int:
         """Drop a user's oldest outcomes until the rest fit into the limit. Return the bytes written.
 
         To bound the size of the entry, this drops at most ``_STEP_KEYS`` old outcomes. If that does not free
-        enough space, it also drops the outcome that was just stored in ``new_row``.
+        enough space, it also drops the outcome that was just stored in ``new_record_key``.
         """
         written_bytes = 0
         for _ in range(_STEP_KEYS):
             if usage.outcome_bytes <= OUTCOME_BYTES_MAX:
                 break
-            oldest_with_outcome = _row(user, usage.first_outcome)
+            oldest_with_outcome = _record_key(user_hash, usage.first_outcome)
             written_bytes += self._drop_outcome(oldest_with_outcome, usage)
             usage.first_outcome += 1
         if usage.outcome_bytes > OUTCOME_BYTES_MAX:
-            written_bytes += self._drop_outcome(new_row, usage)
+            written_bytes += self._drop_outcome(new_record_key, usage)
         return written_bytes
 
-    def _drop_outcome(self, row: bytes, usage: _Usage) -> int:
+    def _drop_outcome(self, record_key: bytes, usage: _Usage) -> int:
         """Rewrite the record of a key without its outcome. Return the bytes written."""
-        record = self._load(row)
+        record = self._load_record(record_key)
         if record.outcome is None:
             return 0
         usage.outcome_bytes -= outcome_size(record.outcome)
         record.outcome = None
         data = msgspec.msgpack.encode(record)
-        self._rows.write(self._records, row, data)
+        self._rows.write(self._records_group, record_key, data)
         return len(data)
 
 
@@ -218,12 +217,12 @@ def _hash(data: bytes) -> bytes:
     return blake2b(data, digest_size=16).digest()
 
 
-def _row(user: bytes, number: int) -> bytes:
+def _record_key(user_hash: bytes, number: int) -> bytes:
     """Return the key of the row for the nth idempotency key of a user."""
-    return user + number.to_bytes(8)
+    return user_hash + number.to_bytes(8)
 
 
-def _canonical(arguments: str) -> bytes:
+def _canonical_json(arguments: str) -> bytes:
     """Return JSON arguments without whitespace, and with sorted objects.
 
     A retry may come from another program, which formats equal arguments differently.
@@ -238,7 +237,7 @@ def _canonical(arguments: str) -> bytes:
         return arguments.encode()
 
 
-def _mismatch(call: KeyedCall, record: _Record) -> Failure:
+def _key_reuse_failure(call: KeyedCall, record: _Record) -> Failure:
     """Return the failure of a call whose key belongs to another request.
 
     The call may be a retry from a program that has changed since the first call. With another key, its

@@ -23,9 +23,9 @@ from tercet.core.wire.proto import machines_pb2 as rpc
 from .codec import encode
 from .conversion import split_stamp
 from .layout import EVENTS, SCHEMAS, TIMERS, Event, Timer, event_key, is_field, last_event_number, stored_time
-from .operations import require_stored
+from .operations import require_schema_row
 from .preview import preview, preview_json, shorten
-from .rewrite import position_of, rows_of
+from .rewrite import locate_values, rewrite_position
 from .schema import Schema
 from .shape import TABLE
 from .subscriptions import SUBSCRIPTIONS, positions
@@ -97,7 +97,7 @@ def inspect(groups: _Groups, request: rpc.InspectRequest) -> Steps[rpc.InspectRe
             an unfinished import, renaming or deletion.
     """
     machine = request.machine
-    schema = msgspec.msgpack.decode(require_stored(groups, machine), type=Schema)
+    schema = msgspec.msgpack.decode(require_schema_row(groups, machine), type=Schema)
     timers = groups.get(machine + TIMERS, _EMPTY)
     events = groups.get(machine + EVENTS, _EMPTY)
     fields = sorted(name for name in schema.stored if is_field(name))
@@ -149,7 +149,7 @@ def _list_fields(
         return response.fields, _fields(groups, machine, schema, [request.field], request.after)
     # For a table, the response describes the field, and the page has its items.
     response.fields.append(_field(groups, machine, schema, request.field))
-    table_group, _ = rows_of(machine, schema, request.field)
+    table_group, _ = locate_values(machine, schema, request.field)
     return response.items, _items(groups.get(table_group, _EMPTY), request.after)
 
 
@@ -220,7 +220,7 @@ def _fields(groups: _Groups, machine: str, schema: Schema, names: list[str], aft
 
 def _field(groups: _Groups, machine: str, schema: Schema, name: str) -> rpc.InspectedField:
     """Describe a table by its number of items, and an ordinary field by a preview of its value."""
-    group, row_key = rows_of(machine, schema, name)
+    group, row_key = locate_values(machine, schema, name)
     rows = groups.get(group, _EMPTY)
     # A hidden field is stored, but the active class lacks it, as after a rollback.
     is_hidden = name not in schema.fields
@@ -242,9 +242,9 @@ def _rewrites(groups: _Groups, machine: str, schema: Schema) -> Iterator[rpc.Ins
         if not stored.steps:
             # No stored value needs a conversion.
             continue
-        group, row_key = rows_of(machine, schema, name)
+        group, row_key = locate_values(machine, schema, name)
         total = 1 if row_key else len(groups.get(group, ()))  # an ordinary field has one row
-        position = position_of(groups, machine, name)
+        position = rewrite_position(groups, machine, name)
         # Commands may have deleted rows that the rewrite has visited, so ``visited`` can exceed the total.
         yield rpc.InspectedRewrite(
             name=name,

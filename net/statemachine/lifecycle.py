@@ -45,7 +45,7 @@ from .layout import (
     event_key,
     short_key,
 )
-from .operations import Operation, groups_of, require_stored, stored_operations
+from .operations import Operation, groups_of, require_schema_row, stored_operations
 from .rewrite import Position
 from .schema import Contents, Schema
 from .subscriptions import SUBSCRIPTIONS, without_consumer
@@ -57,11 +57,11 @@ __all__ = ["ROWS_MAX", "SUPERSEDED", "Lifecycle"]
 #: The rows that one entry imports, moves or deletes.
 ROWS_MAX: Final = 1000
 _MOVED_BYTES: Final = 256 << 10  # an entry moves no further row after this many bytes
-_ROW_COST: Final = 32  # bytes that the quota charges for a row, besides its name, key and value
-_COMPLETED_MAX: Final = 64  # remembered IDs
-_COUNT_BYTES: Final = 8  # of the number of rows at the start of a digest
+_ROW_OVERHEAD_BYTES: Final = 32  # bytes that the quota charges for a row, besides its name, key and value
+_COMPLETED_IDS_MAX: Final = 64  # remembered IDs
+_ROW_COUNT_BYTES: Final = 8  # of the number of rows at the start of a digest
 _REASON_CHARACTERS_MAX: Final = 1500  # so that the remedy still fits into the message
-_SUFFIX: Final = re.compile(r"([./][^\0]+)?")  # of the name of a group
+_GROUP_SUFFIX: Final = re.compile(r"([./][^\0]+)?")  # of the name of a group
 #: The error for a request whose operation is no longer the current one of its name.
 SUPERSEDED: Final = RpcRejected(
     Status.FAILED_PRECONDITION, "another command has taken over or abandoned this operation"
@@ -74,7 +74,7 @@ def _failed_precondition(text: str) -> RpcRejected:
     return RpcRejected(Status.FAILED_PRECONDITION, text)
 
 
-def _invalid(text: str) -> RpcRejected:
+def _invalid_argument(text: str) -> RpcRejected:
     return RpcRejected(Status.INVALID_ARGUMENT, text)
 
 
@@ -87,14 +87,14 @@ class Lifecycle:
         self.operations = stored_operations(rows)
         #: The announced classes by state machine and member. The leader sets this before each request.
         self.deployed: Mapping[str, Mapping[int, Candidate]] = {}
-        #: The leader must call ``advance`` in further entries.
-        self.has_work = self._next_with_work() is not None
+        #: The leader must call ``advance_operation`` in further entries.
+        self.has_work = self._next_name_to_advance() is not None
         #: A state machine has appeared or disappeared, so whatever was derived from the rows is outdated.
         self.has_changed_schemas = False
 
     def record_initial_state(self, machine: str) -> None:
         """Remember the rows of a state machine that was just created, which an operation may overwrite."""
-        self._rows.write(INITIAL, machine.encode(), self._digest(machine))
+        self._rows.write(INITIAL, machine.encode(), self._data_digest(machine))
 
     # ---- requests
 
@@ -115,33 +115,33 @@ class Lifecycle:
             RpcRejected: With the reason and the remedy. Nothing was written.
         """
         _validate(request)
-        if request.id in self._completed():
-            return self._progress(request)
+        if request.id in self._completed_ids():
+            return self._progress_response(request)
         operation = self.operations.get(request.machine)
         if operation is None or operation.id != request.id:
             self._start(request, user, free_bytes)
         elif operation.kind == "import" and not operation.is_deleting:
             # An import accepts rows only after the leader has deleted those that the name had before.
-            self._import(request, operation, free_bytes, time_shift)
-        return self._progress(request)
+            self._import_rows(request, operation, free_bytes, time_shift)
+        return self._progress_response(request)
 
-    def _progress(self, request: rpc.ManageRequest) -> rpc.ManageResponse:
+    def _progress_response(self, request: rpc.ManageRequest) -> rpc.ManageResponse:
         """Return the response that tells the client how far its operation has come."""
         # The response lists the IDs of the members that have a class for this name.
         members_with_class = list(self.deployed.get(request.machine, ()))
         response = rpc.ManageResponse(members=members_with_class)
-        if request.id in self._completed():
+        if request.id in self._completed_ids():
             response.is_done = True
             return response
         operation = self.operations[request.machine]
         if operation.is_deleting:
             response.is_deleting = True
-            response.rows_left = self._count_rows(request.machine)
+            response.rows_left = self._count_exported_rows(request.machine)
         else:
-            response.rows_stored = self._count_rows(request.machine)
+            response.rows_stored = self._count_exported_rows(request.machine)
             # The rows that are still under the former name have yet to be moved.
             if operation.kind == "rename":
-                response.rows_left = self._count_rows(operation.other)
+                response.rows_left = self._count_exported_rows(operation.other)
         return response
 
     def _start(self, request: rpc.ManageRequest, user: str, free_bytes: float) -> None:
@@ -167,8 +167,8 @@ class Lifecycle:
 
         if request.kind == request.DELETE:
             if unfinished is None:
-                require_stored(self._rows, name)  # raises NOT_FOUND if there is nothing to delete
-            self._take_name(name, Operation("delete", request.id, user))
+                require_schema_row(self._rows, name)  # raises NOT_FOUND if there is nothing to delete
+            self._reserve_name(name, Operation("delete", request.id, user))
         elif request.kind == request.IMPORT:
             self._start_import(request, user, free_bytes)
         else:
@@ -180,7 +180,7 @@ class Lifecycle:
         # The schema in a file comes with a summary of its rows. With that, the deployed classes can be
         # checked before any row has arrived.
         summary = imported.exported or Contents()
-        self._check_target(request, imported, summary)
+        self._check_destination(request, imported, summary)
         if _quota_cost(request.machine, request.row_count, request.size) > free_bytes:
             raise RpcRejected(
                 Status.RESOURCE_EXHAUSTED,
@@ -190,21 +190,21 @@ class Lifecycle:
         # The summary describes only the file, and must not become part of the active schema.
         schema = _encode(replace(imported, exported=None))
         operation = Operation("import", request.id, user, schema=schema, checksum=request.checksum)
-        self._take_name(request.machine, operation)
+        self._reserve_name(request.machine, operation)
 
     def _start_rename(self, request: rpc.ManageRequest, user: str) -> None:
         """Check that the state can move to its new name, and reserve both names."""
         old_name = request.source
         new_name = request.machine
         if old_name == new_name:
-            raise _invalid(f"the new name must differ from {new_name}")
-        schema_row = require_stored(self._rows, old_name)
+            raise _invalid_argument(f"the new name must differ from {new_name}")
+        schema_row = require_schema_row(self._rows, old_name)
         schema = _decode_schema(schema_row)
-        self._check_target(request, schema, contents_of(self._rows, old_name, schema))
+        self._check_destination(request, schema, contents_of(self._rows, old_name, schema))
         # The "renamed" operation makes the former name unavailable, and stays to tell callers the new name.
         # The "rename" operation moves the rows, and then makes the schema active under the new name.
-        self._take_name(old_name, Operation("renamed", request.id, user, other=new_name))
-        self._take_name(new_name, Operation("rename", request.id, user, other=old_name, schema=schema_row))
+        self._reserve_name(old_name, Operation("renamed", request.id, user, other=new_name))
+        self._reserve_name(new_name, Operation("rename", request.id, user, other=old_name, schema=schema_row))
 
     def _check_can_replace(self, name: str, current: Operation, request: rpc.ManageRequest) -> None:
         """Raise ``RpcRejected`` unless ``request`` may replace the ``current`` operation of a name.
@@ -223,7 +223,7 @@ class Lifecycle:
         if is_still_moving:
             raise self.operations[new_name].rejection(new_name)
 
-    def _check_target(self, request: rpc.ManageRequest, stored: Schema, contents: Contents) -> None:
+    def _check_destination(self, request: rpc.ManageRequest, stored: Schema, contents: Contents) -> None:
         """Raise ``RpcRejected`` unless a state may be imported or renamed to the name ``request.machine``.
 
         All classes that are deployed for that name must be able to read the state. If the name already has
@@ -260,12 +260,12 @@ class Lifecycle:
         if initial_digest is None:
             return True  # it was imported or renamed, and not created by a class, so all its rows are data
         # A digest starts with the number of rows. Comparing that first avoids hashing a large state.
-        initial_row_count = int.from_bytes(initial_digest[:_COUNT_BYTES])
+        initial_row_count = int.from_bytes(initial_digest[:_ROW_COUNT_BYTES])
         if row_count != initial_row_count:
             return True
-        return self._digest(name) != initial_digest
+        return self._data_digest(name) != initial_digest
 
-    def _digest(self, name: str) -> bytes:
+    def _data_digest(self, name: str) -> bytes:
         """Return a fingerprint of the user's data in a state machine: the number of rows, and their hash."""
         count = 0
         digest = blake2b(digest_size=16)
@@ -273,15 +273,19 @@ class Lifecycle:
             rows = list(self._rows[group].items())
             count += len(rows)
             digest.update(_encode((group, rows)))
-        return count.to_bytes(_COUNT_BYTES) + digest.digest()
+        return count.to_bytes(_ROW_COUNT_BYTES) + digest.digest()
 
     def _data_groups(self, name: str) -> list[str]:
         """Return the groups of a state machine whose rows count as the user's data."""
         # Subscriptions do not: a consumer that is deployed together with a renamed class subscribes before
         # any command has run.
-        return [group for group in self._groups(name) if not group.endswith((SUBSCRIPTIONS, *NOT_EXPORTED))]
+        return [
+            group
+            for group in self._nonempty_groups(name)
+            if not group.endswith((SUBSCRIPTIONS, *NOT_EXPORTED))
+        ]
 
-    def _import(
+    def _import_rows(
         self, request: rpc.ManageRequest, operation: Operation, free_bytes: float, time_shift: float
     ) -> None:
         """Store the rows of one request of an import, and finish the import after the last.
@@ -294,7 +298,7 @@ class Lifecycle:
         name = request.machine
         # ``offset`` is the number of rows that precede those of this request in the file. The rows must
         # arrive in order and only once, so it must equal the number of rows that are already stored.
-        if request.offset != self._count_rows(name):
+        if request.offset != self._count_exported_rows(name):
             return  # a repeated request; the response tells the client where to continue
         groups = self._validated_rows(request, time_shift)
         size = sum(len(row.key) + len(row.value) for row in request.rows)
@@ -332,19 +336,21 @@ class Lifecycle:
                 are moved by the difference, so that they fire at the same Unix time.
         """
         if len(request.rows) > ROWS_MAX:
-            raise _invalid(f"a request can have at most {ROWS_MAX} rows")
+            raise _invalid_argument(f"a request can have at most {ROWS_MAX} rows")
         shift_difference = time_shift - request.time_shift
         groups: dict[str, GroupWrites] = {}
         for row in request.rows:
             # In a request, the name of a group lacks the name of the state machine, as in ".orders".
-            if not _SUFFIX.fullmatch(row.group) or row.group in NOT_EXPORTED:
-                raise _invalid(f"{row.group[:100]!r} is not a valid group")
+            if not _GROUP_SUFFIX.fullmatch(row.group) or row.group in NOT_EXPORTED:
+                raise _invalid_argument(f"{row.group[:100]!r} is not a valid group")
             group = request.machine + row.group
             if group not in groups:
                 groups[group] = GroupWrites()
             new_rows = groups[group].put
             if row.key in new_rows or row.key in self._rows[group]:
-                raise _invalid(f"the key {row.key[:100]!r} occurs twice in the group {row.group[:100]!r}")
+                raise _invalid_argument(
+                    f"the key {row.key[:100]!r} occurs twice in the group {row.group[:100]!r}"
+                )
             new_rows[row.key] = _imported_value(row, shift_difference)
         _check_members_can_decode(groups)
         return groups
@@ -358,14 +364,14 @@ class Lifecycle:
 
     # ---- work that needs no client
 
-    def advance(self) -> None:
+    def advance_operation(self) -> None:
         """Do one entry's share of an operation that needs no client. Call this only if ``has_work`` is true.
 
         An operation has up to two phases: it deletes the rows that its name already has, and then a renaming
         moves the new rows in. The call that ends a phase does no other work, so that each phase appears in a
         separate entry and the members can log it.
         """
-        name = self._next_with_work()
+        name = self._next_name_to_advance()
         assert name is not None
         operation = self.operations[name]
         if operation.is_deleting:
@@ -375,7 +381,7 @@ class Lifecycle:
 
     def _advance_deletion(self, name: str, operation: Operation) -> None:
         """Delete some rows that a name had before ``operation``, or end that phase if none are left."""
-        if self._groups(name):
+        if self._nonempty_groups(name):
             self._move_rows(source=name, target=None)
         elif operation.kind == "delete":
             self._finish(name, operation)
@@ -386,7 +392,7 @@ class Lifecycle:
     def _advance_renaming(self, new_name: str, operation: Operation) -> None:
         """Move some rows to the new name, or finish the renaming if the former name has none left."""
         former_name = operation.other
-        if self._groups(former_name):
+        if self._nonempty_groups(former_name):
             self._move_rows(source=former_name, target=new_name)
         else:
             self._finish(new_name, operation)
@@ -398,7 +404,7 @@ class Lifecycle:
         """
         count = 0
         moved_bytes = 0
-        for group in self._groups(source):
+        for group in self._nonempty_groups(source):
             suffix = group.removeprefix(source)
             # Copy the rows, because the loop deletes them from the group.
             rows = list(islice(self._rows[group].items(), ROWS_MAX - count))
@@ -412,7 +418,7 @@ class Lifecycle:
                 if count == ROWS_MAX or moved_bytes >= _MOVED_BYTES:
                     return
 
-    def _next_with_work(self) -> str | None:
+    def _next_name_to_advance(self) -> str | None:
         """Return a name whose operation can advance without a client; None if there is none."""
         for name, operation in self.operations.items():
             if operation.is_deleting or operation.kind == "rename":
@@ -421,14 +427,14 @@ class Lifecycle:
 
     # ---- rows
 
-    def _take_name(self, name: str, operation: Operation) -> None:
+    def _reserve_name(self, name: str, operation: Operation) -> None:
         """Record ``operation`` for a name, which makes its state machine unavailable until it has ended."""
         if operation.kind == "delete":
             is_deleting = True
         elif operation.kind == "renamed":
             is_deleting = False  # the operation of the new name moves these rows
         else:
-            is_deleting = bool(self._groups(name))  # existing rows must first make way
+            is_deleting = bool(self._nonempty_groups(name))  # existing rows must first make way
         # Calls, timers and readers all require the active schema, so deleting it locks them out. The digest
         # of the initial rows is deleted too, because it describes the state that is going away.
         self._rows.write(SCHEMAS, name.encode(), value=None)
@@ -439,32 +445,36 @@ class Lifecycle:
     def _store_operation(self, name: str, operation: Operation) -> None:
         self.operations[name] = operation
         self._rows.write(OPERATIONS, name.encode(), _encode(operation))
-        self.has_work = self._next_with_work() is not None
+        self.has_work = self._next_name_to_advance() is not None
 
     def _finish(self, name: str, operation: Operation) -> None:
         """End an operation. After an import or a renaming, this makes the state machine available."""
         del self.operations[name]
         self._rows.write(OPERATIONS, name.encode(), value=None)
         # The client repeats its request, which must find the operation done, and not start it again.
-        completed = [*self._completed(), operation.id]
-        self._rows.write(COMPLETED, b"", _encode(completed[-_COMPLETED_MAX:]))
+        completed = [*self._completed_ids(), operation.id]
+        self._rows.write(COMPLETED, b"", _encode(completed[-_COMPLETED_IDS_MAX:]))
         if operation.schema:  # of an import or a renaming
             self._rows.write(SCHEMAS, name.encode(), operation.schema)
-        self.has_work = self._next_with_work() is not None
+        self.has_work = self._next_name_to_advance() is not None
         self.has_changed_schemas = True
 
-    def _completed(self) -> list[int]:
+    def _completed_ids(self) -> list[int]:
         """Return the IDs of the last completed operations, oldest first."""
         row = self._rows[COMPLETED].get(b"")
         return [] if row is None else msgspec.msgpack.decode(row, type=list[int])
 
-    def _groups(self, name: str) -> list[str]:
+    def _nonempty_groups(self, name: str) -> list[str]:
         """Return the groups of a state machine that have rows, sorted."""
         return [group for group in groups_of(name, self._rows) if self._rows[group]]
 
-    def _count_rows(self, name: str) -> int:
+    def _count_exported_rows(self, name: str) -> int:
         """Return the number of rows that an export of a state machine would have."""
-        return sum(len(self._rows[group]) for group in self._groups(name) if not group.endswith(NOT_EXPORTED))
+        return sum(
+            len(self._rows[group])
+            for group in self._nonempty_groups(name)
+            if not group.endswith(NOT_EXPORTED)
+        )
 
 
 def _validate(request: rpc.ManageRequest) -> None:
@@ -474,9 +484,11 @@ def _validate(request: rpc.ManageRequest) -> None:
         names.append(request.source)
     for name in names:
         if not MACHINE_NAME.fullmatch(name):
-            raise _invalid(f"{name[:100]!r} is not a valid state machine name: use a-z, 0-9, - and _")
+            raise _invalid_argument(
+                f"{name[:100]!r} is not a valid state machine name: use a-z, 0-9, - and _"
+            )
     if not request.id or request.kind not in (request.IMPORT, request.RENAME, request.DELETE):
-        raise _invalid("a request needs an ID and the kind IMPORT, RENAME or DELETE")
+        raise _invalid_argument("a request needs an ID and the kind IMPORT, RENAME or DELETE")
 
 
 def _is_same_command(operation: Operation, request: rpc.ManageRequest) -> bool:
@@ -493,15 +505,15 @@ def _decode_schema(data: bytes) -> Schema:
     try:
         schema = msgspec.msgpack.decode(data, type=Schema)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as problem:
-        raise _invalid(f"the schema is not valid: {problem}") from None
+        raise _invalid_argument(f"the schema is not valid: {problem}") from None
     if not schema.is_complete():
-        raise _invalid("the schema is not valid: it does not describe how its fields are stored")
+        raise _invalid_argument("the schema is not valid: it does not describe how its fields are stored")
     return schema
 
 
 def _quota_cost(name: str, rows: int, size: int) -> int:
     """Return the bytes that the quota charges for ``rows`` rows whose keys and values total ``size``."""
-    return size + rows * (len(name) + _ROW_COST)
+    return size + rows * (len(name) + _ROW_OVERHEAD_BYTES)
 
 
 def _check_members_can_decode(groups: dict[str, GroupWrites]) -> None:
@@ -515,7 +527,7 @@ def _check_members_can_decode(groups: dict[str, GroupWrites]) -> None:
     try:
         decode_writes(_encode(trial_entry))
     except RpcError:
-        raise _invalid("a key or the name of a group is too long") from None
+        raise _invalid_argument("a key or the name of a group is too long") from None
 
 
 def _imported_value(row: rpc.MachineRow, shift_difference: float) -> bytes:
@@ -535,7 +547,7 @@ def _imported_value(row: rpc.MachineRow, shift_difference: float) -> bytes:
         _check_unchanged_row(row)
         return row.value
     except (msgspec.MsgspecError, ValueError, LookupError, OverflowError, RecursionError) as problem:
-        raise _invalid(f"the row {row.key[:100]!r} of {row.group} is not valid: {problem}") from None
+        raise _invalid_argument(f"the row {row.key[:100]!r} of {row.group} is not valid: {problem}") from None
 
 
 def _imported_timer(row: rpc.MachineRow, shift_difference: float) -> bytes:

@@ -17,8 +17,8 @@ from tercet.core.rpc_errors import RpcRejected, Status
 from .layout import OPERATIONS, SCHEMAS
 
 __all__ = [
-    "OPERATIONS_MARK", "Operation", "groups_of", "logged_changes", "require_stored", "stored_operations",
-    "unavailable",
+    "OPERATIONS_MARK", "Operation", "groups_of", "operation_log_lines", "require_schema_row",
+    "stored_operations", "unavailability_error",
 ]  # fmt: skip
 
 #: Occurs in every entry that starts or ends an operation.
@@ -70,7 +70,7 @@ def stored_operations(groups: Mapping[str, Group]) -> dict[str, Operation]:
     return {name.decode(): _decode(data) for name, data in rows.items()}
 
 
-def unavailable(groups: Mapping[str, Group], machine: str) -> RpcRejected | None:
+def unavailability_error(groups: Mapping[str, Group], machine: str) -> RpcRejected | None:
     """Return the error for a name that has an operation; None if it has none."""
     rows = groups.get(OPERATIONS)
     if not rows:
@@ -81,14 +81,14 @@ def unavailable(groups: Mapping[str, Group], machine: str) -> RpcRejected | None
     return _decode(data).rejection(machine)
 
 
-def require_stored(groups: Mapping[str, Group], machine: str) -> bytes:
+def require_schema_row(groups: Mapping[str, Group], machine: str) -> bytes:
     """Return the row of the active schema. Raises ``RpcRejected`` with the reason if there is none."""
     schemas: Mapping[bytes, bytes] = groups.get(SCHEMAS) or {}
     row = schemas.get(machine.encode())
     if row is not None:
         return row
     # An import, a renaming or a deletion removes the schema, and has a more helpful error.
-    rejection = unavailable(groups, machine)
+    rejection = unavailability_error(groups, machine)
     if rejection is not None:
         raise rejection
     names = ", ".join(sorted(name.decode() for name in schemas)) or "none"
@@ -101,7 +101,7 @@ def groups_of(machine: str, names: Iterable[str]) -> list[str]:
     return sorted(name for name in names if name == machine or name.startswith(prefixes))
 
 
-def logged_changes(payload: bytes) -> Iterator[tuple[str, dict[str, object]]]:
+def operation_log_lines(payload: bytes) -> Iterator[tuple[str, dict[str, object]]]:
     """Yield a log line, as a message and its fields, for each operation that an applied entry starts or ends.
 
     Args:

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from tercet.core.group import Group
 
-from .attempts import GIVEN_UP, Attempts, Suspect, code_identity, suspect
+from .attempts import GIVEN_UP, Attempts, CrashSuspect, code_identity, identify_suspect
 from .codec import encode
 from .conversion import StampedCodec, convert_json, needs_conversion
 from .definition import Definition, Function
@@ -47,16 +47,24 @@ from .shape import TABLE
 from .table_keys import decode_key
 from .transaction import Outcome, Scope, Transaction, event_readers
 
-__all__ = ["Position", "Rewrite", "Rewriter", "TimerCall", "converted_events", "position_of", "rows_of"]
+__all__ = [
+    "Position",
+    "RewriteBatch",
+    "Rewriter",
+    "TimerCall",
+    "deliverable_events",
+    "locate_values",
+    "rewrite_position",
+]
 
 #: A batch ends after this many values, this many bytes, or about this many seconds.
 VALUES_MAX: Final = 1000
 _BYTES_MAX: Final = 128 << 10
-_SECONDS: Final = 0.01
-#: A leader starts with a batch of this many values, and then adapts the size to ``_SECONDS``.
+_BATCH_SECONDS: Final = 0.01
+#: A leader starts with a batch of this many values, and then adapts the size to ``_BATCH_SECONDS``.
 _FIRST_BATCH_VALUES: Final = 16
 #: Values that need no conversion count this much less.
-_SKIPPED_PER_VALUE: Final = 8
+_SCANNED_ROWS_PER_VALUE: Final = 8
 #: A leader counts the attempts of this many batches, which cover the lost entries of an earlier leader.
 _COUNTED_BATCHES: Final = 16
 #: After a pass in which conversions have failed, the next one starts after this many seconds.
@@ -74,7 +82,7 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
     is_retry: bool = False  # an earlier pass has ended, so nothing should wait for this one
 
 
-def position_of(groups: Mapping[str, Group], machine: str, target: str) -> Position:
+def rewrite_position(groups: Mapping[str, Group], machine: str, target: str) -> Position:
     """Return the progress of the rewrite of ``target``, which is a key of ``Schema.stored``."""
     rows = groups.get(machine + REWRITES)
     data = None if rows is None else rows.get(target.encode())
@@ -83,7 +91,7 @@ def position_of(groups: Mapping[str, Group], machine: str, target: str) -> Posit
     return msgspec.msgpack.decode(data, type=Position)
 
 
-def rows_of(machine: str, schema: Schema, target: str) -> tuple[str, bytes | None]:
+def locate_values(machine: str, schema: Schema, target: str) -> tuple[str, bytes | None]:
     """Return where the values of ``target``, a key of ``Schema.stored``, are stored.
 
     The result is a group and the key of one row in it. The key is None if the target has the whole group.
@@ -96,7 +104,7 @@ def rows_of(machine: str, schema: Schema, target: str) -> tuple[str, bytes | Non
     return machine, stored.row.encode()
 
 
-def converted_events(
+def deliverable_events(
     groups: Mapping[str, Group], machine: str, events: list[Event]
 ) -> list[tuple[Event, str]]:
     """Return the longest prefix of ``events`` that a subscriber can receive now, each with an error or "".
@@ -109,7 +117,7 @@ def converted_events(
     schema_row = schemas.get(machine.encode())
     # The active version, and the steps that the rewrite has not yet applied to all events.
     unfinished = _EventSteps(version=0, steps=()) if schema_row is None else _event_steps(schema_row)
-    position = position_of(groups, machine, EVENTS)
+    position = rewrite_position(groups, machine, EVENTS)
     # ``next_key`` is None when a pass over all events has ended. ``is_retry`` is set in the later passes,
     # which only retry the failures of the first, and also when the leader has given up the rewrite.
     has_tried_all_events = position.is_retry or position.next_key is None
@@ -148,53 +156,53 @@ class Rewriter:
     """
 
     def __init__(self, definition: Definition, rows: PendingRows, schemas: dict[str, Schema]) -> None:
-        self._name = definition.name
+        self._machine = definition.name
         self._rows = rows
         self._schemas = schemas
-        self._batch_values = _FIRST_BATCH_VALUES  # how many values the next batch may convert
+        self._batch_size = _FIRST_BATCH_VALUES  # how many values the next batch may convert
         self.paused_until = 0.0  # no batch is due before this time
         self._suspect_batches_left = _COUNTED_BATCHES  # how many more batches have their attempts counted
-        self._last_suspect: Suspect | None = None  # of the previous batch
+        self._last_suspect: CrashSuspect | None = None  # of the previous batch
         #: When each target is due. A new leader may have a corrected conversion, so it retries immediately.
-        self._due: dict[str, float] = {}
-        # Among targets that are due at the same time, the first in ``_due`` runs first. Subscribers wait for
-        # the events to be converted, and sorting puts "/events" before all other targets.
+        self._due_by_target: dict[str, float] = {}
+        # Among targets that are due at the same time, the first in ``_due_by_target`` runs first. Subscribers
+        # wait for the events to be converted, and sorting puts "/events" before all other targets.
         for target, stored in sorted(definition.active.stored.items()):
             # A stored field that this class lacks is left for a later class that has it again.
             is_hidden = is_field(target) and target not in definition.schema.fields
             if stored.steps and not is_hidden:
-                self._due[target] = 0.0
+                self._due_by_target[target] = 0.0
 
     def next_due(self) -> float | None:
         """Return when the next batch is due; None if no value needs one."""
-        if not self._due:
+        if not self._due_by_target:
             return None
-        earliest = min(self._due.values())
+        earliest = min(self._due_by_target.values())
         return max(earliest, self.paused_until)
 
-    def next_batch(self, scope: Scope, attempts: Attempts) -> tuple[Rewrite, Suspect | None]:
-        """Return the batch that is due next, and the ``Suspect`` under which its attempts are counted.
+    def next_batch(self, scope: Scope, attempts: Attempts) -> tuple[RewriteBatch, CrashSuspect | None]:
+        """Return the batch that is due next, and the ``CrashSuspect`` under which its attempts are counted.
 
         The second value is None if the batch cannot have stopped an earlier leader, and so may simply run.
         """
-        target = min(self._due, key=lambda target: self._due[target])
+        target = min(self._due_by_target, key=lambda target: self._due_by_target[target])
         position = self._start_of_next_batch(target)
-        suspected = self._as_suspect(scope.definition, target, position)
+        suspect = self._batch_suspect(scope.definition, target, position)
         # After this leader has recorded an attempt of its own, it requests the same batch again. So a
         # recorded attempt is from an earlier leader only if this leader has not seen the batch before.
-        is_new_to_this_leader = suspected != self._last_suspect
-        if suspected is not None and is_new_to_this_leader and attempts.has(suspected):
+        is_new_to_this_leader = suspect != self._last_suspect
+        if suspect is not None and is_new_to_this_leader and attempts.is_recorded(suspect):
             # An earlier leader has attempted a batch at this position and left no outcome, so one of the next
             # values may crash or block the member. Attempts are counted by the position at which a batch
             # starts. A small batch could end before that value and succeed, and the count would start again
             # at the next position. So use the largest size.
-            self._batch_values = VALUES_MAX
-        self._last_suspect = suspected
-        return Rewrite(scope, target=target, position=position, values_max=self._batch_values), suspected
+            self._batch_size = VALUES_MAX
+        self._last_suspect = suspect
+        return RewriteBatch(scope, target=target, position=position, values_max=self._batch_size), suspect
 
     def _start_of_next_batch(self, target: str) -> Position:
         """Return the stored position of a target, or the start of a new pass if the last one has ended."""
-        position = position_of(self._rows, self._name, target)
+        position = rewrite_position(self._rows, self._machine, target)
         if position.next_key is not None:
             return position
         # The position of a finished pass stays stored only if some values could not be converted. All rows
@@ -202,8 +210,8 @@ class Rewriter:
         failed_key, rows_before = position.first_failed
         return Position(next_key=failed_key, visited=rows_before, error=position.error, is_retry=True)
 
-    def _as_suspect(self, definition: Definition, target: str, position: Position) -> Suspect | None:
-        """Return the ``Suspect`` that identifies a batch; None if it cannot have stopped a leader."""
+    def _batch_suspect(self, definition: Definition, target: str, position: Position) -> CrashSuspect | None:
+        """Return the ``CrashSuspect`` that identifies a batch; None if it cannot have stopped a leader."""
         if self._suspect_batches_left <= 0:
             # An earlier leader can have run only a few batches whose entries were lost. This leader has
             # already got past that many.
@@ -214,27 +222,28 @@ class Rewriter:
         # attempts. The same code would do the same harm again, so ``is_upgrade`` keeps a rejection from
         # expiring.
         code = [code_identity(function) for function in definition.conversions.values()]
-        return suspect(self._name, "rewrite", target, position.next_key, code, is_upgrade=True)
+        return identify_suspect(self._machine, "rewrite", target, position.next_key, code, is_upgrade=True)
 
-    def give_up(self, batch: Rewrite) -> str:
+    def give_up(self, batch: RewriteBatch) -> str:
         """Stop rewriting the target of a batch that has stopped too many members. Return the error to log.
 
         The rewrite continues when a release changes the conversions.
         """
-        del self._due[batch.target]
+        del self._due_by_target[batch.target]
         error = f"the next batch of {batch.target.lstrip('/')} {GIVEN_UP}: correct the conversions"
-        # Subscribers wait for an old event to be converted unless ``is_retry`` is set (``converted_events``).
-        # Set it, so that they get an error instead of waiting for a rewrite that has stopped.
+        # Subscribers wait for an old event to be converted unless ``is_retry`` is set
+        # (``deliverable_events``). Set it, so that they get an error instead of waiting for a rewrite that
+        # has stopped.
         position = replace(batch.position, error=error, is_retry=True)
-        self._rows.write(self._name + REWRITES, batch.target.encode(), encode(position))
+        self._rows.write(self._machine + REWRITES, batch.target.encode(), encode(position))
         return error
 
     def slow_down(self, until: float) -> None:
         """Continue with a single value at a later time, after a batch that has had no effect."""
-        self._batch_values = 1
+        self._batch_size = 1
         self.paused_until = until
 
-    def record(self, batch: Rewrite, outcome: Outcome, seconds: float) -> str:
+    def record_success(self, batch: RewriteBatch, outcome: Outcome, seconds: float) -> str:
         """Store the position after a batch that took ``seconds``, and schedule the next batch.
 
         Return the error if the batch ends a pass with failures, and otherwise "".
@@ -245,33 +254,33 @@ class Rewriter:
         self._adapt_batch_size(seconds)
         # ``now`` is the time before the batch ran. Adding twice its duration leaves a pause as long as the
         # batch itself, so that the calls of clients get at least half of the time. Even very short batches
-        # start at least ``_SECONDS`` apart.
-        self.paused_until = now + max(2 * seconds, _SECONDS)
+        # start at least ``_BATCH_SECONDS`` apart.
+        self.paused_until = now + max(2 * seconds, _BATCH_SECONDS)
 
         encoded_position = outcome.result
         position = msgspec.msgpack.decode(encoded_position, type=Position)
         has_pass_ended = position.next_key is None
         if has_pass_ended and not position.failed:
-            self._finish(target)
+            self._finish_target(target)
             return ""
-        self._rows.write(self._name + REWRITES, target.encode(), encoded_position)
+        self._rows.write(self._machine + REWRITES, target.encode(), encoded_position)
         if not has_pass_ended:
             return ""
         # The pass has left values that could not be converted, so another one tries them later.
-        self._due[target] = now + RETRY_SECONDS
+        self._due_by_target[target] = now + RETRY_SECONDS
         return f"{position.failed:,} stored values cannot be converted; the first is {position.error}"
 
     def _adapt_batch_size(self, seconds: float) -> None:
         """Double the batch size after a fast batch, and halve it after a slow one."""
-        if seconds < _SECONDS:
-            self._batch_values = min(2 * self._batch_values, VALUES_MAX)
-        elif seconds > 2 * _SECONDS:
-            self._batch_values = (self._batch_values + 1) // 2
+        if seconds < _BATCH_SECONDS:
+            self._batch_size = min(2 * self._batch_size, VALUES_MAX)
+        elif seconds > 2 * _BATCH_SECONDS:
+            self._batch_size = (self._batch_size + 1) // 2
 
-    def _finish(self, target: str) -> None:
+    def _finish_target(self, target: str) -> None:
         """Remove the steps of a target from the active schema, because no stored value needs them."""
-        del self._due[target]
-        schema = self._schemas[self._name]
+        del self._due_by_target[target]
+        schema = self._schemas[self._machine]
         stored = dict(schema.stored)
         # A field always has an entry in ``stored``. Events and timers have one only while they have steps.
         if is_field(target):
@@ -279,12 +288,12 @@ class Rewriter:
         else:
             del stored[target]
         schema = replace(schema, stored=stored)
-        self._schemas[self._name] = schema
-        self._rows.write(SCHEMAS, self._name.encode(), encode(schema))
-        self._rows.write(self._name + REWRITES, target.encode(), value=None)  # deletes its position
+        self._schemas[self._machine] = schema
+        self._rows.write(SCHEMAS, self._machine.encode(), encode(schema))
+        self._rows.write(self._machine + REWRITES, target.encode(), value=None)  # deletes its position
 
 
-class Rewrite(Transaction):
+class RewriteBatch(Transaction):
     """One batch. Its result is the encoded ``Position`` after it."""
 
     target: str = ""  # a key of ``Schema.stored``
@@ -300,9 +309,9 @@ class Rewrite(Transaction):
         """Convert the next values. One that fails stays as it is."""
         # Discard the records that the previous call has read.
         self.scope.definition.stored_forms.clear()
-        return self._visit(self._converter())
+        return self._convert_rows(self._converter())
 
-    def skip(self, reason: str) -> Outcome:
+    def skip_value(self, reason: str) -> Outcome:
         """Return the outcome of this batch as if the conversion of its only value had raised ``reason``.
 
         When a conversion hangs, the leader interrupts it and continues with batches of one value each. If
@@ -315,9 +324,9 @@ class Rewrite(Transaction):
                 return None
             raise TypeError(reason)
 
-        return self._visit(fail_to_convert)
+        return self._convert_rows(fail_to_convert)
 
-    def _visit(self, convert: Callable[[bytes], bytes | None]) -> Outcome:
+    def _convert_rows(self, convert: Callable[[bytes], bytes | None]) -> Outcome:
         """Convert rows from ``position`` on until the batch is full. Return the writes and the new position.
 
         Args:
@@ -331,7 +340,7 @@ class Rewrite(Transaction):
         failure_count = 0
         scanned = 0
         # Rows that are already current are cheap, but skipping them must be bounded too.
-        scanned_max = VALUES_MAX * _SKIPPED_PER_VALUE
+        scanned_max = VALUES_MAX * _SCANNED_ROWS_PER_VALUE
         next_key = None  # stays None if the batch reaches the last row
         for key, data in rows:
             has_enough_values = len(writes) + failure_count >= self.values_max
@@ -364,7 +373,7 @@ class Rewrite(Transaction):
     def _remaining_rows(self) -> tuple[str, Iterator[tuple[bytes, bytes]]]:
         """Return the name of the target's group, and the keys and values that the pass has yet to visit."""
         definition = self.scope.definition
-        group, only_key = rows_of(definition.name, definition.active, self.target)
+        group, only_key = locate_values(definition.name, definition.active, self.target)
         if only_key is None:
             return group, self.scope.rows[group].scan(start=self.position.next_key)
         # An ordinary field is a single row, and this range contains only its key.
@@ -376,7 +385,7 @@ class Rewrite(Transaction):
         if writes_max > 0 and len(converted) > writes_max:
             raise TypeError(f"it would have {len(converted):,} bytes, more than --max-request-bytes")
 
-    def _codec(self) -> StampedCodec:
+    def _field_codec(self) -> StampedCodec:
         """Return the codec of the target, which must be a field.
 
         Only a field with steps is rewritten, and such a field always has a ``StampedCodec``.
@@ -392,7 +401,7 @@ class Rewrite(Transaction):
     def _is_current(self, data: bytes) -> bool:
         """Return whether a row of the target needs no step."""
         if is_field(self.target):
-            return self._codec().is_current(data)
+            return self._field_codec().is_current(data)
         # An event or a timer has no stamp. The version of the class that wrote it determines its steps.
         steps = self.scope.definition.active.stored[self.target].steps
         if self.target == EVENTS:
@@ -407,7 +416,7 @@ class Rewrite(Transaction):
             return self._convert_event
         if self.target == TIMERS:
             return self._convert_timer
-        return partial(_convert_field_value, self._codec())
+        return partial(_convert_field_value, self._field_codec())
 
     def _convert_event(self, data: bytes) -> bytes | None:
         """Return the converted row of an event; None if it is current."""

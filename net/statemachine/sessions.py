@@ -42,7 +42,7 @@ COMMANDS_PER_SESSION_MAX: Final = 50_000
 RESULT_BYTES_MAX: Final = 64 << 20
 ROW_BYTES_MAX: Final = 2 << 20
 #: Sessions of one user that expire in one second, to bound the size of an entry.
-_EXPIRED_MAX: Final = 100
+_EXPIRED_PER_CHECK_MAX: Final = 100
 _EXPIRY_INTERVAL_SECONDS: Final = 1
 _SEQUENCE_MAX: Final = 2**64 - 1
 
@@ -60,36 +60,36 @@ DROPPED: Final = Failure(
 class _Results(msgspec.Struct, array_like=True, gc=False):
     """The row of the commands that one entry has applied. Its key is ``SESSION/LAST_SEQUENCE``."""
 
-    used: float  # ``_Session.used`` at that time
+    used: float  # ``_Session.last_used`` at that time
     floor: int  # ``_Session.floor`` at that time
     sequences: list[int]  # the numbers of the commands
     outcomes: list[bytes | Failure] | None  # None: dropped
 
 
-class _User:
+class _UserSessions:
     """The sessions of one user."""
 
     def __init__(self) -> None:
         self.sessions: OrderedDict[int, _Session] = OrderedDict()  # least recently used first
         #: The size of each row that still has its outcomes, by key, oldest first.
         self.result_sizes: OrderedDict[bytes, int] = OrderedDict()
-        self.commands = 0  # the number of commands that the sessions remember
+        self.command_count = 0  # the number of commands that the sessions remember
         self.result_bytes = 0  # the sum of ``result_sizes``
 
 
 class _Session:
     """One open session. Its row, with the key ``SESSION``, holds its user and the time of its opening."""
 
-    __slots__ = ("floor", "key", "row_of", "rows", "used", "user")
+    __slots__ = ("floor", "key", "last_used", "result_rows", "row_by_sequence", "user")
 
-    def __init__(self, session_id: int, user: _User, used: float) -> None:
+    def __init__(self, session_id: int, user: _UserSessions, last_used: float) -> None:
         self.key = b"%x" % session_id  # of its row
         self.user = user
-        self.used = used  # the replicated time of its last command, or of its opening
+        self.last_used = last_used  # the replicated time of its last command, or of its opening
         self.floor = 0  # commands with lower numbers are rejected
         #: A heap of its rows of results, each as its last sequence number, its key and all its numbers.
-        self.rows: list[tuple[int, bytes, list[int]]] = []
-        self.row_of: dict[int, bytes] = {}  # the key of the row with each sequence number
+        self.result_rows: list[tuple[int, bytes, list[int]]] = []
+        self.row_by_sequence: dict[int, bytes] = {}  # the key of the row with each sequence number
 
 
 def _session_id(row_key: bytes) -> int:
@@ -103,9 +103,9 @@ class Sessions:
 
     def __init__(self, rows: PendingRows) -> None:
         self._rows = rows
-        self._users: dict[str, _User] = {}  # by name
-        self._expired_at = 0.0  # when ``expire`` last looked for idle sessions
-        # A cache for ``outcome``: the last row that it decoded, and its outcomes by sequence number.
+        self._users: dict[str, _UserSessions] = {}  # by name
+        self._last_expiry_check = 0.0  # when ``expire`` last looked for idle sessions
+        # A cache for ``stored_outcome``: the last row that it decoded, and its outcomes by sequence number.
         self._cached_row = b""
         self._cached_outcomes: dict[int, bytes | Failure] = {}
         self._rebuild_index()
@@ -122,32 +122,32 @@ class Sessions:
             else:
                 user_name, opened_at = msgspec.msgpack.decode(data)
                 session_id = _session_id(key)
-                sessions[session_id] = _Session(session_id, self._user(user_name), used=opened_at)
+                sessions[session_id] = _Session(session_id, self._user(user_name), last_used=opened_at)
 
         # The row of a session never changes. Its last use and its floor are in its rows of results, so replay
         # those in the order in which they were recorded.
         for key in sorted(results, key=lambda key: results[key].used):
             row = results[key]
             session = sessions[_session_id(key)]
-            session.used = row.used
+            session.last_used = row.used
             session.floor = max(session.floor, row.floor)
-            self._index(session, key, row, size=len(rows[key]))
+            self._add_to_index(session, key, row, size=len(rows[key]))
 
         # Add the sessions to their users, the least recently used first.
-        for session_id in sorted(sessions, key=lambda session_id: sessions[session_id].used):
+        for session_id in sorted(sessions, key=lambda session_id: sessions[session_id].last_used):
             session = sessions[session_id]
             session.user.sessions[session_id] = session
 
-    def _user(self, name: str) -> _User:
+    def _user(self, name: str) -> _UserSessions:
         """Return the sessions of a user, creating the entry if there is none."""
         if name not in self._users:
-            self._users[name] = _User()
+            self._users[name] = _UserSessions()
         return self._users[name]
 
     def open(self, user_name: str, session_id: int, now: float) -> None:
         """Open a session for a user. Its ID is a random number other than 0."""
         user = self._user(user_name)
-        session = _Session(session_id, user, used=now)
+        session = _Session(session_id, user, last_used=now)
         if session.key in self._rows[SESSIONS]:
             return  # the session is already open, so this request is a retry
         user.sessions[session_id] = session
@@ -158,22 +158,22 @@ class Sessions:
     def expire(self, now: float) -> None:
         """Close a bounded number of the sessions that have been idle for too long."""
         # This is called for every entry, but it looks at the sessions at most once per interval.
-        if now < self._expired_at + _EXPIRY_INTERVAL_SECONDS:
+        if now < self._last_expiry_check + _EXPIRY_INTERVAL_SECONDS:
             return
-        self._expired_at = now
+        self._last_expiry_check = now
         for user in self._users.values():
-            for _ in range(min(len(user.sessions), _EXPIRED_MAX)):
+            for _ in range(min(len(user.sessions), _EXPIRED_PER_CHECK_MAX)):
                 # The sessions are ordered by their last use, so none after a recently used one is idle.
                 oldest = next(iter(user.sessions.values()))
-                if oldest.used + IDLE_SECONDS > now:
+                if oldest.last_used + IDLE_SECONDS > now:
                     break
-                self._close_oldest(user)
+                self._close_least_recently_used(user)
 
-    def known(self, user_name: str, calls: Calls) -> dict[int, bytes | Failure]:
+    def calls_to_skip(self, user_name: str, calls: Calls) -> dict[int, bytes | Failure]:
         """Find the calls that must not run, and return a value for each by its position in ``calls``.
 
         For a retry of a call that has run, the value is the key of the row with its outcome; pass that to
-        ``outcome``. For a call that the session rejects, the value is the failure.
+        ``stored_outcome``. For a call that the session rejects, the value is the failure.
         """
         session = self._user(user_name).sessions.get(calls.session)
         sequences = calls.sequences
@@ -184,19 +184,21 @@ class Sessions:
         if session is None:
             return dict.fromkeys(range(call_count), _EXPIRED)
         # A shortcut for the usual case, in which no number is below the floor or has a stored outcome.
-        if min(sequences, default=0) >= session.floor and session.row_of.keys().isdisjoint(sequences):
+        if min(sequences, default=0) >= session.floor and session.row_by_sequence.keys().isdisjoint(
+            sequences
+        ):
             return {}
 
         by_position: dict[int, bytes | Failure] = {}
         for position, sequence in enumerate(sequences):
-            if sequence in session.row_of:
-                by_position[position] = session.row_of[sequence]
+            if sequence in session.row_by_sequence:
+                by_position[position] = session.row_by_sequence[sequence]
             elif sequence < session.floor:
                 # The command may have run, but its result has been deleted, so it must not run again.
                 by_position[position] = _EXPIRED
         return by_position
 
-    def outcome(self, key: bytes, sequence: int) -> tuple[bytes | Failure, int]:
+    def stored_outcome(self, key: bytes, sequence: int) -> tuple[bytes | Failure, int]:
         """Return the outcome of a command from the row ``key``, and how many bytes were decoded for it.
 
         The caller counts those bytes toward the size of the entry, which bounds the work that retries cause.
@@ -206,7 +208,7 @@ class Sessions:
         # avoids decoding that row again for each of them.
         if data is self._cached_row:
             return self._cached_outcomes[sequence], 0
-        row = self._load(key)
+        row = self._load_results(key)
         if row.outcomes:
             self._cached_outcomes = dict(zip(row.sequences, row.outcomes, strict=True))
         else:
@@ -230,19 +232,19 @@ class Sessions:
         user = self._users[user_name]
         session = user.sessions[calls.session]
         user.sessions.move_to_end(calls.session)
-        session.used = now
+        session.last_used = now
         # The client promises never to retry a command with a number below ``first_pending``.
         session.floor = max(session.floor, calls.first_pending)
 
         # Delete the oldest rows of results that the client no longer needs, or that exceed the limit.
         # Deleting a row raises the floor above its commands, so a retry of one fails instead of running
         # again.
-        while session.rows:
-            last_sequence_in_oldest_row, _key, _sequences = session.rows[0]
+        while session.result_rows:
+            last_sequence_in_oldest_row, _key, _sequences = session.result_rows[0]
             may_be_retried = last_sequence_in_oldest_row >= session.floor
-            if may_be_retried and len(session.row_of) < COMMANDS_PER_SESSION_MAX:
+            if may_be_retried and len(session.row_by_sequence) < COMMANDS_PER_SESSION_MAX:
                 break
-            self._forget_oldest(session)
+            self._delete_oldest_results(session)
 
         key = b"%b/%x" % (session.key, max(sequences))  # SESSION/LAST_SEQUENCE
         row = _Results(now, session.floor, sequences, outcomes)
@@ -253,56 +255,56 @@ class Sessions:
             row.outcomes = None
             data = encode(row)
         self._rows.write(SESSIONS, key, data)
-        self._index(session, key, row, len(data))
+        self._add_to_index(session, key, row, len(data))
         self._enforce_limits(user)
         return len(data)
 
-    def _load(self, key: bytes) -> _Results:
+    def _load_results(self, key: bytes) -> _Results:
         return msgspec.msgpack.decode(self._rows[SESSIONS][key], type=_Results)
 
-    def _index(self, session: _Session, key: bytes, row: _Results, size: int) -> None:
+    def _add_to_index(self, session: _Session, key: bytes, row: _Results, size: int) -> None:
         """Add a row of results with ``size`` bytes to its session and to the totals of its user."""
         last_sequence = max(row.sequences)
         # A row can be deleted once the floor is above its last number, so the heap is ordered by that.
-        heappush(session.rows, (last_sequence, key, row.sequences))
-        session.row_of |= dict.fromkeys(row.sequences, key)
-        session.user.commands += len(row.sequences)
+        heappush(session.result_rows, (last_sequence, key, row.sequences))
+        session.row_by_sequence |= dict.fromkeys(row.sequences, key)
+        session.user.command_count += len(row.sequences)
         # Only outcomes count toward the limit in bytes, because dropping them is how that limit is enforced.
         if row.outcomes is not None:
             session.user.result_sizes[key] = size
             session.user.result_bytes += size
 
-    def _forget_oldest(self, session: _Session) -> None:
+    def _delete_oldest_results(self, session: _Session) -> None:
         """Delete the oldest row of results, and raise the floor so that its commands cannot run again."""
-        last_sequence, key, sequences = heappop(session.rows)
+        last_sequence, key, sequences = heappop(session.result_rows)
         # The floor is stored in msgpack, whose integers have at most 64 bits.
         above_row = min(last_sequence + 1, _SEQUENCE_MAX)
         session.floor = max(session.floor, above_row)
         for sequence in sequences:
-            del session.row_of[sequence]
-        session.user.commands -= len(sequences)
+            del session.row_by_sequence[sequence]
+        session.user.command_count -= len(sequences)
         # A row whose outcomes were dropped is no longer in ``result_sizes``.
         session.user.result_bytes -= session.user.result_sizes.pop(key, 0)
         self._rows.write(SESSIONS, key, None)
 
-    def _close_oldest(self, user: _User) -> None:
+    def _close_least_recently_used(self, user: _UserSessions) -> None:
         """Delete the least recently used session of a user, with its results."""
         _, session = user.sessions.popitem(last=False)
-        while session.rows:
-            self._forget_oldest(session)
+        while session.result_rows:
+            self._delete_oldest_results(session)
         self._rows.write(SESSIONS, session.key, None)
 
-    def _enforce_limits(self, user: _User) -> None:
+    def _enforce_limits(self, user: _UserSessions) -> None:
         """Close the oldest sessions and drop the oldest outcomes until a user is within all limits."""
         # ``commands`` counts the commands that all sessions of the user remember. Closing a session forgets
         # its commands.
-        while len(user.sessions) > SESSIONS_MAX or user.commands > COMMANDS_MAX:
-            self._close_oldest(user)
+        while len(user.sessions) > SESSIONS_MAX or user.command_count > COMMANDS_MAX:
+            self._close_least_recently_used(user)
         while user.result_bytes > RESULT_BYTES_MAX:
             # ``result_sizes`` has the rows that still hold outcomes, the oldest first.
             key, size = user.result_sizes.popitem(last=False)
             user.result_bytes -= size
             # Keep the row with its sequence numbers, so that a retry fails instead of running again.
-            row = self._load(key)
+            row = self._load_results(key)
             row.outcomes = None
             self._rows.write(SESSIONS, key, encode(row))

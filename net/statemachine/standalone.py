@@ -34,7 +34,7 @@ class Standalone:
 
     A test runs code of the instance in two ways. A *call* runs a command or a query, in a transaction of its
     own. *Direct code* is any other method that the test invokes, such as ``upgrade``. Its effects reach the
-    rows later, in ``_store_fields``.
+    rows later, in ``_store_direct_changes``.
     """
 
     def __init__(self, machine: type[Any]) -> None:
@@ -42,19 +42,20 @@ class Standalone:
         self._rows = PendingRows({})
         self._timers = TimerQueue(self._rows, self._definition.name)
         self._time = 0.0  # in seconds
-        #: Collects the timers and events of direct code, until ``_store_fields`` writes them to the rows.
-        self._outside: Transaction | None = None
+        #: Collects the timers and events of direct code, until ``_store_direct_changes`` writes them to the
+        #: rows.
+        self._direct_transaction: Transaction | None = None
         #: Whether a command or a query has read the time or set a timer.
         self.uses_time = False
 
     def _scope(self) -> Scope:
         return Scope(self._definition, self._rows, Time(self._time))
 
-    def outside_calls(self) -> Transaction:
+    def direct_transaction(self) -> Transaction:
         """Return the transaction for code that runs outside any command or query, such as ``upgrade``."""
-        if self._outside is None:
-            self._outside = Transaction(self._scope())
-        return self._outside
+        if self._direct_transaction is None:
+            self._direct_transaction = Transaction(self._scope())
+        return self._direct_transaction
 
     def load(self, name: str) -> Any:
         """Return a new copy of a field."""
@@ -75,7 +76,7 @@ class Standalone:
     ) -> Any:
         """Call a method as a client would."""
         arguments = encode_arguments(method.function, args, named)
-        result = self._call(machine, method.name, arguments)
+        result = self._run_method(machine, method.name, arguments)
         decode_result = json_decoder_for(method.function, "return")
         return decode_result(result)
 
@@ -84,7 +85,7 @@ class Standalone:
         if not seconds >= 0:  # also true for NaN
             raise ValueError(f"time cannot go back: seconds must be >= 0, got {seconds}")
         # The test may have changed fields or set timers directly since the last command or query.
-        self._store_fields(machine)
+        self._store_direct_changes(machine)
         end = self._time + seconds
         fired_at_this_instant = 0
         while (timer := self._timers.first_due(end)) is not None:
@@ -103,7 +104,7 @@ class Standalone:
         """Remove a due timer and run its command. An exception of the command propagates to the test."""
         self._timers.remove(timer)
         try:
-            self._call(machine, timer.method, timer.arguments, timer)
+            self._run_method(machine, timer.method, timer.arguments, timer)
         except BaseException as problem:
             # As in a cluster, a rejection ends the timer. Any other error stores it again for a retry.
             if not is_deliberate_rejection(problem):
@@ -113,7 +114,7 @@ class Standalone:
     def emitted(self, machine: Any, types: Sequence[type]) -> list[Any]:
         """Return the retained events of these types."""
         # This also stores the events of code that the test has called directly, such as ``upgrade``.
-        self._store_fields(machine)
+        self._store_direct_changes(machine)
         # A stored event has the name of its class in ``type``, and its JSON in ``data``. ``reader`` returns
         # the function that decodes such JSON as a given class.
         decoders = {kind.__name__: create_decoder(msgspec.json.Decoder, kind) for kind in types}
@@ -125,7 +126,7 @@ class Standalone:
                 events.append(decode(event.data))
         return events
 
-    def _call(self, machine: Any, name: str, arguments: str, timer: Timer | None = None) -> bytes:
+    def _run_method(self, machine: Any, name: str, arguments: str, timer: Timer | None = None) -> bytes:
         """Run the method ``name`` as a cluster would, and return its result as JSON.
 
         Args:
@@ -134,7 +135,7 @@ class Standalone:
             timer: The timer that is firing; None for a call by the test.
         """
         # The call reads the rows, so they must first get what the test has assigned to the instance.
-        self._store_fields(machine)
+        self._store_direct_changes(machine)
         function = self._definition.methods[name]
         if timer is None:
             transaction = Transaction(self._scope(), function, arguments)
@@ -149,28 +150,29 @@ class Standalone:
             # depends on the time. The dependence exists even if the call has raised an exception.
             if transaction.has_read_time or transaction.timers:
                 self.uses_time = True
-        self._commit(outcome)
+        self._apply_writes(outcome)
         # The call has run on an instance of its own, so reload the fields of the test's instance.
         vars(machine).update({field: self.load(field) for field in self._definition.scalars})
         self._reopen_tables(machine)
         return outcome.result
 
-    def _store_fields(self, machine: Any) -> None:
+    def _store_direct_changes(self, machine: Any) -> None:
         """Write to the rows what the test has done directly to its instance since the last command or query.
 
         It may have assigned fields, or called a plain method that sets timers or emits events.
         """
         # This transaction runs no method. It has only collected those timers and events.
-        transaction = self.outside_calls()
-        self._outside = None  # later direct changes belong to a new transaction
-        # ``finish`` turns them and the changed fields into writes. No method has run, so there is no result.
-        # The ``owner`` is this object, because it, and not the transaction, has opened the instance's tables.
-        outcome = transaction.finish(result=b"", fields=vars(machine), owner=self)
-        self._commit(outcome)
+        transaction = self.direct_transaction()
+        self._direct_transaction = None  # later direct changes belong to a new transaction
+        # ``build_outcome`` turns them and the changed fields into writes. No method has run, so there is no
+        # result. The ``owner`` is this object, because it, and not the transaction, has opened the instance's
+        # tables.
+        outcome = transaction.build_outcome(result=b"", fields=vars(machine), owner=self)
+        self._apply_writes(outcome)
         # Each table still shows the old rows plus its own changes. Make it show the new rows instead.
         self._reopen_tables(machine)
 
-    def _commit(self, outcome: Outcome) -> None:
+    def _apply_writes(self, outcome: Outcome) -> None:
         """Apply the writes of a call to the rows."""
         self._timers.update_indexes(outcome.timers or {})
         for group, key, value in outcome.writes:

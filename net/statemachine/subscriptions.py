@@ -23,8 +23,15 @@ from .layout import EVENTS, EventLog, PendingRows, Rows
 from .requests import SubscriptionChange
 
 __all__ = [
-    "SUBSCRIPTIONS", "SUBSCRIPTIONS_MAX", "UNACKNOWLEDGED_MAX", "change_subscription", "check_name",
-    "method_of", "positions", "slowest", "without_consumer",
+    "SUBSCRIPTIONS",
+    "SUBSCRIPTIONS_MAX",
+    "UNACKNOWLEDGED_MAX",
+    "change_subscription",
+    "check_name",
+    "positions",
+    "pseudo_method_name",
+    "slowest_subscription",
+    "without_consumer",
 ]  # fmt: skip
 
 #: This follows the name of a state machine.
@@ -55,7 +62,7 @@ def check_name(name: str) -> None:
         )
 
 
-def method_of(name: str) -> str:
+def pseudo_method_name(name: str) -> str:
     """Return the METHOD in the key ``machine/NAME/METHOD`` of a subscription's permission and lock."""
     return f"@subscriptions/{name}"
 
@@ -71,7 +78,7 @@ def without_consumer(row: bytes) -> bytes:
     return msgspec.msgpack.encode(_Subscription(position, consumer=None))
 
 
-def slowest(rows: Rows, machine: str) -> tuple[int, str] | None:
+def slowest_subscription(rows: Rows, machine: str) -> tuple[int, str] | None:
     """Return the lowest position and the name of its subscription; None if there is no subscription."""
     group = rows[machine + SUBSCRIPTIONS]
     return min(positions(group)) if group else None

@@ -22,7 +22,7 @@ TIMER_FAILURES_MAX: Final = 20
 _BACKOFF_SECONDS: Final = 0.5  # after the first failure
 _BACKOFF_FACTOR: Final = 1.3
 _ERROR_CHARACTERS_MAX: Final = 300
-_DUE: Final = struct.Struct(">d")  # the bytes of numbers >= 0 sort as the numbers do
+_DUE_TIME: Final = struct.Struct(">d")  # the bytes of numbers >= 0 sort as the numbers do
 _NIL: Final = b"\xc0"  # None in msgpack; a row of ``NAME/due`` needs only its key
 
 _decode: Final = msgspec.msgpack.Decoder(Timer).decode
@@ -44,37 +44,36 @@ class TimerQueue:
 
     def __init__(self, rows: PendingRows, machine: str) -> None:
         self._rows = rows
-        # The names of the three groups.
-        self._timers = machine + TIMERS
-        self._due = machine + DUE
-        self._counts = machine + TIMER_COUNTS
+        self._timers_group = machine + TIMERS
+        self._due_group = machine + DUE
+        self._counts_group = machine + TIMER_COUNTS
 
     def get(self, name: str) -> Timer | None:
         """Return the timer with this name, also a suspended one; None if there is none."""
-        data = self._rows[self._timers].get(short_key(name.encode()))
+        data = self._rows[self._timers_group].get(short_key(name.encode()))
         return None if data is None else _decode(data)
 
     def next_due(self) -> float | None:
         """Return when the earliest timer is due; None if all are suspended."""
-        key = next(iter(self._rows[self._due]), None)
+        key = next(iter(self._rows[self._due_group]), None)
         if key is None:
             return None
-        due: float = _DUE.unpack_from(key)[0]  # the keys of the index start with the due time
+        due: float = _DUE_TIME.unpack_from(key)[0]  # the keys of the index start with the due time
         return due
 
     def first_due(self, now: float) -> Timer | None:
         """Return the earliest timer that is due; None if there is none. Equal times are ordered by key."""
-        # Each key of the index consists of a timer's due time, packed by ``_DUE`` so that the bytes sort as
+        # Each key of the index consists of a timer's due time, packed so that the bytes sort as
         # the times do, and then the key of the timer's own row. Rows are sorted by key, so the first one
         # belongs to the earliest timer.
-        index_key = next(iter(self._rows[self._due]), None)
+        index_key = next(iter(self._rows[self._due_group]), None)
         if index_key is None:
             return None
-        due = _DUE.unpack_from(index_key)[0]
+        due = _DUE_TIME.unpack_from(index_key)[0]
         if due > now:
             return None
-        timer_key = index_key[_DUE.size :]
-        return _decode(self._rows[self._timers][timer_key])
+        timer_key = index_key[_DUE_TIME.size :]
+        return _decode(self._rows[self._timers_group][timer_key])
 
     def update_indexes(self, timers: Mapping[str, Timer | None]) -> None:
         """Update the index of due times and the counts per command for timers that are about to be written.
@@ -87,12 +86,14 @@ class TimerQueue:
         for name, timer in timers.items():
             replaced = self.get(name)
             if replaced is not None:
-                self._rows.write(self._due, _due_key(replaced), None)
+                self._rows.write(self._due_group, _due_key(replaced), None)
                 self._adjust_count(replaced, -1)
             if timer is not None:
                 self._adjust_count(timer, +1)
                 if not timer.is_suspended:
-                    self._rows.write(self._due, _due_key(timer), _NIL)  # only the key of this row matters
+                    self._rows.write(
+                        self._due_group, _due_key(timer), _NIL
+                    )  # only the key of this row matters
 
     def _adjust_count(self, timer: Timer, change: int) -> None:
         """Add ``change`` to the number of timers that have the command and the calling style of ``timer``."""
@@ -100,13 +101,13 @@ class TimerQueue:
         # styles are counted separately, because they limit how a new version of the class may change the
         # command. For example, it may rename a parameter only if no timer passes it by name.
         key = _count_key(timer.method, by_name=timer.arguments.startswith("{"))
-        row = self._rows[self._counts].get(key)
+        row = self._rows[self._counts_group].get(key)
         count = 0 if row is None else msgspec.msgpack.decode(row)
         count += change
         if count > 0:
-            self._rows.write(self._counts, key, msgspec.msgpack.encode(count))
+            self._rows.write(self._counts_group, key, msgspec.msgpack.encode(count))
         else:
-            self._rows.write(self._counts, key, None)
+            self._rows.write(self._counts_group, key, None)
 
     def remove(self, timer: Timer) -> int:
         """Delete a stored timer and its entry in the index of due times, and stop counting it.
@@ -115,16 +116,16 @@ class TimerQueue:
             The size of the timer's row in bytes, which is the space that this frees in the database's quota.
         """
         key = short_key(timer.name.encode())
-        size = len(key) + len(self._rows[self._timers][key])
-        self._rows.write(self._due, _due_key(timer), None)
-        self._rows.write(self._timers, key, None)
+        size = len(key) + len(self._rows[self._timers_group][key])
+        self._rows.write(self._due_group, _due_key(timer), None)
+        self._rows.write(self._timers_group, key, None)
         self._adjust_count(timer, -1)
         return size
 
     def put(self, timer: Timer) -> None:
         """Store a timer, in place of one with the same name."""
         self.update_indexes({timer.name: timer})
-        self._rows.write(self._timers, short_key(timer.name.encode()), msgspec.msgpack.encode(timer))
+        self._rows.write(self._timers_group, short_key(timer.name.encode()), msgspec.msgpack.encode(timer))
 
     def put_failed(self, timer: Timer, now: float, error: str, *, suspend: bool = False) -> Timer:
         """Store a timer whose command has failed, with a later due time or as suspended, and return it.
@@ -156,7 +157,7 @@ class TimerQueue:
 
 def _due_key(timer: Timer) -> bytes:
     """Return the key of a timer in ``NAME/due``: its due time, followed by the key of its own row."""
-    return _DUE.pack(timer.due) + short_key(timer.name.encode())
+    return _DUE_TIME.pack(timer.due) + short_key(timer.name.encode())
 
 
 def _count_key(command: str, by_name: bool) -> bytes:

@@ -41,7 +41,7 @@ from .layout import (
     short_key,
 )
 from .models import create_decoder, has_models
-from .subscriptions import UNACKNOWLEDGED_MAX, slowest
+from .subscriptions import UNACKNOWLEDGED_MAX, slowest_subscription
 
 __all__ = ["Outcome", "Scope", "Transaction", "event_readers"]
 
@@ -114,18 +114,18 @@ class Transaction(msgspec.Struct):
     def execute(self) -> Outcome:
         """Run the call and return its result and its writes. Unlike ``run``, this propagates an exception."""
         assert self.function is not None
-        machine = self._instance()
+        machine = self._new_instance()
         arguments = self._read_arguments(self.function)
         result = self.function.call(machine, arguments, self.stored_models)
         if self.function.is_query:
             return Outcome(result)
-        return self.finish(result, machine.__dict__)
+        return self.build_outcome(result, machine.__dict__)
 
     def _read_arguments(self, function: Function) -> msgspec.Struct:
         """Decode and validate the arguments. The call of a timer overrides this."""
         return function.decode_arguments(self.arguments)
 
-    def _instance(self) -> Any:
+    def _new_instance(self) -> Any:
         """Return a new instance of the user's class, whose fields are loaded through this transaction."""
         definition = self.scope.definition
         machine: Any = object.__new__(definition.machine)
@@ -163,7 +163,7 @@ class Transaction(msgspec.Struct):
         """Implement ``StateMachine.former_value`` outside ``upgrade``."""
         raise TypeError(f"only upgrade can call self.former_value({name!r}): test it with world.deploy")
 
-    def finish(
+    def build_outcome(
         self, result: bytes, fields: Mapping[str, Any], replaced: Collection[str] = (), owner: object = None
     ) -> Outcome:
         """Return the outcome of a command: its ``result``, and the writes of its fields, timers and events.
@@ -218,10 +218,10 @@ class Transaction(msgspec.Struct):
             size += len(key or b"") + len(row or b"")
         writes_max = self.scope.writes_max  # 0: no limit
         if writes_max > 0 and size > writes_max:
-            raise self._too_large(writes, size)
+            raise self._too_large_error(writes, size)
         return Outcome(result, writes, size, timers)
 
-    def _too_large(self, writes: list[Write], size: int) -> InvalidCall:
+    def _too_large_error(self, writes: list[Write], size: int) -> InvalidCall:
         """Return the error for writes of ``size`` bytes in total. It names the largest field."""
         machine = self.scope.definition.name
         sizes = Counter[str]()  # by field, as in ``shop.orders``
@@ -325,7 +325,7 @@ class Transaction(msgspec.Struct):
         declared = definition.events.get(name)
         declared_class = get_origin(declared) or declared  # ``Box`` for ``Box[int]``
         if declared_class is not event_class:
-            raise TypeError(_undeclared_event(definition, event_class))
+            raise TypeError(_undeclared_event_message(definition, event_class))
         # If the event contains a dataclass that was decoded from older data, an attribute may exist only as a
         # default on its class. msgspec encodes only the attributes of the instance, so copy such defaults
         # into it.
@@ -406,9 +406,9 @@ class Transaction(msgspec.Struct):
         deletions_max = emitted_count + _BACKLOG_PER_CALL
         first_to_keep = min(first_to_keep, first_stored + deletions_max)
 
-        slowest_subscription = slowest(rows, machine)
-        if slowest_subscription is not None:
-            last_acknowledged, subscription = slowest_subscription
+        slowest = slowest_subscription(rows, machine)
+        if slowest is not None:
+            last_acknowledged, subscription = slowest
             if last_emitted - last_acknowledged > UNACKNOWLEDGED_MAX:
                 backlog = last_stored - last_acknowledged
                 raise InvalidCall(
@@ -428,7 +428,7 @@ def _timer_key(name: object) -> bytes:
     return short_key(name.encode())
 
 
-def _undeclared_event(definition: Definition, kind: type) -> str:
+def _undeclared_event_message(definition: Definition, kind: type) -> str:
     """Return the error message for an event whose class the state machine does not declare."""
     machine = definition.machine.__name__
     if kind.__name__ in definition.events:

@@ -17,7 +17,7 @@ from tercet.core.group import Group
 from tercet.core.machine_rows import Position, Writes
 from tercet.net.node.node import Node
 from tercet.net.server.services import Services
-from tercet.net.statemachine.call_log import Job
+from tercet.net.statemachine.call_log import UserCodeJob
 from tercet.net.statemachine.evaluator import Batch, Evaluator, Progress
 from tercet.net.statemachine.operations import stored_operations
 from tercet.net.statemachine.requests import Response
@@ -100,7 +100,7 @@ class _Observer:
             _wrap(evaluator, "take_entry", self.take_entry)
         return original(evaluator)
 
-    def evaluate(self, original: Callable[[Batch], Job], batch: Batch) -> Job:
+    def evaluate(self, original: Callable[[Batch], UserCodeJob], batch: Batch) -> UserCodeJob:
         assert self._evaluator is not None
         self._batch = batch
         self._read |= dict.fromkeys(batch.requests, self._evaluator.last)
@@ -155,10 +155,10 @@ class _Observer:
             self._checker.answered.setdefault(read, (self._name, self._checker.sim.now))
         original(request, outcome)
 
-    def run_queries(self, original: Callable[..., Job], *arguments: object) -> Job:
+    def run_queries(self, original: Callable[..., UserCodeJob], *arguments: object) -> UserCodeJob:
         return self._checked_queries(original(*arguments), self._node.machine.custom.groups)
 
-    def _checked_queries(self, job: Job, applied: Mapping[str, Group]) -> Job:
+    def _checked_queries(self, job: UserCodeJob, applied: Mapping[str, Group]) -> UserCodeJob:
         outcome: Any = None
         while True:
             try:

@@ -55,7 +55,7 @@ LOCAL: Final[dict[type, tuple[str, ...]]] = {
         "_saved_index", "_history", "_earlier_rows",  # work for the committer
     ),
     Tree: ("touched", "deleted"),  # work for the committer
-    Sessions: ("_rows", "_expired_at", "_cached_row", "_cached_outcomes"),  # source, rate limit and cache
+    Sessions: ("_rows", "_last_expiry_check", "_cached_row", "_cached_outcomes"),  # source, rate limit, cache
     _Session: ("user",),  # a reference to its owner
 }  # fmt: skip
 
@@ -98,7 +98,7 @@ VIEWS: Final[dict[tuple[type, str], Callable[[Any], object]]] = {
     (Sessions, "_users"): lambda index: {
         name: dump(one) for name, one in index._users.items() if one.sessions
     },
-    (_Session, "rows"): lambda session: dump(sorted(session.rows)),
+    (_Session, "result_rows"): lambda session: dump(sorted(session.result_rows)),
 }
 
 

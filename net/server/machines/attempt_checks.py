@@ -39,11 +39,11 @@ class AttemptChecks:
 
     def start(self, nursery: trio.Nursery, attempts: Attempts) -> None:
         """Start to ask the open questions. No job may be running."""
-        for token, member in attempts.questions.items():
-            if token not in attempts.answers and (attempts, token) not in self._asking:
+        for token, member in attempts.members_to_ask.items():
+            if token not in attempts.crash_reports and (attempts, token) not in self._asking:
                 self._asking.add((attempts, token))
                 nursery.start_soon(self._ask, attempts, token, member)
-        attempts.questions.clear()
+        attempts.members_to_ask.clear()
 
     async def _ask(self, attempts: Attempts, token: str, member: int) -> None:
         clock = self._world.clock
@@ -51,12 +51,12 @@ class AttemptChecks:
         while self._current() is attempts:
             response = await self._request(token.encode(), member)
             if response:
-                attempts.unanswered.discard(token)
+                attempts.unanswered_tokens.discard(token)
             else:
-                attempts.unanswered.add(token)
+                attempts.unanswered_tokens.add(token)
             answer = _ANSWERS.get(response)
             if answer is not None or clock.monotonic() >= deadline:
-                attempts.answers[token] = answer is not False
+                attempts.crash_reports[token] = answer is not False
                 break
             await clock.sleep(_RETRY_SECONDS)
         self._asking.remove((attempts, token))

@@ -239,7 +239,7 @@ class Leader:
                         await self._await_commit()
                         continue
                     await self._evaluate(evaluator)
-                    if evaluator.attempts.questions:
+                    if evaluator.attempts.members_to_ask:
                         self._checks.start(nursery, evaluator.attempts)
                     if evaluator is not self._evaluator or self._has_work(evaluator):
                         await trio.lowlevel.checkpoint()
@@ -290,7 +290,7 @@ class Leader:
         if self._held and self._world.clock.monotonic() >= self._held_until:
             self._queue.extend(self._held)
             self._held = []
-        if self._suspects and not evaluator.attempts.replicating and not self._is_suspect_queued:
+        if self._suspects and not evaluator.attempts.replicating_token and not self._is_suspect_queued:
             # The first one runs now, and the second one gets the next attempt in the same entry.
             turns = [self._suspects.popleft() for _ in range(min(len(self._suspects), 2))]
             self._queue.extendleft(reversed(turns))
@@ -300,12 +300,12 @@ class Leader:
         return bool(self._queue or self.rollout.activations) or self._seconds_to_timer(evaluator) <= 0
 
     def _seconds_to_timer(self, evaluator: Evaluator) -> float:
-        if evaluator.waiting_timers and not evaluator.attempts.replicating:
+        if evaluator.awaiting_attempt and not evaluator.attempts.replicating_token:
             return 0.0
-        if evaluator.next_timer is None:
+        if evaluator.next_due is None:
             return inf
-        now = self.rollout.clock.after(evaluator.time, self._world.clock.monotonic()).elapsed
-        return max(evaluator.next_timer, evaluator.time.elapsed + _TIMER_SECONDS_MIN) - now
+        now = self.rollout.clock.next_entry_time(evaluator.time, self._world.clock.monotonic()).elapsed
+        return max(evaluator.next_due, evaluator.time.elapsed + _TIMER_SECONDS_MIN) - now
 
     def _seconds_to_wait(self, evaluator: Evaluator | None) -> float | None:
         """Return how long to sleep; None: until an event."""
@@ -353,9 +353,9 @@ class Leader:
             operations = evaluator.lifecycle.operations
             ready = [definition for definition in ready if definition.name not in operations]
         batch = Batch(
-            time=rollout.clock.after(evaluator.time, now),
-            wall=(rollout.clock.offset or 0.0) + now,
-            room=0 if node.alarms and self._has_alarm(rpc.NOSPACE) else self._quota.room(),
+            time=rollout.clock.next_entry_time(evaluator.time, now),
+            wall_clock=(rollout.clock.offset or 0.0) + now,
+            free_bytes=0 if node.alarms and self._has_alarm(rpc.NOSPACE) else self._quota.room(),
             requests=requests,
             activations=[new for new in ready if new.schema != schemas.get(new.name)],
         )
@@ -371,8 +371,8 @@ class Leader:
 
         # 3. Take the requests that it has reached from the queue again, and requeue the unfinished ones.
         started = [self._queue.popleft() for _ in range(batch.started)]
-        if waiting := [pending for pending in started if pending.waits]:
-            started = [pending for pending in started if not pending.waits]
+        if waiting := [pending for pending in started if pending.wait_reason]:
+            started = [pending for pending in started if not pending.wait_reason]
             self._postpone(waiting)
         # They go last, so that others get a turn.
         self._queue.extend(pending for pending in started if not pending.is_complete)
@@ -412,10 +412,10 @@ class Leader:
     def _postpone(self, waiting: list[_Pending]) -> None:
         """Keep retries whose attempts cannot run yet. They are in no entry, so they can still be rejected."""
         for pending in waiting:
-            if pending.waits is Decision.AWAIT_MEMBER:
+            if pending.wait_reason is Decision.AWAIT_MEMBER:
                 self._held.append(pending)
                 self._held_until = self._world.clock.monotonic() + _POLL_SECONDS
-            elif pending.waits is Decision.AWAIT_ENTRY:
+            elif pending.wait_reason is Decision.AWAIT_ENTRY:
                 self._suspects.appendleft(pending)
             else:
                 self._suspects.append(pending)
@@ -435,7 +435,7 @@ class Leader:
             self._reject(pending, rpc_errors.NOT_PROPOSED)
             return False
         if pending.entries:
-            pending.is_full = pending.recipient.is_behind or self._partial_bytes > PARTIAL_BYTES_MAX
+            pending.is_response_full = pending.recipient.is_behind or self._partial_bytes > PARTIAL_BYTES_MAX
         elif pending.recipient.is_behind:
             self._finish(pending, BACKLOG)
             return False
@@ -542,7 +542,7 @@ class Leader:
             # While Raft rejects proposals, a due timer or a deletion would be evaluated in a busy loop.
             self._should_pause = isinstance(outcome, RpcError)
         if has_attempt and error is None:
-            evaluator.attempts.replicating = ""
+            evaluator.attempts.replicating_token = ""
         for pending, is_last in parts:
             if error is None and isinstance(outcome, ApplyResult):
                 if pending.error is not None:
@@ -560,5 +560,5 @@ class Leader:
                     else error or rpc_errors.TIMEOUT,
                 )
         is_busy = has_attempt or evaluator.lifecycle.has_work or evaluator.lifecycle.has_changed_schemas
-        if self._queue or error or evaluator.next_timer is not None or self.rollout.activations or is_busy:
+        if self._queue or error or evaluator.next_due is not None or self.rollout.activations or is_busy:
             self._waker.wake()

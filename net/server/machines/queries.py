@@ -26,7 +26,7 @@ from ...common.fairness import Shares
 from ...common.wakeup import Waker
 from ...parts import MemberParts
 from ...response_memory import SMALL_BYTES, account_of
-from ...statemachine.call_log import CallLog, Job
+from ...statemachine.call_log import CallLog, UserCodeJob
 from ...statemachine.definition import Definition
 from ...statemachine.errors import Failure
 from ...statemachine.layout import SCHEMAS, Rows, Time
@@ -187,7 +187,7 @@ class Queries:
     def _close(self) -> None:
         self._is_closed = True
 
-    def _evaluate(self, queries: list[_Query], rows: Rows, log: CallLog) -> Job:
+    def _evaluate(self, queries: list[_Query], rows: Rows, log: CallLog) -> UserCodeJob:
         clock, size = self._world.clock.monotonic, 0
         for query in queries:
             calls = query.request.groups[0]
@@ -197,9 +197,9 @@ class Queries:
             call = Transaction(scope, function, calls.arguments[0])
             began = clock()
             outcome = yield call
-            failure = log.failure_in(call, outcome)
+            failure = log.log_and_return_failure(call, outcome)
             query.outcome = found = failure or outcome.result  # type: ignore[union-attr]
-            log.count(calls.machine, calls.method, 1, failure is not None, clock() - began)
+            log.record_metrics(calls.machine, calls.method, 1, failure is not None, clock() - began)
             size += len(found) if isinstance(found, bytes) else 0
             if self._is_closed or size >= _RESULT_BYTES_PER_JOB:
                 return

@@ -22,8 +22,8 @@ from tercet.core.rpc_errors import RpcRejected, Status
 from tercet.core.wire.proto import machines_pb2 as rpc
 from tercet.net.node.node import Node
 from tercet.net.statemachine.layout import EVENTS, SCHEMAS, EventLog
-from tercet.net.statemachine.operations import unavailable
-from tercet.net.statemachine.rewrite import converted_events
+from tercet.net.statemachine.operations import unavailability_error
+from tercet.net.statemachine.rewrite import deliverable_events
 from tercet.net.world import Clock
 
 from ..fanout import Fanout
@@ -57,7 +57,7 @@ class MachineEventService:
         await caller.require(partial(check_call, machine=request.machine, method="@events", kind=READ))
         groups = self._node.machine.custom.groups
         known = {*self._classes, *(name.decode() for name in groups.get(SCHEMAS, ()))}
-        if error := unavailable(groups, request.machine):
+        if error := unavailability_error(groups, request.machine):
             raise error
         if request.machine not in known:
             names = ", ".join(sorted(known)) or "none"
@@ -95,16 +95,18 @@ def _log_of(machine: Machine, name: str) -> EventLog:
 
 def _is_converting(machine: Machine, name: str, after: int) -> bool:
     events = _log_of(machine, name).after(after, 1)
-    return bool(events) and not converted_events(machine.custom.groups, name, events)
+    return bool(events) and not deliverable_events(machine.custom.groups, name, events)
 
 
 def _read_events(request: rpc.EventsRequest, machine: Machine) -> Steps[Reply]:
-    if error := unavailable(machine.custom.groups, request.machine):  # an operation began during the wait
+    if error := unavailability_error(
+        machine.custom.groups, request.machine
+    ):  # an operation began during the wait
         raise error
     log = _log_of(machine, request.machine)
     response = rpc.EventsResponse(first=log.first, last=log.last)
     events = [] if request.only_last else log.after(request.after)
-    for event, problem in converted_events(machine.custom.groups, request.machine, events):
+    for event, problem in deliverable_events(machine.custom.groups, request.machine, events):
         response.events.add(type=event.type, data="" if problem else event.data, error=problem)
     yield from ()  # ``EventLog.after`` bounds the response, so one step suffices
     return Reply(machine.revision, [response.SerializeToString()])

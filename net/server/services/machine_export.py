@@ -19,7 +19,7 @@ from tercet.net.node.node import Node
 from tercet.net.response_memory import account_of
 from tercet.net.statemachine.compatibility import contents_of
 from tercet.net.statemachine.layout import NOT_EXPORTED, stored_time
-from tercet.net.statemachine.operations import groups_of, require_stored
+from tercet.net.statemachine.operations import groups_of, require_schema_row
 from tercet.net.statemachine.schema import Schema
 
 from .caller import StreamCaller
@@ -60,7 +60,7 @@ class MachineExportService:
 def export_messages(groups: Mapping[str, Group], machine: str) -> Iterator[rpc.ExportResponse]:
     """Yield the schema and then the rows. Raises ``RpcRejected`` if the state machine is not available."""
     names = [name for name in groups_of(machine, groups) if not name.endswith(NOT_EXPORTED)]
-    schema = msgspec.msgpack.decode(require_stored(groups, machine), type=Schema)
+    schema = msgspec.msgpack.decode(require_schema_row(groups, machine), type=Schema)
     yield rpc.ExportResponse(
         schema=msgspec.msgpack.encode(replace(schema, exported=contents_of(groups, machine, schema))),
         row_count=sum(len(groups[name]) for name in names),

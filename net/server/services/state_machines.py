@@ -44,7 +44,7 @@ from tercet.net.statemachine.requests import (
     SubscriptionChange,
 )
 from tercet.net.statemachine.schema import Schema, stored_schemas
-from tercet.net.statemachine.subscriptions import check_name, method_of
+from tercet.net.statemachine.subscriptions import check_name, pseudo_method_name
 from tercet.net.storage.quota import Quota
 from tercet.net.world import World
 
@@ -235,7 +235,7 @@ class MachineService:
                 request.name, request.action, None if is_oldest else request.position
             ),
         )
-        groups = [Calls(request.machine, method_of(request.name), [])]
+        groups = [Calls(request.machine, pseudo_method_name(request.name), [])]
         outcome = (await self._submit(caller, Action.CALL, groups, options)).groups[0][0]
         if isinstance(outcome, Failure):
             raise RpcRejected(Status(outcome.code), outcome.message)

@@ -39,13 +39,13 @@ def test_leader_waits_for_a_silent_member_only_until_it_is_removed(
             peer_calls=SimpleNamespace(register=lambda *_: None, call_member=unreachable),
         )
         attempts, begun = Attempts(PendingRows({}), LEADER), world.clock.monotonic()
-        attempts.questions["token"] = SILENT
+        attempts.members_to_ask["token"] = SILENT
         async with trio.open_nursery() as nursery:
             AttemptChecks(world, parts, lambda: attempts).start(nursery, attempts)
-            while not attempts.answers:
+            while not attempts.crash_reports:
                 if world.clock.monotonic() - begun >= removed_after:
                     removed[SILENT] = None
                 await world.clock.sleep(0.1)
-        return world.clock.monotonic() - begun, attempts.answers
+        return world.clock.monotonic() - begun, attempts.crash_reports
 
     assert run_in_world(main) == (pytest.approx(seconds, abs=0.5), {"token": has_stopped})

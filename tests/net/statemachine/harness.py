@@ -63,7 +63,7 @@ class Harness:
     def run(self, *requests: Progress, activations: list[Definition] | None = None) -> Batch:
         """Evaluate and apply one entry, and further ones while a timer waits for its attempt."""
         batch = self.run_entry(*requests, activations=activations)
-        while self.evaluator.waiting_timers:
+        while self.evaluator.awaiting_attempt:
             batch.exceeds_quota |= self.run_entry().exceeds_quota
         return batch
 
@@ -78,7 +78,7 @@ class Harness:
         payload = msgspec.msgpack.encode(self.evaluator.take_entry(term, index, 0))
         entry = Entry(term=term, index=index, data=encode_command(Command.MACHINE_WRITES, 1, index, payload))
         assert self.member.apply(entry).error is None
-        self.evaluator.attempts.replicating = ""
+        self.evaluator.attempts.replicating_token = ""
         for (_, key), value in self.member.take_changes().items():
             self.backend.pop(key, None)
             if value is not None:
@@ -90,7 +90,7 @@ class Harness:
     def request(self, calls: Calls, user: str = "", action: Action = Action.CALL) -> list[Any]:
         """Run a request to its end, and return the decoded result or the ``Failure`` of each call."""
         progress = Progress(Request(Identity(user, 0), [calls], 0, action=action))
-        if (due := self.evaluator.next_timer) is not None and due <= self.time:
+        if (due := self.evaluator.next_due) is not None and due <= self.time:
             self.run()
         while not progress.is_complete:
             self.run(progress)
@@ -104,9 +104,9 @@ class Harness:
     def rewrite(self, entries: int = 1000) -> None:
         """Evaluate up to this many entries, while a rewrite or a timer is due within a second."""
         for _ in range(entries):
-            if self.evaluator.next_timer is None or self.evaluator.next_timer > self.time + 1:
+            if self.evaluator.next_due is None or self.evaluator.next_due > self.time + 1:
                 return
-            self.time = max(self.time, self.evaluator.next_timer)
+            self.time = max(self.time, self.evaluator.next_due)
             self.run()
 
     def state(self) -> dict[str, dict[bytes, bytes]]:

@@ -91,7 +91,9 @@ def lead_until_stable(
                 for _ in range(8):
                     harness.time += 0.1
                     step()
-                    known.answers |= {one: is_noticed and one in stopped_in for one in known.questions}
+                    known.crash_reports |= {
+                        one: is_noticed and one in stopped_in for one in known.members_to_ask
+                    }
             except Stopped:
                 continue
             break
@@ -269,7 +271,9 @@ def test_timer_is_blamed_for_the_crash_of_a_leader_only_if_that_member_stays_dow
 
     decide = attempts.Attempts.decide
 
-    def stop_before_running(self: attempts.Attempts, one: attempts.Suspect, now: float) -> attempts.Decision:
+    def stop_before_running(
+        self: attempts.Attempts, one: attempts.CrashSuspect, now: float
+    ) -> attempts.Decision:
         """Wake the scenario when the first attempt is committed, and keep its leader from running it."""
         decision = decide(self, one, now)
         if decision is attempts.Decision.RUN and started and (not started[0].is_set() or self is first[0]):
@@ -306,7 +310,9 @@ def test_attempt_of_a_dead_leader_does_not_block_later_calls_without_arguments(
     doomed: list[attempts.Attempts] = []  # of the leader that crashes before it runs its attempt
     committed: list[trio.Event] = []
 
-    def stop_before_running(self: attempts.Attempts, call: attempts.Suspect, now: float) -> attempts.Decision:
+    def stop_before_running(
+        self: attempts.Attempts, call: attempts.CrashSuspect, now: float
+    ) -> attempts.Decision:
         decision = decide(self, call, now)
         if decision is attempts.Decision.RUN and doomed in ([], [self]):
             doomed[:] = [self]
@@ -348,8 +354,8 @@ def test_new_requests_with_a_harmful_call_stop_a_bounded_number_of_leaders(
         harness.run(Progress(request))
         harness.run(Progress(request))
         if not responds:
-            harness.evaluator.attempts.unanswered.update(harness.evaluator.attempts.questions)
-            harness.evaluator.attempts.questions.clear()
+            harness.evaluator.attempts.unanswered_tokens.update(harness.evaluator.attempts.members_to_ask)
+            harness.evaluator.attempts.members_to_ask.clear()
 
     assert lead_until_stable(harness, monkeypatch, lambda call: True, step) == leaders
 

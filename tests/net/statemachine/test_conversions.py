@@ -447,8 +447,8 @@ def test_conversion_that_stops_its_members_is_given_up_until_it_changes() -> Non
         harness.restart()
         harness.run_entry()
         attempts = harness.evaluator.attempts
-        attempts.answers |= dict.fromkeys(attempts.questions, True)
-        if attempts.questions:
+        attempts.crash_reports |= dict.fromkeys(attempts.members_to_ask, True)
+        if attempts.members_to_ask:
             harness.time += 1
             harness.run_entry()  # the entry after this one, in which the batch runs, is lost
     harness.rewrite()

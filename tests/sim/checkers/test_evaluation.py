@@ -17,7 +17,7 @@ from tercet.net.statemachine.definition import definition_of
 from tercet.net.statemachine.sessions import Sessions, _Session
 from tercet.sim.run import ClientContext, run_simulation
 
-_forget_oldest = Sessions._forget_oldest
+_delete_oldest_results = Sessions._delete_oldest_results
 
 
 class _Calls:
@@ -33,13 +33,14 @@ class _Calls:
 
 
 def _forget_and_miscount(self: Sessions, session: _Session) -> None:
-    _forget_oldest(self, session)
-    session.user.commands += 1
+    _delete_oldest_results(self, session)
+    session.user.command_count += 1
 
 
 @pytest.mark.parametrize(("plant", "rule"), [
     (resolve_mutation("overdue-timer-fires-twice").apply, "evaluation equals application"),
-    (partial(replaced, Sessions, "_forget_oldest", _forget_and_miscount), "evaluation equals application"),
+    (partial(replaced, Sessions, "_delete_oldest_results", _forget_and_miscount),
+     "evaluation equals application"),
     (resolve_mutation("result-before-commit").apply, "result after apply"),
     (resolve_mutation("query-sees-pending-writes").apply, "committed read"),
 ])  # fmt: skip

@@ -458,7 +458,7 @@ class Releases(ClusterMachine):
 def _slow_rewrites(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Rewrite one value every two seconds, so that calls, faults and releases meet unfinished rewrites."""
     monkeypatch.setattr(rewrite, "_BYTES_MAX", 1)
-    monkeypatch.setattr(rewrite, "_SECONDS", 2.0)
+    monkeypatch.setattr(rewrite, "_BATCH_SECONDS", 2.0)
     yield
     sys.modules.pop(MODULE, None)
 

@@ -25,7 +25,7 @@ from tercet.net.client.lease import LeaseLost
 from tercet.net.client.observe import is_transient
 from tercet.net.client.state_machines import EventsLost, NamedSubscription, Subscription
 from tercet.net.statemachine import layout
-from tercet.net.statemachine.subscriptions import method_of
+from tercet.net.statemachine.subscriptions import pseudo_method_name
 
 from ..base import Anomaly, FeatureClient
 from ..client_group import (
@@ -295,7 +295,7 @@ class _NamedModel:
         """
         feature = self.feature
         # The keys of the subscription's lock are below this prefix, so deleting them evicts the consumer.
-        lock_prefix = f"machine/journal/{method_of(_NAME)}/"
+        lock_prefix = f"machine/journal/{pseudo_method_name(_NAME)}/"
         await feature.expect_ok("delete", partial(feature.db.delete, prefix=lock_prefix), key=lock_prefix)
         await events.acknowledge(position)
         raise Anomaly(f"an evicted consumer has acknowledged event {position}", violates="fencing")

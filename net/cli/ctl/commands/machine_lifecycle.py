@@ -97,10 +97,10 @@ async def _export(settings: Settings, name: str, path: str, show: _Show) -> int:
             call.send(rpc.ExportRequest(machine=name).SerializeToString(), end=True)
             while (message := await call.receive()) is not None:
                 file.write(writer.add(rpc.ExportResponse.FromString(message)))
-                show("exporting", writer.rows, writer.row_count or 0)
+                show("exporting", writer.rows_written, writer.row_count or 0)
         file.write(writer.finish())
         file.finish()
-        return writer.rows
+        return writer.rows_written
     except TercetError as error:
         advice = "" if writer.row_count is None else f"; {path} was not written: run the command again"
         raise Failure(ERROR, _message(error) + advice) from None
