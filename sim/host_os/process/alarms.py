@@ -27,8 +27,8 @@ _ITIMER_REAL: Final = 0
 _CPU_TIMERS: Final = (1, 2)  # ITIMER_VIRTUAL and ITIMER_PROF
 _SECONDS_MAX: Final = (1 << 63) / 1e9
 _C_INT_LIMIT: Final = 1 << 31
-_MICROSECOND: Final = 1000  # in ns; the resolution of these calls
-_PERIOD_MIN: Final = 50_000  # in ns; Linux merges the signals that a process cannot handle in time
+_NS_PER_MICROSECOND: Final = 1000  # these calls have a resolution of 1 µs
+_PERIOD_MIN_NS: Final = 50_000  # Linux merges the signals that a process cannot handle in time
 
 
 class _Alarm:
@@ -42,59 +42,61 @@ class _Alarm:
         self._timer = self._clock.start_timer(delay_ns, self)  # calls ``fire`` for the next signal
         # The timer stops when its process ends. The class only serves as a unique key.
         process.on_end[_Alarm] = self.stop
-        self._table = _alarms()  # has this object while it runs
-        self._table[process] = self
+        self._alarm_by_process = _running_alarms()  # has this object while it runs
+        self._alarm_by_process[process] = self
 
     def stop(self) -> None:
         """Cancel the timer, and remove it from its process."""
         self._clock.stop_timer(self._timer)
         self._process.on_end.pop(_Alarm, None)
-        del self._table[self._process]
+        del self._alarm_by_process[self._process]
 
-    def remaining(self) -> int:
+    def remaining_ns(self) -> int:
         """Return the ns until the next signal. Linux reports at least 1 µs for a running timer."""
-        return max(self._timer.deadline - self._clock.monotonic_ns(), _MICROSECOND)
+        return max(self._timer.deadline - self._clock.monotonic_ns(), _NS_PER_MICROSECOND)
 
     def fire(self) -> bool:
         """Send SIGALRM, and restart a periodic timer. The clock calls this. Return whether it was sent."""
         process = self._process
         # The timer may have been stopped or replaced while a pause had deferred this call.
-        if not process.alive or self._table.get(process) is not self:
+        is_current_alarm = self._alarm_by_process.get(process) is self
+        if not process.alive or not is_current_alarm:
             return False
         if process.host.blocked:  # the host is paused, and calls this method again when it continues
             process.host.defer(self)
             return False
         if self.interval_ns:
-            self._restart()
+            self._schedule_next_signal()
         else:
             self.stop()
         send(process, getattr(signal, "SIGALRM"))  # noqa: B009 - not on Windows
         return True
 
-    def _restart(self) -> None:
+    def _schedule_next_signal(self) -> None:
         """Start the timer for the next signal on the original schedule. Those missed in a pause are lost."""
-        period_ns = max(self.interval_ns, _PERIOD_MIN)
+        period_ns = max(self.interval_ns, _PERIOD_MIN_NS)
         lateness_ns = self._clock.monotonic_ns() - self._timer.deadline
-        self._timer = self._clock.start_timer(period_ns - lateness_ns % period_ns, self)
+        elapsed_in_period_ns = lateness_ns % period_ns
+        self._timer = self._clock.start_timer(period_ns - elapsed_in_period_ns, self)
 
 
 class _Alarms(dict[Process, _Alarm]):
     """The running timers of a run."""
 
 
-def _alarms() -> _Alarms:
+def _running_alarms() -> _Alarms:
     return current_kernel().singleton(_Alarms)
 
 
-def _setting(running: _Alarm | None) -> tuple[float, float]:
+def _remaining_and_interval(running: _Alarm | None) -> tuple[float, float]:
     """Return the seconds until a timer fires and the seconds of its interval, as ``getitimer`` does."""
     if running is None:
         return 0.0, 0.0
-    remaining_microseconds = running.remaining() // _MICROSECOND
+    remaining_microseconds = running.remaining_ns() // _NS_PER_MICROSECOND
     return remaining_microseconds / 1e6, running.interval_ns / 1e9
 
 
-def _nanoseconds(seconds: float) -> int:
+def _validated_ns(seconds: float) -> int:
     """Validate an argument of ``setitimer`` as CPython does, and round it up to whole µs. Return ns."""
     if math.isnan(seconds):
         raise ValueError("Invalid value NaN (not a number)")
@@ -103,7 +105,7 @@ def _nanoseconds(seconds: float) -> int:
     if seconds < 0:
         raise _invalid_argument()
     microseconds = round(seconds * 1e6, 3)  # so that a floating-point error is not rounded up
-    return math.ceil(microseconds) * _MICROSECOND
+    return math.ceil(microseconds) * _NS_PER_MICROSECOND
 
 
 def _invalid_argument() -> OSError:
@@ -120,7 +122,7 @@ def get_timer(which: int, /) -> tuple[float, float]:
         return 0.0, 0.0
     if which != _ITIMER_REAL:
         raise _invalid_argument()
-    return _setting(_alarms().get(process))
+    return _remaining_and_interval(_running_alarms().get(process))
 
 
 def set_timer(which: int, seconds: float, interval: float = 0.0, /) -> tuple[float, float]:
@@ -134,8 +136,8 @@ def set_timer(which: int, seconds: float, interval: float = 0.0, /) -> tuple[flo
     Raises:
         Escape: The timer would count CPU time, or the caller is the test function.
     """
-    delay_ns = _nanoseconds(seconds)
-    interval_ns = _nanoseconds(interval)
+    delay_ns = _validated_ns(seconds)
+    interval_ns = _validated_ns(interval)
     starts_timer = delay_ns > 0
     process = system_call()
     if index(which) in _CPU_TIMERS:
@@ -148,8 +150,8 @@ def set_timer(which: int, seconds: float, interval: float = 0.0, /) -> tuple[flo
     if starts_timer and is_test_function:
         refuse("signal.setitimer", "the test function handles no signals; run this code on a host")
 
-    previous_alarm = _alarms().get(process)
-    previous_setting = _setting(previous_alarm)
+    previous_alarm = _running_alarms().get(process)
+    previous_setting = _remaining_and_interval(previous_alarm)
     if previous_alarm is not None:
         previous_alarm.stop()
     if starts_timer:

@@ -30,46 +30,47 @@ __all__ = [
     "wall_ns",
 ]  # fmt: skip
 
-_seed_generator = random.Random.seed
-_add_log_handler = logging.Logger.addHandler
+_real_seed = random.Random.seed
+_real_add_handler = logging.Logger.addHandler
 _UUID_EPOCH: Final = 0x01B21DD213814000  # 1970, in units of 100 ns since 1582 (RFC 9562, section 5.1)
 _CLOCK_REALTIME: Final = 0
 #: The fields of the real ``os.uname``, which Windows lacks.
-_SYSTEM: Final = tuple(getattr(os, "uname", tuple)())
+_REAL_UNAME: Final = tuple(getattr(os, "uname", tuple)())
 _SEED_BYTES: Final = 32
 
 
-def _clock() -> HostClock | None:
-    """Return the clock of the caller's host, or None if the caller belongs to no process.
+def _clock_for_reading() -> HostClock | None:
+    """Count a reading of the clock, and return that of the caller's host. Return None outside any process.
 
-    A loop that waits by reading the clock would never end, because computing takes no virtual time. So a
-    thread that calls this very often is made to sleep, and a main thread also runs its signal handlers here.
+    Computing takes no virtual time, so a loop that waits by reading the clock would never end. To let it end,
+    a thread sleeps here after many readings, and a main thread runs its signal handlers here.
     """
     thread = None if Kernel.current is None else Kernel.current.thread
     if thread is None:  # the caller is a Trio task, or is outside the simulation
         process = CURRENT_PROCESS.get(None)
         return None if process is None else machine_of(process).clock
     thread.charge()  # sleeps after many calls at one virtual time
-    if thread.state.caught_signals and thread.thread is thread.main:
+    is_main_thread = thread.thread is thread.main
+    if is_main_thread and thread.state.caught_signals:
         thread.state.run_signal_handlers()
     return machine_of(thread.process).clock
 
 
-def _elapsed_ns() -> int:
-    """Return the time that file calls and process starts have taken."""
+def _time_spent_in_calls_ns() -> int:
+    """Return the total time that file calls and process starts have added to the clocks of programs."""
     return 0 if Kernel.current is None else Kernel.current.durations.elapsed_ns
 
 
 def wall_ns() -> int:
-    """Stand in for ``time.time_ns``."""
-    clock = _clock()
-    return 0 if clock is None else clock.wall_ns() + _elapsed_ns()
+    """Stand in for ``time.time_ns``. Code that belongs to no simulated process gets 0."""
+    clock = _clock_for_reading()
+    return 0 if clock is None else clock.wall_ns() + _time_spent_in_calls_ns()
 
 
 def monotonic_ns() -> int:
     """Stand in for ``time.monotonic_ns``, and for the clocks that count CPU time."""
-    clock = _clock()
-    return 0 if clock is None else clock.monotonic_ns() + _elapsed_ns()
+    clock = _clock_for_reading()
+    return 0 if clock is None else clock.monotonic_ns() + _time_spent_in_calls_ns()
 
 
 def clock_ns(clock: int) -> int:
@@ -110,20 +111,24 @@ def seed_generator(generator: random.Random, a: Any = None, version: int = 2) ->
     seed = a  # the parameter has the name that ``Random.seed`` gives it
     if seed is None:
         seed = int.from_bytes(urandom(_SEED_BYTES))
-    _seed_generator(generator, seed, version)
+    _real_seed(generator, seed, version)
 
 
 def time_based_uuid(node: int | None = None, clock_seq: int | None = None) -> uuid.UUID:
     """Stand in for ``uuid.uuid1``: the host's time, with a random clock sequence and node by default."""
     ticks = wall_ns() // 100 + _UUID_EPOCH  # a UUID counts units of 100 ns since 1582
-    # The fields of RFC 9562, section 5.1. ``uuid.UUID`` adds the bits for the version and the variant.
+    sequence_bytes = os.urandom(2) if clock_seq is None else (clock_seq & 0x3FFF).to_bytes(2)  # 14 bits
+    node_bytes = os.urandom(6) if node is None else node.to_bytes(6)
+    # ``uuid.UUID`` adds the bits for the version and the variant.
+    return uuid.UUID(bytes=_uuid_time_fields(ticks) + sequence_bytes + node_bytes, version=1)
+
+
+def _uuid_time_fields(ticks: int) -> bytes:
+    """Return the first 8 bytes of a version 1 UUID, which hold the time (RFC 9562, section 5.1)."""
     time_low = ticks & 0xFFFF_FFFF
     time_mid = (ticks >> 32) & 0xFFFF
     time_high = ticks >> 48
-    timestamp = (time_low << 32) | (time_mid << 16) | time_high
-    sequence_bytes = os.urandom(2) if clock_seq is None else (clock_seq & 0x3FFF).to_bytes(2)
-    node_bytes = os.urandom(6) if node is None else node.to_bytes(6)
-    return uuid.UUID(bytes=timestamp.to_bytes(8) + sequence_bytes + node_bytes, version=1)
+    return ((time_low << 32) | (time_mid << 16) | time_high).to_bytes(8)
 
 
 def process_id() -> int:
@@ -135,7 +140,7 @@ def process_id() -> int:
 
 def uname() -> os.uname_result:
     """Stand in for ``os.uname``: the real system's fields, with the name of the caller's host."""
-    system, _, release, version, machine = _SYSTEM
+    system, _, release, version, machine = _REAL_UNAME
     return os.uname_result((system, current_process().host.name, release, version, machine))
 
 
@@ -144,14 +149,15 @@ def add_log_handler(logger: logging.Logger, handler: logging.Handler) -> None:
 
     Programs that run as functions share the test's loggers, so a handler would otherwise outlive its program.
     """
-    # A program that runs as a command has its own copy of ``logging``, with another ``Logger`` class.
+    # A command has its own copy of ``logging``, whose loggers are not instances of this class.
     is_shared_logger = isinstance(logger, logging.Logger)
     # A handler that a module adds while it is imported has to stay, because the import is not repeated.
     if is_shared_logger and handler not in logger.handlers and not is_importing():
         process = current_process()
         process.check()  # raises if the process is dead, because it would then never remove the handler
-        process.on_end[logger, id(handler)] = partial(_remove_log_handler, logger, handler)
-    _add_log_handler(logger, handler)
+        unique_key = (logger, id(handler))
+        process.on_end[unique_key] = partial(_remove_log_handler, logger, handler)
+    _real_add_handler(logger, handler)
 
 
 def _remove_log_handler(logger: logging.Logger, handler: logging.Handler) -> None:

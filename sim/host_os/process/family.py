@@ -59,12 +59,18 @@ def adopt(child: Process, descriptors: Iterable[int]) -> None:
         kernel.pass_on(descriptor, child)
     parent_state.children.append(child)
 
-    # When either process ends, it must now close the descriptors that it shares, and notify its relatives.
-    # The parent may have these hooks already, from an earlier child. ``on_end`` is a dictionary of callbacks,
-    # so using the function as the key keeps it from being registered twice.
-    for process in (parent, child):
-        process.before_end = partial(_close_shared_descriptors, process)
-        process.on_end.setdefault(_notify_relatives, partial(_notify_relatives, process))
+    _install_end_hooks(parent)
+    _install_end_hooks(child)
+
+
+def _install_end_hooks(process: Process) -> None:
+    """Make a process close its shared descriptors and update its relatives when it ends.
+
+    Calling this again for the same process, as for each child of a parent, adds no second hook.
+    """
+    process.before_end = partial(_close_shared_descriptors, process)
+    hook_key = _update_relatives_at_end  # any constant that is unique to this hook
+    process.on_end.setdefault(hook_key, partial(_update_relatives_at_end, process))
 
 
 def _inherit_settings(child: ProcessState, parent: ProcessState) -> None:
@@ -100,7 +106,7 @@ def _close_shared_descriptors(process: Process) -> None:
             kernel.close(number, process)
 
 
-def _notify_relatives(process: Process) -> None:
+def _update_relatives_at_end(process: Process) -> None:
     """Handle the end of a process: orphan its children, and send SIGCHLD to its parent.
 
     If it was the first process of a program, also kill all its descendants.
@@ -112,21 +118,24 @@ def _notify_relatives(process: Process) -> None:
     state = kernel.state(process)
     for child in state.children:
         kernel.state(child).parent = None
-    # ``descendants_of`` returns the other processes of the program that began with ``process``. The list is
-    # therefore empty unless ``process`` is the first process of a program.
-    for descendant in descendants_of(process):
+    for descendant in descendants_of(process):  # none, unless it was the first process of a program
         kernel.sim.end_process(descendant, "SIGKILL")
     if state.parent is not None and state.parent.alive:
-        parent_state = kernel.state(state.parent)
-        # As on Linux, a parent that ignores SIGCHLD need not wait for its children, and cannot.
-        if parent_state.signal_handlers.get(_SIGCHLD) is signal.SIG_IGN:
-            parent_state.children.remove(process)
-        parent_state.child_ended.fire()  # wakes a parent that is in ``waitpid``
-        signals.send(state.parent, _SIGCHLD)
+        _notify_parent(state.parent, ended_child=process)
+
+
+def _notify_parent(parent: Process, ended_child: Process) -> None:
+    """Wake a parent that is in ``waitpid``, and send it SIGCHLD."""
+    state = current_kernel().state(parent)
+    # As on Linux, a parent that ignores SIGCHLD need not wait for its children, and cannot.
+    if state.signal_handlers.get(_SIGCHLD) is signal.SIG_IGN:
+        state.children.remove(ended_child)
+    state.child_ended.fire()
+    signals.send(parent, _SIGCHLD)
 
 
 def parent_id() -> int:
-    """Stand in for ``os.getppid``."""
+    """Stand in for ``os.getppid``. A process without a parent gets 1, the PID of init."""
     parent = current_kernel().state().parent
     return 1 if parent is None else parent.pid
 
@@ -134,7 +143,7 @@ def parent_id() -> int:
 # -- waiting --------------------------------------------------------------------------------------
 
 
-def _await_child(pid: int, options: int) -> Process | None:
+def _wait_and_reap(pid: int, options: int) -> Process | None:
     """Wait until a child of the caller has ended, and return it. This is the core of ``waitpid``.
 
     The caller then forgets the child, so that no later wait returns it, unless ``options`` has WNOWAIT.
@@ -149,7 +158,8 @@ def _await_child(pid: int, options: int) -> Process | None:
     Raises:
         ChildProcessError: No child is selected.
     """
-    state = current_kernel().state(system_call())
+    caller = system_call()
+    state = current_kernel().state(caller)
 
     def can_stop_waiting() -> bool:
         children = _select_children(state, pid)
@@ -177,7 +187,7 @@ def _select_children(parent: ProcessState, pid: int) -> list[Process]:
     return [child for child in parent.children if kernel.state(child).group == group]
 
 
-def _fatal_signal(child: Process) -> int:
+def _fatal_signal_number(child: Process) -> int:
     """Return the number of the signal that has ended a process, or 0."""
     name = child.fatal_signal
     if not name:
@@ -189,13 +199,13 @@ def _fatal_signal(child: Process) -> int:
 
 def wait_for_pid(pid: int, options: int, /) -> tuple[int, int]:
     """Stand in for ``os.waitpid``."""
-    child = _await_child(index(pid), index(options))
+    child = _wait_and_reap(index(pid), index(options))
     # With WNOHANG, this is the result if no child has ended.
     if child is None:
         return 0, 0
     # A wait status has the fatal signal in its low byte, or else the exit code in the byte above.
     if child.fatal_signal:
-        return child.pid, _fatal_signal(child)
+        return child.pid, _fatal_signal_number(child)
     return child.pid, current_kernel().state(child).exit_code << _EXIT_CODE_SHIFT
 
 
@@ -205,12 +215,12 @@ def wait_for_id(kind: int, number: int, options: int, /) -> Any:
     pid_by_kind = {_P_ALL: _ANY_CHILD, _P_PID: number, _P_PGID: -number}
     if kind not in pid_by_kind:
         raise os_error(errno.EINVAL)
-    child = _await_child(pid_by_kind[kind], options)
+    child = _wait_and_reap(pid_by_kind[kind], options)
     if child is None:  # ``options`` has WNOHANG, and no child has ended
         return None
     if child.fatal_signal:
         si_code = _CLD_KILLED
-        si_status = _fatal_signal(child)
+        si_status = _fatal_signal_number(child)
     else:
         si_code = _CLD_EXITED
         si_status = current_kernel().state(child).exit_code
@@ -222,8 +232,10 @@ def wait_for_id(kind: int, number: int, options: int, /) -> Any:
 
 def set_group(pid: int, group: int, /) -> None:
     """Stand in for ``os.setpgid``. The PID 0 means the caller, and the group 0 means that process's PID."""
-    process = signals.find_process(system_call(), index(pid))
-    current_kernel().state(process).group = index(group) or process.pid
+    caller = system_call()
+    process = signals.find_process(caller, index(pid))
+    group = index(group)
+    current_kernel().state(process).group = process.pid if group == 0 else group
 
 
 def start_session() -> None:

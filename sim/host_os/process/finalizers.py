@@ -16,10 +16,9 @@ The owner of an object follows from its position in the collector's youngest gen
 creation. A run disables automatic collection, and this module creates a marker whenever another process gets
 the turn. It reads the generation before each collection.
 
-Terms: the *role* of a class is the kind of finalizer that its instances have. An *owner* is a process, or
-None for the objects that a module creates while it is imported. To *hold* an object is to keep a strong
-reference to it, which postpones its finalizer. Code *without any system* gets an error from each system call,
-whether simulated or real.
+Terms: an *owner* is a process, or None for the objects that a module creates while it is imported. To *hold*
+an object is to keep a strong reference to it, which postpones its finalizer. Code *without any system* gets
+an error from each system call, whether simulated or real.
 """
 
 from __future__ import annotations
@@ -56,30 +55,39 @@ __all__ = [
     "show_warning",
 ]  # fmt: skip
 
-#: The kind of finalizer that the instances of a class have; see ``_role_of``. "" means none that matters.
-_Role: TypeAlias = Literal["", "marker", "destructor", "frame", "reference", "log handler", "buffer"]
+#: The kind of finalizer that the instances of a class have. "" means none that matters.
+_FinalizerKind: TypeAlias = Literal[
+    "", "marker", "destructor", "generator", "weak reference", "log handler", "buffered file"
+]
 
 _WRITE_BUFFERS: Final = frozenset({io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom})
 #: The finalizers of these packages belong to the simulation or the test runner, and use no files.
 _INFRASTRUCTURE: Final = ("tercet.sim.", "trio.", "outcome.", "hypothesis.", "_pytest.", "pluggy.")
 #: The weak reference callbacks of these modules only update their own tables.
-_BOOKKEEPERS: Final = ("weakref.", "_weakrefset.", "logging.", "threading.", "functools.", "concurrent.")
+_MODULES_WITH_HARMLESS_CALLBACKS: Final = (
+    "weakref.",
+    "_weakrefset.",
+    "logging.",
+    "threading.",
+    "functools.",
+    "concurrent.",
+)
 _FRAME_ATTRIBUTES: Final = {
     GeneratorType: "gi_frame",
     CoroutineType: "cr_frame",
     AsyncGeneratorType: "ag_frame",
 }
 #: The opcode with which each ``except`` and ``finally`` block begins.
-_BEGINS_HANDLER: Final = opmap["PUSH_EXC_INFO"]
+_EXCEPTION_HANDLER_OPCODE: Final = opmap["PUSH_EXC_INFO"]
 _CLOSE_ATTEMPTS: Final = 10  # each ``await`` in a ``finally`` block takes one
-_ROLES_MAX: Final = 10_000
+_CACHED_CLASSES_MAX: Final = 10_000
 #: Set while code runs on behalf of a process that has ended.
-_AFTER_DEATH: ContextVar[bool] = ContextVar("after_death", default=False)
+_IS_FINALIZING_DEAD_PROCESS: ContextVar[bool] = ContextVar("after_death", default=False)
 
-_create_finalizer = weakref.finalize.__init__
-_register_at_exit = atexit.register
-_load_module = importlib._bootstrap._load_unlocked  # type: ignore[attr-defined]
-_show_warning = warnings._showwarnmsg  # type: ignore[attr-defined]
+_real_finalize_init = weakref.finalize.__init__
+_real_atexit_register = atexit.register
+_real_load_module = importlib._bootstrap._load_unlocked  # type: ignore[attr-defined]
+_real_show_warning = warnings._showwarnmsg  # type: ignore[attr-defined]
 _OBJECT_FUNCTION: Final = ctypes.PYFUNCTYPE(None, ctypes.py_object)  # ``void f(PyObject *)``
 #: Calls the finalizer of an object and marks it as finalized, so that Python never calls it again.
 _call_finalizer = _OBJECT_FUNCTION(("PyObject_CallFinalizer", ctypes.pythonapi))
@@ -89,7 +97,7 @@ _drop_reference = _OBJECT_FUNCTION(("Py_DecRef", ctypes.pythonapi))
 _CALLBACK_OFFSET: Final = object.__basicsize__ + ctypes.sizeof(ctypes.c_void_p)
 
 
-class _Marker:
+class _OwnerMarker:
     """The objects that are created after this one belong to ``owner``; None means a module."""
 
     __slots__ = ("owner",)
@@ -103,31 +111,31 @@ def _is_program_code(function: object, excluded: tuple[str, ...] = _INFRASTRUCTU
     return type(function) is FunctionType and not f"{function.__module__}.".startswith(excluded)
 
 
-def _class_attribute(kind: type, name: str) -> object:
+def _class_attribute(cls: type, name: str) -> object:
     """Return an attribute that a class defines or inherits, or None. No code of a metaclass runs."""
-    for base in kind.__mro__:
+    for base in cls.__mro__:
         if name in vars(base):
             return vars(base)[name]
     return None
 
 
-def _role_of(kind: type) -> _Role:
+def _finalizer_kind_of(cls: type) -> _FinalizerKind:
     """Return which kind of cleanup the instances of a class need when their simulated process ends.
 
     The result is "" if they need none. It is "destructor" if freeing an instance runs a program's code.
     """
-    bases = kind.__mro__
-    # A marker needs no cleanup. It gets a role so that the scan for objects with a role also finds it.
-    if kind is _Marker:
+    bases = cls.__mro__
+    # A marker needs no cleanup, but the scan for objects with finalizers must find it too.
+    if cls is _OwnerMarker:
         return "marker"
-    if kind in (GeneratorType, CoroutineType, AsyncGeneratorType):  # closing one runs its ``finally`` blocks
-        return "frame"
+    if cls in (GeneratorType, CoroutineType, AsyncGeneratorType):  # closing one runs its ``finally`` blocks
+        return "generator"
     if weakref.ref in bases:  # it may have a callback
-        return "reference"
+        return "weak reference"
     if logging.Handler in bases:
         return "log handler"
 
-    destructor = _class_attribute(kind, "__del__")
+    destructor = _class_attribute(cls, "__del__")
     if destructor is None:
         return ""
     if _is_program_code(destructor):
@@ -135,27 +143,35 @@ def _role_of(kind: type) -> _Role:
     # All file classes derive from the built-in base class of ``io.IOBase``. Its destructor calls ``close``,
     # which a program can override.
     is_file_class = io.IOBase.__base__ in bases
-    if is_file_class and _is_program_code(_class_attribute(kind, "close")):
+    if is_file_class and _is_program_code(_class_attribute(cls, "close")):
         return "destructor"
     # A buffered file must be flushed when its process exits normally.
     if _WRITE_BUFFERS.intersection(bases):
-        return "buffer"
+        return "buffered file"
     return ""
 
 
-class _Roles(dict[type, _Role]):
-    """Caches ``_role_of`` for each class."""
+class _FinalizerKindCache(dict[type, _FinalizerKind]):
+    """Caches ``_finalizer_kind_of`` for each class."""
 
-    def __missing__(self, kind: type) -> _Role:
-        if len(self) >= _ROLES_MAX:  # programs can create classes in every run
+    def __missing__(self, cls: type) -> _FinalizerKind:
+        if len(self) >= _CACHED_CLASSES_MAX:  # programs can create classes in every run
             self.clear()
-        return self.setdefault(kind, _role_of(kind))
+        return self.setdefault(cls, _finalizer_kind_of(cls))
 
 
-_roles: Final = _Roles()
+_finalizer_kinds: Final = _FinalizerKindCache()
 
 
-class _Callback:
+def _markers_and_objects_with_finalizers(objects: list[Any]) -> Iterator[Any]:
+    """Select the markers, and the objects that need cleanup when their process ends. Keep their order."""
+    # There are many objects, and these iterators are fast because they run no Python code. ``compress`` skips
+    # each object whose kind is "".
+    kinds = map(_finalizer_kinds.__getitem__, map(type, objects))
+    return compress(objects, kinds)
+
+
+class _OwnedCallback:
     """Calls a function on behalf of the process that registered it, whichever process releases the object."""
 
     def __init__(self, function: Callable[..., Any], owner: Process | None) -> None:
@@ -178,12 +194,12 @@ class _Callback:
         owner = self._owner()  # follows the weak reference
         if owner is None or not owner.alive:
             return _call_after_death(call)
-        if owner is _caller():
+        if owner is _calling_process():
             return call()
         return _call_as(owner, call)
 
 
-def _caller() -> Process | None:
+def _calling_process() -> Process | None:
     """Return the simulated process of the calling thread or task, or None if it belongs to none."""
     with suppress(ProcessDied):
         return current_process()
@@ -200,7 +216,7 @@ def _call_as(process: Process | None, function: Callable[[], Any]) -> Any:
     # context names. So hide the running thread, and use a new context.
     context = Context()
     if process is None:
-        context.run(_AFTER_DEATH.set, True)  # ``is_silenced`` reads this
+        context.run(_IS_FINALIZING_DEAD_PROCESS.set, True)  # ``is_silenced`` reads this
     else:
         context.run(CURRENT_PROCESS.set, process)
     running_thread = kernel.thread
@@ -236,9 +252,10 @@ def _wrap_callback(reference: weakref.ref[Any], owner: Process | None) -> None:
         return
     # The attribute is read-only, so write the pointer in the C structure, and adjust the reference counts.
     pointer = ctypes.c_void_p.from_address(id(reference) + _CALLBACK_OFFSET)
-    if pointer.value != id(callback):  # this version of Python has another layout
+    has_expected_layout = pointer.value == id(callback)  # another version of Python may have another one
+    if not has_expected_layout:
         return
-    wrapper = _Callback(callback, owner)
+    wrapper = _OwnedCallback(callback, owner)
     _add_reference(wrapper)
     pointer.value = id(wrapper)
     _drop_reference(callback)
@@ -247,22 +264,26 @@ def _wrap_callback(reference: weakref.ref[Any], owner: Process | None) -> None:
 def _needs_wrapper(callback: Any) -> bool:
     """Return whether the callback of a weak reference may run a program's code, and is not wrapped yet.
 
-    The wrapper, a ``_Callback``, makes a callback run on behalf of the process that has registered it.
+    The wrapper, an ``_OwnedCallback``, makes a callback run on behalf of the process that has registered it.
     """
-    function = callback
-    while type(function) in (partial, MethodType):  # find the function inside
-        function = function.func if type(function) is partial else function.__func__
+    function = _innermost_function(callback)
     if function is None:  # the reference has no callback
         return False
-    # These need no wrapper: a ``_Callback`` is one, and ``create_finalizer`` has already wrapped the function
-    # inside a ``weakref.finalize``.
-    if type(function) in (_Callback, weakref.finalize):
+    # ``create_finalizer`` has already wrapped the function inside a ``weakref.finalize``.
+    if type(function) in (_OwnedCallback, weakref.finalize):
         return False
     if type(function) is FunctionType:
         # The callbacks of the simulator, the test runner and modules such as ``weakref`` use no files.
-        return _is_program_code(function, excluded=_INFRASTRUCTURE + _BOOKKEEPERS)
+        return _is_program_code(function, excluded=_INFRASTRUCTURE + _MODULES_WITH_HARMLESS_CALLBACKS)
     # Any other callable object may run a program's code, unless it is a built-in function.
     return not inspect.isbuiltin(function)
+
+
+def _innermost_function(function: Any) -> Any:
+    """Return the function inside any number of ``partial`` objects and bound methods."""
+    while type(function) in (partial, MethodType):
+        function = function.func if type(function) is partial else function.__func__
+    return function
 
 
 def _disable_destructors(objects: list[Any]) -> None:
@@ -270,19 +291,19 @@ def _disable_destructors(objects: list[Any]) -> None:
 
     Python finalizes an object only once. So finalize them now, while their classes have an empty ``__del__``.
     """
-    own_destructors = {kind: vars(kind).get("__del__") for kind in map(type, objects)}
+    own_destructors = {cls: vars(cls).get("__del__") for cls in map(type, objects)}
     try:
-        for kind in own_destructors:
-            type.__setattr__(kind, "__del__", lambda _: None)  # unlike ``setattr``, this bypasses a metaclass
+        for cls in own_destructors:
+            type.__setattr__(cls, "__del__", lambda _: None)  # unlike ``setattr``, this bypasses a metaclass
         for item in objects:
             _call_finalizer(ctypes.py_object(item))  # Python's C API, which also marks it as finalized
     finally:
         # Other instances of these classes belong to live processes, and still need the real method.
-        for kind, destructor in own_destructors.items():
+        for cls, destructor in own_destructors.items():
             if destructor is None:  # the class inherits it
-                type.__delattr__(kind, "__del__")
+                type.__delattr__(cls, "__del__")
             else:
-                type.__setattr__(kind, "__del__", destructor)
+                type.__setattr__(cls, "__del__", destructor)
 
 
 def _frame_of(item: Any) -> Any:
@@ -294,7 +315,7 @@ def _is_unstarted_coroutine(item: Any) -> bool:
     return type(item) is CoroutineType and inspect.getcoroutinestate(item) == inspect.CORO_CREATED
 
 
-def _has_cleanup(item: Any) -> bool:
+def _may_run_cleanup_code(item: Any) -> bool:
     """Return whether closing a generator or coroutine could run a program's ``except`` or ``finally``."""
     frame = _frame_of(item)
     if frame is None:  # it has finished
@@ -302,13 +323,12 @@ def _has_cleanup(item: Any) -> bool:
     module = str(frame.f_globals.get("__name__"))
     if module.startswith((*_INFRASTRUCTURE, "contextlib")):  # the code is not the program's
         return False
-    # Each ``except`` and ``finally`` block begins with the opcode ``_BEGINS_HANDLER``. This searches the
-    # whole function for it, wherever the function is suspended, so it errs on the side of True.
+    # Look for a handler anywhere in the function, wherever it is suspended. This errs on the side of True.
     opcodes = frame.f_code.co_code[::2]  # each instruction has an opcode byte and an argument byte
-    return _BEGINS_HANDLER in opcodes
+    return _EXCEPTION_HANDLER_OPCODE in opcodes
 
 
-def _close(item: Any) -> None:
+def _force_close(item: Any) -> None:
     """Close a generator or coroutine of a dead process, and ignore its errors.
 
     An attempt fails if a ``finally`` block yields or awaits, so this repeats until the item has finished.
@@ -333,7 +353,7 @@ def _frames_of_tasks(task: trio.lowlevel.Task) -> Iterator[object]:
             yield from _frames_of_tasks(child)
 
 
-class _Owned:
+class _OwnedObjects:
     """The objects of one process that have finalizers, in order of creation."""
 
     def __init__(self) -> None:
@@ -360,16 +380,17 @@ class _Owned:
         now, on behalf of whichever process is running. An object in use must be removed, so that it is freed
         as soon as its program drops it.
         """
-        # ``getrefcount`` also counts the temporary references that this expression creates. A new object has
-        # no other references, so its count shows how many are temporary.
-        *counts, count_of_new_object = map(sys.getrefcount, [*self.held, object()])
+        # ``getrefcount`` also counts temporary references. To learn how many, measure a new object too, which
+        # has no other references.
+        counts = list(map(sys.getrefcount, [*self.held, object()]))
+        count_of_new_object = counts.pop()
         count_of_garbage = count_of_new_object + 1  # the one reference from ``held``
         self.held = [item for item, count in zip(self.held, counts, strict=True) if count == count_of_garbage]
 
-    def find(self, role: _Role) -> list[Any]:
+    def find(self, kind: _FinalizerKind) -> list[Any]:
         """Return the live objects that have this kind of finalizer."""
         items = (reference() for reference in self.references)
-        return [item for item in items if item is not None and _roles[type(item)] == role]
+        return [item for item in items if item is not None and _finalizer_kinds[type(item)] == kind]
 
 
 class Owners(trio.abc.Instrument):
@@ -377,10 +398,10 @@ class Owners(trio.abc.Instrument):
 
     def __init__(self) -> None:
         #: The objects with finalizers, by the process that has created them. None stands for all modules.
-        self._owned: dict[Process | None, _Owned] = {}
-        self._markers: list[_Marker] = []  # keeps those in the youngest generation alive
-        self._owner: Process | None = None  # of the objects that are created now
-        self._is_assigning = False  # ``_assign_new_objects`` has started the collection in progress
+        self._owned: dict[Process | None, _OwnedObjects] = {}
+        self._markers: list[_OwnerMarker] = []  # keeps those in the youngest generation alive
+        self._current_owner: Process | None = None  # of the objects that are created now
+        self._is_own_collection = False  # ``_record_new_objects`` has started the collection in progress
 
     @contextmanager
     def tracking(self) -> Iterator[None]:
@@ -394,9 +415,9 @@ class Owners(trio.abc.Instrument):
             trio.lowlevel.remove_instrument(self)
             gc.callbacks.remove(self._on_collection)
             # Find the owners of the last objects, so that no finalizer of this run is left for a later one.
-            self._read_youngest_generation()
+            self._scan_youngest_generation()
             for owner in list(self._owned):
-                self._release(owner)
+                self._disable_and_forget(owner)
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
         """Attribute new objects to the process of the task that Trio is about to run.
@@ -404,51 +425,48 @@ class Owners(trio.abc.Instrument):
         This also covers simulated threads, because each runs during a step of its task.
         """
         process = task.context.get(CURRENT_PROCESS)
-        if process is not self._owner:
+        if process is not self._current_owner:
             self._switch_owner(process)
 
     def _switch_owner(self, owner: Process | None) -> None:
         """Attribute all objects that are created from now on to ``owner``, by creating a marker."""
-        self._owner = owner
-        self._markers.append(_Marker(owner))
+        self._current_owner = owner
+        self._markers.append(_OwnerMarker(owner))
 
-    def _objects_of(self, owner: Process | None) -> _Owned:
+    def _mark_empty_generation(self) -> None:
+        """Create a first marker after the youngest generation was emptied. The owner stays the same."""
+        self._markers.append(_OwnerMarker(self._current_owner))
+
+    def _objects_of(self, owner: Process | None) -> _OwnedObjects:
         """Return the record of an owner's objects, and create it if necessary."""
         owned = self._owned.get(owner)
         if owned is None:
-            owned = self._owned.setdefault(owner, _Owned())
+            owned = self._owned.setdefault(owner, _OwnedObjects())
         return owned
 
-    def _read_youngest_generation(self) -> None:
+    def _scan_youngest_generation(self) -> None:
         """Find the new objects that have finalizers, and record which process has created each.
 
-        The garbage collector's youngest generation lists objects in order of creation, and a ``_Marker`` is
+        The garbage collector's youngest generation lists objects in order of creation, and a marker is
         created at each switch to another process. So an object belongs to the last marker before it.
         """
         objects = gc.get_objects(generation=0)
-        # The role is the kind of finalizer, or "" for none. These iterators skip the many objects without
-        # one, and are fast because they run no Python code.
-        roles = map(_roles.__getitem__, map(type, objects))
-        objects_with_role = compress(objects, roles)
         marker = None
-        for item in objects_with_role:
-            role = _roles[type(item)]
-            if role == "marker":
+        for item in _markers_and_objects_with_finalizers(objects):
+            kind = _finalizer_kinds[type(item)]
+            if kind == "marker":
                 marker = item
             elif marker is not None:  # an object before the first marker is older than the run
-                self._track(item, role, marker.owner)
+                self._track(item, kind, marker.owner)
         self._markers.clear()
 
-    def _track(self, item: Any, role: _Role, owner: Process | None) -> None:
-        """Record that ``owner`` has created ``item``, whose kind of finalizer is ``role``."""
-        if role == "reference":
-            # A weak reference needs no record, because the wrapper of its callback remembers the owner.
-            _wrap_callback(item, owner)
-        elif role == "frame":
-            # ``item`` is a generator or coroutine. It matters only if closing it can run a program's
-            # ``except`` or ``finally`` block, or if it has not started, so that Python would warn that it was
-            # never awaited.
-            if _has_cleanup(item) or _is_unstarted_coroutine(item):
+    def _track(self, item: Any, kind: _FinalizerKind, owner: Process | None) -> None:
+        """Record that ``owner`` has created ``item``, which has a finalizer of the given kind."""
+        if kind == "weak reference":
+            _wrap_callback(item, owner)  # the wrapper remembers the owner, so no record is needed
+        elif kind == "generator":  # or coroutine
+            # An unstarted coroutine matters because Python would warn that it was never awaited.
+            if _may_run_cleanup_code(item) or _is_unstarted_coroutine(item):
                 self._objects_of(owner).add(item)
         else:
             self._objects_of(owner).add(item)
@@ -458,15 +476,16 @@ class Owners(trio.abc.Instrument):
 
         Python calls this before and after each collection, with the phase "start" or "stop".
         """
-        # A collection can be started by a simulated process, by the simulator's engine, by
-        # ``_assign_new_objects``, or by a thread outside the simulation (which is not "guarded"). Only in the
-        # first case is there a ``collecting_process``.
-        is_by_program_or_engine = escape_guard.is_guarded_thread() and not self._is_assigning
-        collecting_process = _caller() if is_by_program_or_engine else None
+        # A collection is started by a simulated process, by the engine, by this class itself, or by a thread
+        # outside the simulation.
+        is_in_simulation = escape_guard.is_guarded_thread()
+        is_by_program_or_engine = is_in_simulation and not self._is_own_collection
+        collecting_process = _calling_process() if is_by_program_or_engine else None
         if phase == "start":
             self._before_collection(collecting_process)
         else:
-            self._after_collection(is_by_engine=is_by_program_or_engine and collecting_process is None)
+            is_by_engine = is_by_program_or_engine and collecting_process is None
+            self._after_collection(is_by_engine=is_by_engine)
 
     def _before_collection(self, collecting_process: Process | None) -> None:
         """Take references to all tracked objects, so that the collection does not finalize them.
@@ -475,7 +494,7 @@ class Owners(trio.abc.Instrument):
             collecting_process: The process that has called ``gc.collect``, if any. Its own objects are left
                 to the collection.
         """
-        self._read_youngest_generation()  # the collection will destroy the order of creation
+        self._scan_youngest_generation()  # the collection will destroy the order of creation
         for owner, owned in list(self._owned.items()):
             owned.hold_all()
             # A process that collects may finalize its own garbage, so its objects need no protection.
@@ -492,33 +511,30 @@ class Owners(trio.abc.Instrument):
             is_by_engine: The engine has collected, to bound the memory of a long run. So also free the
                 unused objects of each live process, on behalf of that process.
         """
-        # The owner of a new object is found from the marker before it in the collector's youngest generation.
-        # The collection has emptied that generation, so create a new marker for the same owner.
-        self._switch_owner(self._owner)
+        self._mark_empty_generation()
         for owner, owned in list(self._owned.items()):
             owned.hold_only_garbage()
             if is_by_engine and owner is not None and owner.alive:
                 _call_as(owner, owned.held.clear)  # this runs their finalizers
 
-    def _assign_new_objects(self) -> None:
-        """Record which process has created each new object, so that ``_owned`` is up to date.
+    def _record_new_objects(self) -> None:
+        """Record which process has created each new object that has a finalizer.
 
-        Python lists new objects in the garbage collector's youngest generation, in order of creation. A
-        *marker* is an object in that list which names the process that has created the objects after it.
-        This method reads the list and then empties it, so that no object is read a second time.
+        The new objects are those in the garbage collector's youngest generation. This also empties that
+        generation, so that no object is recorded twice.
         """
         if Kernel.is_disposable:  # the real process exits after this run, so it need not free any garbage
-            self._read_youngest_generation()
+            self._scan_youngest_generation()
             gc.freeze()  # empties that generation without visiting its objects
-            self._switch_owner(self._owner)  # gives the empty generation a first marker
+            self._mark_empty_generation()
             return
-        # Python calls ``_on_collection`` before and after a collection, and that method reads the youngest
-        # generation and creates the next marker. The collection itself empties the generation.
-        self._is_assigning = True
+        # The collection empties the generation. It also triggers ``_on_collection``, which does the scan
+        # before it and creates the next marker after it.
+        self._is_own_collection = True
         try:
             gc.collect(generation=0)
         finally:
-            self._is_assigning = False
+            self._is_own_collection = False
 
     def has_work_at_exit(self) -> bool:
         """Return whether ``finalize_at_exit`` may have anything to do for the calling process.
@@ -526,19 +542,20 @@ class Owners(trio.abc.Instrument):
         That is so if the process has created a ``weakref.finalize``, a log handler, an object with a
         destructor, or a buffered file. To find out, this first records the owners of all new objects.
         """
-        self._assign_new_objects()
+        self._record_new_objects()
         owned = self._objects_of(current_process())
         if owned.finalizers:
             return True
-        roles: tuple[_Role, ...] = ("log handler", "destructor", "buffer")
-        return any(map(owned.find, roles))
+        return bool(owned.find("log handler") or owned.find("destructor") or owned.find("buffered file"))
 
-    def finalize_at_exit(self, is_alone: bool, run_handler: Callable[[Callable[[], object]], None]) -> None:
+    def finalize_at_exit(
+        self, is_last_thread: bool, run_handler: Callable[[Callable[[], object]], None]
+    ) -> None:
         """Finalize the objects of the calling process, which is ending normally, and flush its files.
 
         Args:
-            is_alone: No daemon thread is left. If one is, the destructors are not called, because that thread
-                may still use any object, and may hold its lock.
+            is_last_thread: No daemon thread is left. If one is, the destructors are not called, because that
+                thread may still use any object, and may hold its lock.
             run_handler: Calls an exit handler, and reports its error.
         """
         process = current_process()
@@ -549,19 +566,19 @@ class Owners(trio.abc.Instrument):
             run_handler(partial(_call_exit_finalizer, finalizer))
         # Flush and close only this process's log handlers. The function takes them as weak references.
         logging.shutdown([weakref.ref(handler) for handler in owned.find("log handler")])
-        if is_alone:
+        if is_last_thread:
             for item in owned.find("destructor"):
                 # A fault can kill the process during a destructor. The remaining ones must then not run.
                 process.check()
                 _call_finalizer(ctypes.py_object(item))  # calls ``__del__``, and prevents a second call
-        _flush_files(owned.find("buffer"), is_alone=is_alone)
+        _flush_files(owned.find("buffered file"), is_last_thread=is_last_thread)
 
-    def release(self, process: Process) -> None:
+    def disable_finalizers(self, process: Process) -> None:
         """Disable the finalizers of a dead process whose threads and tasks have ended."""
-        self._assign_new_objects()
-        self._release(process)
+        self._record_new_objects()
+        self._disable_and_forget(process)
 
-    def _release(self, owner: Process | None) -> None:
+    def _disable_and_forget(self, owner: Process | None) -> None:
         """Make sure that no object of an ended process runs a finalizer later, and stop tracking them.
 
         Args:
@@ -576,7 +593,7 @@ class Owners(trio.abc.Instrument):
         _disable_destructors(owned.find("destructor"))
         _hide_from_logging_shutdown(owned.find("log handler"))
 
-        to_close = owned.find("frame")  # generators and coroutines
+        to_close = owned.find("generator")  # including coroutines
         if not was_killed:
             # Python warns that an unstarted coroutine was "never awaited", unless it has been closed. After a
             # kill, the warning would be noise. Without a kill, it points to a bug, so keep it.
@@ -593,12 +610,12 @@ def _call_exit_finalizer(finalizer: Any) -> None:
             finalizer()
 
 
-def _flush_files(files: list[Any], *, is_alone: bool) -> None:
+def _flush_files(files: list[Any], *, is_last_thread: bool) -> None:
     """Flush the buffered files of an exiting process, which are given in order of creation.
 
     Args:
-        is_alone: No daemon thread is left. Otherwise pipes and sockets are skipped, because such a thread
-            could be blocked in a write to one.
+        is_last_thread: No daemon thread is left. Otherwise pipes and sockets are skipped, because such a
+            thread could be blocked in a write to one.
     """
     # Newest first, so that a text file is flushed before the binary buffer into which it writes.
     for file in reversed(files):
@@ -607,7 +624,7 @@ def _flush_files(files: list[Any], *, is_alone: bool) -> None:
             is_simulated = file.fileno() >= FIRST_DESCRIPTOR
             if not is_simulated or not file.writable():
                 continue
-            if is_alone or file.seekable():  # pipes and sockets are not seekable
+            if is_last_thread or file.seekable():  # pipes and sockets are not seekable
                 file.flush()
 
 
@@ -631,7 +648,7 @@ def _close_abandoned(items: list[Any]) -> None:
     frames_in_use = set() if root_task is None else set(_frames_of_tasks(root_task))
     for item in items:
         if _frame_of(item) not in frames_in_use:
-            _call_as(process=None, function=partial(_close, item))  # its system calls fail
+            _call_as(process=None, function=partial(_force_close, item))  # its system calls fail
 
 
 def current_owners() -> Owners:
@@ -642,10 +659,10 @@ def current_owners() -> Owners:
 def load_module(spec: object) -> object:
     """Stand in for the function that executes a module. The module's objects belong to no process."""
     owners = current_owners()
-    previous = owners._owner
+    previous = owners._current_owner
     owners._switch_owner(None)  # the objects that are created from now on belong to no process
     try:
-        return _load_module(spec)
+        return _real_load_module(spec)
     finally:
         owners._switch_owner(previous)
 
@@ -653,8 +670,8 @@ def load_module(spec: object) -> object:
 def create_finalizer(finalizer: Any, item: object, function: Any, /, *args: Any, **options: Any) -> None:
     """Stand in for ``weakref.finalize.__init__``. The function will run on behalf of the calling process."""
     owners = current_owners()
-    _create_finalizer(finalizer, item, _Callback(function, owners._owner), *args, **options)
-    owners._objects_of(owners._owner).finalizers.append(finalizer)
+    _real_finalize_init(finalizer, item, _OwnedCallback(function, owners._current_owner), *args, **options)
+    owners._objects_of(owners._current_owner).finalizers.append(finalizer)
 
 
 def register_for_module(function: Callable[..., object], /, *args: Any, **options: Any) -> None:
@@ -663,7 +680,7 @@ def register_for_module(function: Callable[..., object], /, *args: Any, **option
     The handler runs when the real process exits. It then has no access to any system, because the paths that
     it knows are those of a simulated disk.
     """
-    _register_at_exit(_Callback(function, None), *args, **options)
+    _real_atexit_register(_OwnedCallback(function, None), *args, **options)
 
 
 def is_silenced(problem: object) -> bool:
@@ -675,23 +692,20 @@ def is_silenced(problem: object) -> bool:
     if isinstance(problem, ProcessDied):  # a finalizer has made a system call for a dead process
         return True
     is_about_open_resource = isinstance(problem, ResourceWarning)
-    process = _caller()
-    # If the caller belongs to no process, it is the simulator itself. While the simulator runs the finalizers
-    # of a dead process, ``_AFTER_DEATH`` is true, and every problem is hidden. At other times, only warnings
-    # about unclosed files and sockets are.
-    if process is None:
-        return _AFTER_DEATH.get() or is_about_open_resource
+    process = _calling_process()
+    if process is None:  # the caller is the simulator itself
+        return _IS_FINALIZING_DEAD_PROCESS.get() or is_about_open_resource
     if process.alive:
         # A program need not close its files and sockets before it exits.
         return is_about_open_resource and current_kernel().state().main_has_ended
     if process.was_killed:  # a real process would then have run no finalizers at all
         return True
-    # The process has exited normally. Show only warnings, such as that about a coroutine that was never
-    # awaited, but again none about open files.
-    return is_about_open_resource or not isinstance(problem, Warning)
+    # The process has exited normally. Show only other warnings, such as "coroutine was never awaited".
+    is_other_warning = isinstance(problem, Warning) and not is_about_open_resource
+    return not is_other_warning
 
 
 def show_warning(message: warnings.WarningMessage) -> None:
     """Stand in for the function that shows or records every warning."""
     if not is_silenced(message.message):
-        _show_warning(message)
+        _real_show_warning(message)

@@ -69,7 +69,7 @@ def of_process(result: Callable[[], object]) -> Callable[[int], object]:
 
 def _require_process(pid: int) -> None:
     """Raise ``ProcessLookupError`` unless the caller's host has a process with this PID."""
-    group_of(pid)
+    group_of(pid)  # called only for its error
 
 
 def priority(which: int, who: int) -> int:

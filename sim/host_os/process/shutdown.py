@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import concurrent.futures.thread
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextvars import Context
 from functools import partial
 from typing import Any, TypeVar
@@ -18,6 +18,7 @@ from ...engine.escape_guard import is_importing
 from ...world.host import Process, ProcessDied
 from ..kernel import Kernel, current_kernel, current_process
 from ..process_state import ExitHandler
+from ..waiting import WaitQueue
 from .finalizers import current_owners, register_for_module
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -72,14 +73,15 @@ def shut_down(on_lingering: Callable[[], object]) -> None:
     handlers = state.exit_handlers
     state.exit_handlers = []  # as in CPython, a handler that is registered from now on is not called
     while handlers:
-        _run_step(handlers.pop().call)  # the newest first
+        _run_reporting_errors(handlers.pop().call)  # the newest first
 
-    is_alone = len(state.threads) == 1  # any thread besides this one is a daemon that is still running
-    _run_step(partial(current_owners().finalize_at_exit, is_alone=is_alone, run_handler=_run_step))
+    is_last_thread = len(state.threads) == 1  # any other thread is a daemon that is still running
+    finalize = partial(current_owners().finalize_at_exit, is_last_thread, run_handler=_run_reporting_errors)
+    _run_reporting_errors(finalize)
 
 
 def register_before_join(function: Callable[..., object], /, *args: Any, **options: Any) -> None:
-    """Stand in for ``threading._register_atexit`` in a command."""
+    """Stand in for ``threading._register_atexit``: call ``function`` at exit, before threads are joined."""
     current_kernel().state().thread_exit_handlers.append(partial(function, *args, **options))
 
 
@@ -94,15 +96,21 @@ def end_threads(on_lingering: Callable[[], object] = lambda: None) -> None:
     state.main_has_ended = True
     state.main_ended.fire()
     while state.thread_exit_handlers:  # from ``threading._register_atexit``; the newest runs first
-        _run_step(state.thread_exit_handlers.pop())
-    # An idle worker waits for jobs forever. CPython's exit handler for executors tells the workers to end; do
-    # the same for those of this process.
-    workers = [thread for thread in state.threads if _is_executor_worker(thread)]
+        _run_reporting_errors(state.thread_exit_handlers.pop())
+    _stop_executors(state.threads)
+    _run_reporting_errors(partial(_join_threads, on_lingering))
+
+
+def _stop_executors(threads: Iterable[threading.Thread]) -> None:
+    """Tell the executors that own any of these threads to shut down, as CPython does at exit.
+
+    An idle worker would otherwise wait for jobs forever. This does not wait for the workers to end.
+    """
+    workers = [thread for thread in threads if _is_executor_worker(thread)]
     for worker in workers:
         executor = _executor_of(worker)
         if executor is not None:
             executor.shutdown(wait=False)
-    _run_step(partial(_join_threads, on_lingering))
 
 
 def _is_executor_worker(thread: threading.Thread) -> bool:
@@ -120,8 +128,8 @@ def _executor_of(worker: threading.Thread) -> Any:
     return weak_reference()
 
 
-class _Wakeup:
-    """A waiter for a ``WaitQueue`` that sets a Trio event. Unlike ``until``, it needs no live process."""
+class _EventWaiter:
+    """A waiter for a ``WaitQueue`` that sets a Trio event."""
 
     def __init__(self) -> None:
         self.event = trio.Event()  # set once the queue has fired
@@ -146,10 +154,15 @@ async def _disable_finalizers_when_stopped(kernel: Kernel, process: Process) -> 
     unfinished_threads = kernel.state(process).threads
     while unfinished_threads:
         oldest_id = id(next(iter(unfinished_threads)))
-        wakeup = _Wakeup()
-        kernel.threads[oldest_id].exited.waiters[wakeup] = None  # makes the thread's end set the event
-        await wakeup.event.wait()
-    current_owners().release(process)
+        await _wait_until_fired(kernel.threads[oldest_id].exited)
+    current_owners().disable_finalizers(process)
+
+
+async def _wait_until_fired(queue: WaitQueue) -> None:
+    """Wait until ``queue`` fires. Unlike ``until``, this works in a task that belongs to no live process."""
+    waiter = _EventWaiter()
+    queue.waiters[waiter] = None  # the dictionary serves as an ordered set
+    await waiter.event.wait()
 
 
 def _join_threads(on_lingering: Callable[[], object]) -> None:
@@ -170,7 +183,7 @@ def _join_threads(on_lingering: Callable[[], object]) -> None:
         remaining[0].join()
 
 
-def _run_step(step: Callable[[], object]) -> None:
+def _run_reporting_errors(step: Callable[[], object]) -> None:
     """Perform one step of the shutdown. An error fails the test, and does not prevent the later steps."""
     try:
         step()

@@ -40,31 +40,31 @@ __all__ = [
 T = TypeVar("T")
 
 
-def _numbers(names: str) -> frozenset[int]:
+def _signal_numbers(names: str) -> frozenset[int]:
     """Return the numbers of those signals in a space-separated list that this platform has."""
     return frozenset(getattr(signal, name) for name in names.split() if hasattr(signal, name))
 
 
 SIGKILL: Final = 9
-_UNCATCHABLE: Final = _numbers("SIGKILL SIGSTOP")
-_IGNORED_BY_DEFAULT: Final = _numbers("SIGCHLD SIGCONT SIGURG SIGWINCH")
-_STOPPING: Final = _numbers("SIGSTOP SIGTSTP SIGTTIN SIGTTOU")
+_UNCATCHABLE: Final = _signal_numbers("SIGKILL SIGSTOP")
+_IGNORED_BY_DEFAULT: Final = _signal_numbers("SIGCHLD SIGCONT SIGURG SIGWINCH")
+_STOP_SIGNALS: Final = _signal_numbers("SIGSTOP SIGTSTP SIGTTIN SIGTTOU")
 #: The handlers that CPython installs when it starts.
 _INITIAL_HANDLERS: Final[dict[int, object]] = {
     signal.SIGINT: signal.default_int_handler,
-    **dict.fromkeys(_numbers("SIGPIPE SIGXFSZ"), signal.SIG_IGN),
+    **dict.fromkeys(_signal_numbers("SIGPIPE SIGXFSZ"), signal.SIG_IGN),
 }
 _INIT_PID: Final = 1
 
 
-def _valid(number: int) -> int:
+def _validated_number(number: int) -> int:
     """Return a signal's number as a plain ``int``. Raise ``ValueError`` if it is out of range."""
     if not 0 < index(number) < signal.NSIG:
         raise ValueError("signal number out of range")
     return int(number)
 
 
-def _named(number: int) -> int:
+def _as_enum_member(number: int) -> int:
     """Return the member of ``signal.Signals`` with this number, or the number if it has no name."""
     with suppress(ValueError):
         return signal.Signals(number)
@@ -77,14 +77,14 @@ def _in_main_thread() -> bool:
     return thread is None or thread.thread is thread.main
 
 
-def _state_in_main_thread(call: str) -> ProcessState:
+def _state_requiring_main_thread(call: str) -> ProcessState:
     """Return the state of the caller's process. Raise CPython's error if ``call`` is in another thread."""
     if not _in_main_thread():
         raise ValueError(f"{call} only works in main thread of the main interpreter")
     return current_kernel().state()
 
 
-def _handler(state: ProcessState, number: int) -> object:
+def _handler_of(state: ProcessState, number: int) -> object:
     """Return a process's handler for a signal: a function, ``SIG_DFL`` or ``SIG_IGN``."""
     initial_handler = _INITIAL_HANDLERS.get(number, signal.SIG_DFL)
     return state.signal_handlers.get(number, initial_handler)
@@ -92,13 +92,13 @@ def _handler(state: ProcessState, number: int) -> object:
 
 def get_handler(signalnum: int) -> object:
     """Stand in for ``signal.getsignal``."""
-    return _handler(current_kernel().state(), _valid(signalnum))
+    return _handler_of(current_kernel().state(), _validated_number(signalnum))
 
 
 def set_handler(signalnum: int, handler: Any) -> object:
     """Stand in for ``signal.signal``."""
     system_call()
-    state = _state_in_main_thread("signal")
+    state = _state_requiring_main_thread("signal")
     previous = get_handler(signalnum)
     if not callable(handler):
         if not isinstance(handler, int) or handler not in (signal.SIG_DFL, signal.SIG_IGN):
@@ -116,8 +116,9 @@ def set_handler(signalnum: int, handler: Any) -> object:
 
 def set_wakeup_descriptor(fd: int, /, *, warn_on_full_buffer: bool = True) -> int:
     """Stand in for ``signal.set_wakeup_fd``."""
-    state = _state_in_main_thread("set_wakeup_fd")
-    if index(fd) != -1 and current_kernel().find(fd).blocking:
+    state = _state_requiring_main_thread("set_wakeup_fd")
+    turns_wakeup_off = index(fd) == -1
+    if not turns_wakeup_off and current_kernel().find(fd).blocking:
         raise ValueError(f"the fd {fd} must be in non-blocking mode")
     previous = state.wakeup_descriptor
     state.wakeup_descriptor = fd
@@ -134,7 +135,7 @@ def send(process: Process, number: int) -> None:
         Escape: The signal would stop the process, or end the test's own process.
     """
     state = current_kernel().state(process)
-    handler = _handler(state, number)
+    handler = _handler_of(state, number)
     if number in state.blocked_signals:
         state.pending_signals.add(number)
         state.signalled.fire()  # wakes a thread that is in ``sigwait``
@@ -159,8 +160,8 @@ def _queue_handler(state: ProcessState, number: int, handler: Callable[..., obje
 
 def _take_default_action(process: Process, number: int) -> None:
     """End a process that neither handles nor ignores a signal. Raise ``Escape`` if that is not simulated."""
-    name = getattr(_named(number), "name", f"signal {number}")  # such as "SIGTERM" or "signal 40"
-    if number in _STOPPING:
+    name = getattr(_as_enum_member(number), "name", f"signal {number}")  # such as "SIGTERM" or "signal 40"
+    if number in _STOP_SIGNALS:
         refuse(f"sending {name}", "one process cannot be stopped; use world.pause for its host")
     is_test_function = process is process.host.process  # programs run in children of that process
     if is_test_function:
@@ -181,17 +182,17 @@ def kill(pid: int, number: int, /) -> None:
         targets = [find_process(caller, pid)]
     else:
         # A negative PID names a process group, and 0 the caller's group.
-        targets = _members(caller, group=-pid)
+        targets = _group_members(caller, group=-pid)
     if number == 0:  # this only checks that the targets exist, and the lookup above has raised if not
         return
     for target in targets:
         # A target may have ended before this call, or together with an earlier target that was its ancestor.
         if target.alive:
             send(target, number)
-    _handle_now()  # in case the caller is one of the targets
+    _handle_own_signals()  # in case the caller is one of the targets
 
 
-def _members(caller: Process, group: int) -> list[Process]:
+def _group_members(caller: Process, group: int) -> list[Process]:
     """Return the processes of a process group on the caller's host. The group 0 is the caller's own.
 
     The caller comes last, so that a signal that kills it has already reached the others.
@@ -200,7 +201,8 @@ def _members(caller: Process, group: int) -> list[Process]:
         ProcessLookupError: The group has no process.
     """
     kernel = current_kernel()
-    group = group or kernel.state(caller).group
+    if group == 0:
+        group = kernel.state(caller).group
     others = [process for process in caller.host.children if process is not caller]
     members = [process for process in (*others, caller) if kernel.state(process).group == group]
     if not members:
@@ -216,8 +218,12 @@ def find_process(caller: Process, pid: int) -> Process:
     Raises:
         ProcessLookupError: There is no such process.
     """
-    for process in (caller, *caller.host.children, *current_kernel().state(caller).children):
-        if pid in (0, process.pid):
+    if pid == 0:
+        return caller
+    live_processes = caller.host.children
+    own_children = current_kernel().state(caller).children
+    for process in (caller, *live_processes, *own_children):
+        if process.pid == pid:
             return process
     raise os_error(errno.ESRCH)
 
@@ -226,7 +232,8 @@ def group_of(pid: int = 0) -> int:
     """Stand in for ``os.getpgid`` and ``os.getpgrp``."""
     if pid == _INIT_PID:
         return pid
-    process = find_process(system_call(), index(pid))
+    caller = system_call()
+    process = find_process(caller, index(pid))
     return current_kernel().state(process).group
 
 
@@ -234,7 +241,8 @@ def session_of(pid: int, /) -> int:
     """Stand in for ``os.getsid``."""
     if pid == _INIT_PID:
         return pid
-    process = find_process(system_call(), index(pid))
+    caller = system_call()
+    process = find_process(caller, index(pid))
     return current_kernel().state(process).session
 
 
@@ -243,8 +251,11 @@ def raise_signal(number: int, /) -> None:
     kill(os.getpid(), number)
 
 
-def _handle_now() -> None:
-    """Let a signal that the caller has sent to itself take effect before the call returns."""
+def _handle_own_signals() -> None:
+    """Let the signals that the caller has sent to its own process take effect before the call returns.
+
+    Raise ``ProcessDied`` if one has killed the process. Otherwise, a main thread runs the handlers.
+    """
     current_process().check()
     if _in_main_thread():
         current_kernel().state().run_signal_handlers()
@@ -259,50 +270,62 @@ def pause() -> None:
     state = current_kernel().state()
     is_main = _in_main_thread()
     handled_before = state.handled_signals
+
+    def has_handled_signal() -> bool:
+        return is_main and state.handled_signals != handled_before
+
     # No queue is needed: ``block`` wakes a main thread for each signal, and runs the handler.
-    block("signal.pause", lambda: is_main and state.handled_signals != handled_before, seconds=None)
+    block("signal.pause", has_handled_signal, seconds=None)
 
 
 def set_mask(how: int, mask: Iterable[int]) -> set[int]:
     """Stand in for ``signal.pthread_sigmask``. All threads of a process have the same mask."""
     process = system_call()
     state = current_kernel().state()
-    requested = set(map(_valid, mask)) - _UNCATCHABLE
+    requested = set(map(_validated_number, mask)) - _UNCATCHABLE
     old_mask = state.blocked_signals
-    if how == signal.SIG_BLOCK:
-        new_mask = old_mask | requested
-    elif how == signal.SIG_UNBLOCK:
-        new_mask = old_mask - requested
-    elif how == signal.SIG_SETMASK:
-        new_mask = requested
-    else:
-        raise os_error(errno.EINVAL)
+    new_mask = _changed_mask(old_mask, how, requested)
     newly_blocked = new_mask - old_mask
     # On Linux this would affect only the calling thread, which a shared mask cannot represent.
     if newly_blocked and len(state.threads) > 1:
         refuse("signal.pthread_sigmask", "threads share one mask; block signals before starting threads")
     state.blocked_signals = new_mask
+    _deliver_unblocked_signals(process)
+    return set(map(_as_enum_member, old_mask))
 
-    # Deliver the pending signals that are no longer blocked. Each of them may end the process.
-    for number in sorted(state.pending_signals - new_mask):
+
+def _changed_mask(mask: set[int], how: int, requested: set[int]) -> set[int]:
+    """Return the mask that ``pthread_sigmask(how, requested)`` makes of ``mask``."""
+    if how == signal.SIG_BLOCK:
+        return mask | requested
+    if how == signal.SIG_UNBLOCK:
+        return mask - requested
+    if how == signal.SIG_SETMASK:
+        return requested
+    raise os_error(errno.EINVAL)
+
+
+def _deliver_unblocked_signals(caller: Process) -> None:
+    """Deliver the pending signals that the calling process no longer blocks, and run their handlers."""
+    state = current_kernel().state(caller)
+    for number in sorted(state.pending_signals - state.blocked_signals):
         state.pending_signals.remove(number)
-        send(process, number)
-        process.check()  # raises ``ProcessDied`` if the signal has ended the process
-    _handle_now()  # runs the handlers of those signals
-    return set(map(_named, old_mask))
+        send(caller, number)
+        caller.check()  # raises ``ProcessDied`` if the signal has ended the process
+    _handle_own_signals()
 
 
 def pending() -> set[int]:
     """Stand in for ``signal.sigpending``."""
     system_call()
-    return set(map(_named, current_kernel().state().pending_signals))
+    return set(map(_as_enum_member, current_kernel().state().pending_signals))
 
 
 def wait(sigset: Iterable[int]) -> int:
     """Stand in for ``signal.sigwait``."""
     system_call()
     state = current_kernel().state()
-    wanted = set(map(_valid, sigset)) - _UNCATCHABLE
+    wanted = set(map(_validated_number, sigset)) - _UNCATCHABLE
     # Block all wanted signals during the wait, so that they become pending instead of being handled.
     temporarily_blocked = wanted - state.blocked_signals
     state.blocked_signals = state.blocked_signals | temporarily_blocked
@@ -314,13 +337,13 @@ def wait(sigset: Iterable[int]) -> int:
     # If several are pending, take the one with the lowest number.
     number = min(wanted & state.pending_signals)
     state.pending_signals.remove(number)
-    return _named(number)
+    return _as_enum_member(number)
 
 
 # -- Trio -----------------------------------------------------------------------------------------
 
 
-class _TrioMain:
+class _TrioSignalDispatcher:
     """Calls the signal handlers of a process whose main thread runs Trio.
 
     ``run_as_main`` adds it to the waiters of ``ProcessState.signalled``.
@@ -328,8 +351,8 @@ class _TrioMain:
 
     def __init__(self) -> None:
         self.state = current_kernel().state()  # of the process
-        self.scope = trio.CancelScope()  # around the main function; cancelled if a handler raises
-        self.errors: list[BaseException] = []  # that handlers have raised
+        self.main_scope = trio.CancelScope()  # around the main function
+        self.handler_errors: list[BaseException] = []
         self._context = copy_context()  # makes a new task part of the process
 
     def fire(self) -> bool:
@@ -349,8 +372,8 @@ class _TrioMain:
         try:
             self.state.run_signal_handlers()
         except BaseException as error:  # often ``KeyboardInterrupt`` or ``SystemExit``
-            self.errors.append(error)  # ``run_as_main`` raises it
-            self.scope.cancel()
+            self.handler_errors.append(error)  # ``run_as_main`` raises it
+            self.main_scope.cancel()
 
 
 async def run_as_main(function: Callable[..., Awaitable[T]], *args: Any) -> T:
@@ -359,21 +382,18 @@ async def run_as_main(function: Callable[..., Awaitable[T]], *args: Any) -> T:
     This is for a main thread that is blocked in ``trio.run``, and so cannot run them itself. If a handler
     raises, the function is cancelled, and this raises the handler's exception.
     """
-    main = _TrioMain()
-    # ``waiters`` is a dictionary that serves as an ordered set. While ``main`` is in it, each signal calls
-    # ``main.fire``, which starts a task that runs the handlers. If a handler raises, that task appends the
-    # exception to ``main.errors``, and cancels ``main.scope``.
-    main.state.signalled.waiters[main] = None
+    dispatcher = _TrioSignalDispatcher()
+    state = dispatcher.state
+    # While it is one of these waiters, each signal makes the dispatcher run the handlers in a new task.
+    state.signalled.waiters[dispatcher] = None
     try:
-        with main.scope:
-            # First handle the signals that were caught before ``main`` was registered.
-            main.state.run_signal_handlers()
+        with dispatcher.main_scope:  # cancelled if a handler raises
+            state.run_signal_handlers()  # for the signals that were caught earlier
             result = await function(*args)
     finally:
-        del main.state.signalled.waiters[main]
-    # If a handler has raised, the scope has absorbed the cancellation, and ``result`` may be unset.
-    if main.errors:
-        raise main.errors.pop(0)
+        del state.signalled.waiters[dispatcher]
+    if dispatcher.handler_errors:  # the function was then cancelled, and ``result`` may be unset
+        raise dispatcher.handler_errors.pop(0)
     return result
 
 
@@ -381,22 +401,22 @@ class _Receiver(AsyncIterator[int]):
     """Yields the signals that have arrived, in order. A signal that is already waiting is not added again."""
 
     def __init__(self) -> None:
-        self.numbers: dict[int, None] = {}  # the unread signals, oldest first
+        self.unread_signals: dict[int, None] = {}  # an ordered set, oldest first
         self.is_open = True  # the ``with`` block of ``open_receiver`` has not ended
-        self._arrived = trio.Event()  # set while ``numbers`` is not empty
+        self._arrived = trio.Event()  # set while ``unread_signals`` is not empty
 
     def add(self, number: int, _: object) -> None:
         """Queue a signal. This is the signal handler."""
-        self.numbers[number] = None
+        self.unread_signals[number] = None
         self._arrived.set()
 
     async def __anext__(self) -> int:
         if not self.is_open:
             raise RuntimeError("open_signal_receiver block already exited")
         await self._arrived.wait()
-        number = next(iter(self.numbers))
-        del self.numbers[number]
-        if not self.numbers:
+        number = next(iter(self.unread_signals))
+        del self.unread_signals[number]
+        if not self.unread_signals:
             # A Trio event cannot be cleared, so the next wait needs a new one.
             self._arrived = trio.Event()
         return number
@@ -419,5 +439,5 @@ def open_receiver(*numbers: int) -> Iterator[AsyncIterator[int]]:
             yield receiver
     finally:
         receiver.is_open = False
-        for number in receiver.numbers:  # as Trio does, pass the unread ones to the restored handlers
+        for number in receiver.unread_signals:  # as Trio does, pass them to the restored handlers
             raise_signal(number)

@@ -6,9 +6,8 @@ no matter when it was created or who refers to it. The standard library builds `
 
 Terms: only one thread runs at a time. A *preempted* thread could run, but the seed makes it wait. To *hurry*
 it is to end that wait early, so that it releases a lock. A *hold* records who has a lock. ``kernel.thread``
-is the calling thread, or None if the caller is a Trio task. A ``_Use`` says how much of a call is simulated:
-nothing (``_REAL_USE``), its wait and a possible preemption (``_SWITCHING``), or only its wait (``_ATOMIC``;
-``_SIGNAL`` and ``_RESTORING`` for the two waits inside ``Condition.wait``).
+is the calling thread, or None if the caller is a Trio task. A ``_CallKind`` says how much of a call is
+simulated.
 """
 
 from __future__ import annotations
@@ -56,62 +55,72 @@ __all__ = [
 #: Like system calls, acquisitions are free up to a number. It is larger, because they are more frequent.
 _FREE_ACQUISITIONS: Final = 20_000
 #: Real seconds to wait for a lock that a thread outside the simulation may hold, such as a log handler's.
-_FOREIGN_SECONDS: Final = 0.1
+_REAL_WAIT_SECONDS: Final = 0.1
 #: How often a caller lets preempted holders continue, before it waits for the lock like any other.
 _HURRIES_MAX: Final = 100
 
 _Lock: Any = _thread.LockType
 _RLock: Any = _thread.RLock
 #: Each import of ``_queue`` creates a new type, and a test can import a module a second time.
-_QUEUES: Final = tuple(
-    kind for kind in object.__subclasses__() if repr(queue.SimpleQueue) == type.__repr__(kind)
+_QUEUE_TYPES: Final = tuple(
+    cls for cls in object.__subclasses__() if repr(queue.SimpleQueue) == type.__repr__(cls)
 )
 #: The original methods of each of these types, by name.
-_REAL: Final = {kind: dict(vars(kind)) for kind in (_Lock, _RLock, *_QUEUES)}
-_acquire_lock = _Lock.acquire
-_release_lock = _Lock.release
-_acquire_reentrant = _RLock.acquire
-_release_reentrant = _RLock.release
+_REAL_METHODS: Final = {cls: dict(vars(cls)) for cls in (_Lock, _RLock, *_QUEUE_TYPES)}
+_real_acquire_lock = _Lock.acquire
+_real_release_lock = _Lock.release
+_real_acquire_rlock = _RLock.acquire
+_real_release_rlock = _RLock.release
 #: The globals of ``threading``, by which its frames are recognized.
-_THREADING: Final = vars(threading)
+_THREADING_GLOBALS: Final = vars(threading)
 _NO_TIMEOUT: Final = -1  # as the ``timeout`` of ``acquire``
 
 
-class _Use(Enum):
-    """How a call of a lock is simulated."""
+class _CallKind(Enum):
+    """The kinds of call of a lock or queue. They differ in how much of the call is simulated."""
 
-    REAL = auto()  # not at all
-    SWITCHING = auto()  # the thread may be preempted or killed at the call
-    ATOMIC = auto()  # it may only wait
-    SIGNAL = auto()  # like ``ATOMIC``, for the lock by which ``notify`` wakes a waiter. It has no holder.
-    RESTORING = auto()  # like ``ATOMIC``, at the end of ``Condition.wait``
+    #: From outside the simulation, such as the test runner. Nothing is simulated.
+    UNSIMULATED = auto()
+    #: From the program or a library. It waits in virtual time, and the thread may be preempted or killed.
+    PROGRAM = auto()
+    #: From the simulator or ``Condition``. It waits in virtual time, but is no point of preemption.
+    INTERNAL = auto()
+    #: The internal call with which ``Condition.wait`` sleeps until ``notify``. That lock has no holder.
+    CONDITION_SLEEP = auto()
+    #: The internal call with which ``Condition.wait`` takes the condition's lock back.
+    CONDITION_REACQUIRE = auto()
 
 
 # Every call of a lock compares these, and a global is faster than an attribute of an enum.
-_REAL_USE: Final = _Use.REAL
-_SWITCHING: Final = _Use.SWITCHING
-_ATOMIC: Final = _Use.ATOMIC
-_SIGNAL: Final = _Use.SIGNAL
-_RESTORING: Final = _Use.RESTORING
+_UNSIMULATED_CALL: Final = _CallKind.UNSIMULATED
+_PROGRAM_CALL: Final = _CallKind.PROGRAM
+_INTERNAL_CALL: Final = _CallKind.INTERNAL
+_CONDITION_SLEEP: Final = _CallKind.CONDITION_SLEEP
+_CONDITION_REACQUIRE: Final = _CallKind.CONDITION_REACQUIRE
 #: By the origin of the caller. The simulator's own locks stand in for those in C code.
-_USES: Final = {TESTED: _SWITCHING, LIBRARY: _SWITCHING, SIMULATOR: _ATOMIC, HARNESS: _REAL_USE}
+_CALL_KIND_BY_ORIGIN: Final = {
+    TESTED: _PROGRAM_CALL,
+    LIBRARY: _PROGRAM_CALL,
+    SIMULATOR: _INTERNAL_CALL,
+    HARNESS: _UNSIMULATED_CALL,
+}
 #: By the calling function in ``threading``. Its other functions manage the real threads, and use real locks.
-#: ``wait`` and ``notify`` are atomic, because a kill would leave a stale waiter behind in a condition that
-#: outlives the run.
-_USES_IN_THREADING: Final = {
-    "Thread.run": _SWITCHING,
-    "Timer.run": _SWITCHING,
-    "Condition.__enter__": _SWITCHING,
-    "Condition.__exit__": _SWITCHING,
-    "_RLock.acquire": _SWITCHING,
-    "_RLock.release": _SWITCHING,
-    "Condition.notify": _ATOMIC,
-    "Condition._is_owned": _ATOMIC,
-    "Condition._release_save": _ATOMIC,
-    "_RLock._release_save": _ATOMIC,
-    "Condition._acquire_restore": _RESTORING,
-    "_RLock._acquire_restore": _RESTORING,
-    "Condition.wait": _SIGNAL,
+#: ``wait`` and ``notify`` must not be interrupted, because a kill would leave a stale waiter behind in a
+#: condition that outlives the run.
+_CALL_KIND_IN_THREADING: Final = {
+    "Thread.run": _PROGRAM_CALL,
+    "Timer.run": _PROGRAM_CALL,
+    "Condition.__enter__": _PROGRAM_CALL,
+    "Condition.__exit__": _PROGRAM_CALL,
+    "_RLock.acquire": _PROGRAM_CALL,
+    "_RLock.release": _PROGRAM_CALL,
+    "Condition.notify": _INTERNAL_CALL,
+    "Condition._is_owned": _INTERNAL_CALL,
+    "Condition._release_save": _INTERNAL_CALL,
+    "_RLock._release_save": _INTERNAL_CALL,
+    "Condition._acquire_restore": _CONDITION_REACQUIRE,
+    "_RLock._acquire_restore": _CONDITION_REACQUIRE,
+    "Condition.wait": _CONDITION_SLEEP,
 }
 
 
@@ -127,7 +136,8 @@ class _Hold(msgspec.Struct, eq=False):
     process: Process | None  # None: code that belongs to no process
     file: str | None  # where the lock was acquired
     line: int
-    code: CodeType | None  # that called ``acquire``; None for a ``with`` statement, which also releases it
+    #: The function that called ``acquire``. None for a ``with`` statement, which is sure to release the lock.
+    acquiring_function: CodeType | None
 
 
 class LockTable:
@@ -138,19 +148,19 @@ class LockTable:
         #: The holder of each lock that was acquired in the simulation, by lock.
         self.held: dict[Any, _Hold] = {}
         #: The file and the line at which each lock was created, if that happened during the run.
-        self.created: WeakKeyDictionary[Any, tuple[str, int]] = WeakKeyDictionary()
+        self.creation_sites: WeakKeyDictionary[Any, tuple[str, int]] = WeakKeyDictionary()
         #: The lock or thread that each thread awaits without a timeout.
         self.awaited: dict[HostThread, Any] = {}
         #: By the ``id`` of a lock or queue, the threads that sleep on it. The inner dictionary maps the
         #: ``WaitQueue`` that wakes one such thread to that thread's process.
         self._waiters: dict[int, dict[WaitQueue, Process]] = {}
         #: For each thread in ``wait``, a function that returns whether the thread has been woken.
-        self._blocked: dict[HostThread, Callable[[], bool]] = {}
+        self._was_woken_by_thread: dict[HostThread, Callable[[], bool]] = {}
         #: The lock whose preempted holder runs inside ``_hurry``, or None.
-        self._wanted: Any = None
-        kernel.on_thread_killed = self._release_abandoned
+        self._lock_being_hurried: Any = None
+        kernel.on_thread_killed = self._release_locks_of_dead_processes
 
-    def switch_point(self, caller: FrameType, call: str) -> None:
+    def allow_interruption(self, caller: FrameType, call: str) -> None:
         """Let the simulation interrupt the calling thread at a call of a lock or queue.
 
         As at a system call, a fault can start here, and the thread can be delayed or preempted.
@@ -163,9 +173,8 @@ class LockTable:
         thread = kernel.thread
         if thread is None:  # the caller is a Trio task, which can be interrupted only at an ``await``
             return
-        # ``can_be_preempted()`` is true if it is safe to interrupt the thread at this moment. For example,
-        # it is false for a killed thread, which still uses locks while its stack unwinds. It is checked again
-        # below, because a fault that starts here can kill the thread.
+        # A killed thread still uses locks while it unwinds, and must not be interrupted. A fault can kill the
+        # thread right here, so the check is repeated below.
         if kernel.due_faults and thread.can_be_preempted():
             start_due_faults()
         # A loop that polls a lock or queue never blocks, so virtual time would not advance. ``charge`` counts
@@ -173,9 +182,7 @@ class LockTable:
         # because a loop cannot poll with it.
         if call != "release" and thread.can_be_preempted():
             thread.charge(free_calls=_FREE_ACQUISITIONS)
-        # ``is_preemptible`` is a lasting setting: the run has preemptions, and the thread is not alone on its
-        # host. Faults and the sleep above do not depend on it. ``at_call`` decides whether to preempt here.
-        if thread.is_preemptible:
+        if thread.is_preemptible:  # the run has preemptions, and the host has other threads
             kernel.preemptor.at_call(thread, caller, call)
 
     def wait(
@@ -184,7 +191,7 @@ class LockTable:
         attempt: Callable[[], bool],
         seconds: float | None,
         *,
-        is_with: bool = False,
+        is_with_statement: bool = False,
         is_interruptible: bool = True,
     ) -> bool:
         """Block until ``attempt`` succeeds, and return True. Return False after a timeout.
@@ -193,14 +200,14 @@ class LockTable:
             subject: The lock or queue. ``attempt`` is repeated whenever it changes.
             attempt: Tries to acquire the lock, or tests whether the queue has an item. It has just failed.
             seconds: The timeout in virtual time, or None for no limit.
-            is_with: A ``with`` statement acquires the lock, which matters for the detection of deadlocks.
+            is_with_statement: A ``with`` statement acquires the lock, which matters for deadlock detection.
             is_interruptible: A main thread runs its signal handlers during the wait.
 
         Raises:
             Escape: The caller is a Trio task, which cannot block.
         """
         clock = machine_of(current_process()).clock
-        is_lock = not isinstance(subject, _QUEUES)
+        is_lock = not isinstance(subject, _QUEUE_TYPES)
         deadline_ns = None
         if seconds is not None:
             # ``with_slack`` lengthens a very short timeout to Linux's timer slack of 50 µs.
@@ -219,20 +226,22 @@ class LockTable:
                 seconds_left = (deadline_ns - clock.monotonic_ns()) / 1e9
                 if seconds_left <= 0:
                     return False
-            self._sleep_until_woken(subject, seconds_left, is_with=is_with, is_interruptible=is_interruptible)
+            self._sleep_until_woken(
+                subject, seconds_left, is_with_statement=is_with_statement, is_interruptible=is_interruptible
+            )
             # This fails if another thread was faster, or if a signal or the timeout has ended the sleep.
             if attempt():
                 return True
 
     def _sleep_until_woken(
-        self, subject: Any, seconds: float | None, *, is_with: bool, is_interruptible: bool
+        self, subject: Any, seconds: float | None, *, is_with_statement: bool, is_interruptible: bool
     ) -> None:
         """Block the calling thread until the lock ``subject`` is released, or that queue gets an item.
 
         The sleep also ends after ``seconds`` (None: no limit), and, if ``is_interruptible``, at a signal for
-        a main thread. ``is_with`` means that a ``with`` statement acquires the lock.
+        a main thread. ``is_with_statement`` means that a ``with`` statement acquires the lock.
         """
-        is_lock = not isinstance(subject, _QUEUES)
+        is_lock = not isinstance(subject, _QUEUE_TYPES)
         thread = self.kernel.thread
         if thread is None:  # the caller is a Trio task, so ``block`` raises ``Escape`` and names this call
             method = "acquire" if is_lock else "get"
@@ -240,70 +249,75 @@ class LockTable:
             return
 
         # Each sleep has a queue of its own, so that ``wake_one`` can wake a single thread.
-        key = id(subject)
+        subject_id = id(subject)
         waiter = WaitQueue()
-        was_woken = partial(self._was_woken, key, waiter)
+        was_woken = partial(self._was_woken, subject_id, waiter)
         state = thread.state
         handles_signals = is_interruptible and thread.thread is thread.main
         try:
-            self._blocked[thread] = was_woken
-            self._waiters.setdefault(key, {})[waiter] = thread.process
+            self._was_woken_by_thread[thread] = was_woken
+            self._waiters.setdefault(subject_id, {})[waiter] = thread.process
             # Only a wait without a timeout, for a lock with a known holder, can be part of a deadlock.
             if seconds is None and is_lock and subject in self.held:
-                self.begin_wait(thread, subject, is_with=is_with)
+                self.record_wait_and_check_deadlock(thread, subject, is_with_statement=is_with_statement)
             # ``give_way`` blocks this thread while its Trio task awaits ``until``.
             if handles_signals:
                 thread.give_way(until, state.or_signal(was_woken), seconds, (waiter, state.signalled))
             else:
                 thread.give_way(until, was_woken, seconds, (waiter,))
         finally:
-            del self._blocked[thread]
-            self.awaited.pop(thread, None)  # undoes ``begin_wait``
-            self._remove_waiter(key, waiter)
+            del self._was_woken_by_thread[thread]
+            self.forget_wait(thread)
+            self._remove_waiter(subject_id, waiter)
         if handles_signals:
             state.run_signal_handlers()
 
-    def _was_woken(self, key: int, waiter: WaitQueue) -> bool:
-        """Return whether ``wake`` or ``wake_one`` has removed a waiter of the object with this ``id``."""
-        return waiter not in self._waiters.get(key, ())
+    def _was_woken(self, subject_id: int, waiter: WaitQueue) -> bool:
+        """Return whether ``wake_all`` or ``wake_one`` has removed a waiter of the object with this ``id``."""
+        return waiter not in self._waiters.get(subject_id, ())
 
-    def _remove_waiter(self, key: int, waiter: WaitQueue) -> None:
-        """Remove a waiter of the lock or queue with the ``id`` ``key``, if it is still registered."""
-        waiters = self._waiters.get(key, {})
+    def _remove_waiter(self, subject_id: int, waiter: WaitQueue) -> None:
+        """Remove a waiter of the lock or queue with this ``id``, if it is still registered."""
+        waiters = self._waiters.get(subject_id, {})
         was_registered = waiters.pop(waiter, None) is not None
         if was_registered and not waiters:
-            del self._waiters[key]
+            del self._waiters[subject_id]
 
     def wake_one(self, subject: Any) -> None:
         """Wake one thread in each process that waits for the ``SimpleQueue`` ``subject``, chosen by the seed.
 
         Waking one thread in total would not be enough, because its process could be paused.
         """
-        key = id(subject)
+        subject_id = id(subject)
         waiters_by_process: dict[Process, list[WaitQueue]] = {}
-        for waiter, process in self._waiters.get(key, {}).items():
+        for waiter, process in self._waiters.get(subject_id, {}).items():
             waiters_by_process.setdefault(process, []).append(waiter)
         for candidates in waiters_by_process.values():
             chosen = self.kernel.io_choices.choice(candidates)
-            self._remove_waiter(key, chosen)  # by this, the thread recognizes that it was woken
+            self._remove_waiter(subject_id, chosen)  # by this, the thread recognizes that it was woken
             chosen.fire()
 
-    def wake(self, subject: Any) -> None:
+    def wake_all(self, subject: Any) -> None:
         """Wake all threads that wait for a lock or queue."""
         for waiter in self._waiters.pop(id(subject), ()):
             waiter.fire()
 
-    def released(self, lock: Any) -> None:
+    def record_release(self, lock: Any) -> None:
         """Record that a lock has become free, and wake its waiters."""
         self.held.pop(lock, None)
-        if self._waiters:  # ``wake`` calls ``id``, which is slow because it raises an audit event
-            self.wake(lock)
-        # If this thread was preempted, and ``_hurry`` has resumed it only so that it releases this lock, it
-        # must now give the turn back to the task that wants the lock.
-        if self._wanted is lock:
+        if self._waiters:  # ``wake_all`` calls ``id``, which is slow because it raises an audit event
+            self.wake_all(lock)
+        # ``_hurry`` may have resumed this preempted thread only so that it releases this lock. It must then
+        # give the turn back to the task that wants the lock.
+        if self._lock_being_hurried is lock:
             thread = self.kernel.thread
             if thread is not None and thread.process.alive:
                 thread.give_way(trio.lowlevel.checkpoint)
+
+    def is_held_by_other(self, lock: Any, thread: HostThread | None) -> bool:
+        """Return whether ``lock`` has a recorded holder, and that is not ``thread``."""
+        hold = self.held.get(lock)
+        return hold is not None and hold.thread is not thread
 
     def _acquire_from_preempted_holder(self, lock: Any, attempt: Callable[[], bool]) -> bool:
         """Try to get a lock without waiting, by letting its preempted holder run until it releases the lock.
@@ -326,7 +340,7 @@ class LockTable:
         # One turn may not be enough: the holder can wait again before it releases the lock, or depend on the
         # holder of another lock.
         for _ in range(_HURRIES_MAX):
-            self._release_abandoned()  # the holder's process may be dead
+            self._release_locks_of_dead_processes()  # the holder's process may be dead
             if attempt():
                 return True
             hold = self._hold_to_hurry(lock)
@@ -348,7 +362,7 @@ class LockTable:
         Returns:
             The record of the lock that this last thread holds, or None if it cannot be made to run now.
         """
-        chain = self._chain(lock)
+        chain = self._chain_of_holds(lock)
         # No simulated code holds the lock.
         if not chain:
             return None
@@ -358,7 +372,7 @@ class LockTable:
             return None
         # ``can_be_hurried`` is also true during a wait for a lock or queue. Resuming such a thread is useless
         # until that wait has been satisfied.
-        was_holder_woken = self._blocked.get(holder)  # None if it waits for no lock or queue
+        was_holder_woken = self._was_woken_by_thread.get(holder)  # None if it waits for no lock or queue
         if was_holder_woken is not None and not was_holder_woken():
             return None
         return chain[-1]
@@ -369,19 +383,19 @@ class LockTable:
         Only a Trio task may call this, because only Trio's thread can give another thread the turn.
         """
         assert hold.thread is not None
-        # This tells ``released`` to stop the holder again as soon as it has released this lock.
-        self._wanted = hold.lock
+        # This tells ``record_release`` to stop the holder again as soon as it has released this lock.
+        self._lock_being_hurried = hold.lock
         try:
             hold.thread.hurry()
         finally:
-            self._wanted = None
+            self._lock_being_hurried = None
 
     async def _hurry_on_trio(self, hold: _Hold) -> None:
         """Call ``_hurry`` on behalf of a thread, if the holder is still preempted."""
         if hold.thread is not None and hold.thread.can_be_hurried():
             self._hurry(hold)
 
-    def _release_abandoned(self) -> None:
+    def _release_locks_of_dead_processes(self) -> None:
         """Release the locks that dead processes still hold.
 
         A lock in a module outlives a simulated process, whereas a really restarted program has a new one.
@@ -395,11 +409,11 @@ class LockTable:
                 continue
             del self.held[hold.lock]
             _force_release(hold.lock)
-            self.wake(hold.lock)
+            self.wake_all(hold.lock)
 
     # -- deadlocks --------------------------------------------------------------------------------
 
-    def _chain(self, lock: Any) -> list[_Hold]:
+    def _chain_of_holds(self, lock: Any) -> list[_Hold]:
         """Return the record of who holds ``lock``, then that of the lock which this holder awaits, and so on.
 
         The list is empty if no simulated code holds ``lock``.
@@ -417,7 +431,7 @@ class LockTable:
             hold = self.held.get(awaited_lock)
         return chain
 
-    def _blocker(self, thread: HostThread) -> HostThread | None:
+    def _blocker_of(self, thread: HostThread) -> HostThread | None:
         """Return the thread that ``thread`` joins, or the holder of the lock that it awaits, or None."""
         subject = self.awaited.get(thread)
         if subject is None or isinstance(subject, HostThread):
@@ -425,48 +439,54 @@ class LockTable:
         hold = self.held.get(subject)
         return None if hold is None else hold.thread
 
-    def _cycle(self, first: HostThread) -> list[HostThread]:
+    def _cycle_through(self, first: HostThread) -> list[HostThread]:
         """Return the live threads that wait for each other in a cycle through ``first``, or an empty list.
 
         The list starts with ``first``. Each thread waits for the next, and the last one for ``first``.
         """
         cycle = [first]
-        blocker = self._blocker(first)
+        blocker = self._blocker_of(first)
         while blocker is not None and blocker not in cycle:
             cycle.append(blocker)
-            blocker = self._blocker(blocker)
+            blocker = self._blocker_of(blocker)
         # The walk can also end in a cycle that ``first`` only waits for, without being a part of it.
         if blocker is first and all(thread.process.alive for thread in cycle):
             return cycle
         return []
 
-    def begin_wait(self, thread: HostThread, subject: Any, *, is_with: bool = False) -> None:
+    def record_wait_and_check_deadlock(
+        self, thread: HostThread, subject: Any, *, is_with_statement: bool = False
+    ) -> None:
         """Record that ``thread`` starts to wait without a timeout, and fail the test if that is a deadlock.
 
-        The caller must remove the thread from ``awaited`` when the wait ends.
+        The caller must call ``forget_wait`` when the wait ends.
 
         Args:
             subject: The lock that it wants, or the ``HostThread`` that it joins.
-            is_with: A ``with`` statement acquires the lock.
+            is_with_statement: A ``with`` statement acquires the lock.
         """
         self.awaited[thread] = subject
-        cycle = self._cycle(thread)
+        cycle = self._cycle_through(thread)
         if not cycle:
             return
         # Any thread may release a plain ``Lock``. So a thread may deliberately call ``acquire`` on a lock
         # that it holds, to sleep until another thread releases it. Waiting for one's own lock therefore
         # counts as a deadlock only in a ``with`` statement.
         waits_for_itself = len(cycle) == 1
-        if waits_for_itself and not is_with:
+        if waits_for_itself and not is_with_statement:
             return
         # If a thread outside the cycle could still release one of the locks, this is no deadlock yet.
-        if not all(map(self._is_certain, cycle)):
+        if not all(map(self._only_blocker_can_end_wait, cycle)):
             return
-        lines = ["threads wait for each other:", *map(self._describe, cycle)]
+        lines = ["threads wait for each other:", *map(self._describe_wait, cycle)]
         error = Deadlock("\n  ".join(lines))
         self.kernel.on_thread_error(f"{thread.name} on {thread.process.host.name}", error)
 
-    def _is_certain(self, thread: HostThread) -> bool:
+    def forget_wait(self, thread: HostThread) -> None:
+        """Record that ``thread`` no longer waits for a lock or for another thread."""
+        self.awaited.pop(thread, None)
+
+    def _only_blocker_can_end_wait(self, thread: HostThread) -> bool:
         """Return whether the wait of ``thread`` can be ended only by the one thread that it waits for.
 
         ``thread`` is part of a cycle of threads that wait for each other, so a lock that it awaits is held by
@@ -479,29 +499,30 @@ class LockTable:
         # to release it, at the end of a ``with`` statement or in a ``finally`` block.
         hold = self.held[subject]
         assert hold.thread is not None
-        acquiring_function = hold.code
-        if acquiring_function is None:  # a ``with`` statement has acquired it
+        if hold.acquiring_function is None:  # a ``with`` statement has acquired it
             return True
         # The holder has called ``acquire``. Check whether the function that did so is still running, and is
         # inside a ``try`` statement whose ``finally`` block calls ``release``.
-        for frame in _stack(hold.thread):
-            if frame.f_code is acquiring_function and _releases_in_handler(frame):
+        for frame in _frames_of(hold.thread):
+            if frame.f_code is hold.acquiring_function and _will_release_in_finally(frame):
                 return True
         return False
 
     def describe_cycles(self) -> list[str]:
         """Return a line for each thread that is in a cycle of waits with other threads.
 
-        These are the possible deadlocks that ``begin_wait`` has not reported, because they are not certain.
+        These are the possible deadlocks that have not failed the test, because they are not certain.
         """
-        return [self._describe(thread) for thread in self.awaited if len(self._cycle(thread)) > 1]
+        return [
+            self._describe_wait(thread) for thread in self.awaited if len(self._cycle_through(thread)) > 1
+        ]
 
-    def _describe(self, thread: HostThread) -> str:
+    def _describe_wait(self, thread: HostThread) -> str:
         """Return a sentence that says where a thread waits, and for which lock or thread."""
         subject = self.awaited[thread]
-        blocker = self._blocker(thread)
+        blocker = self._blocker_of(thread)
         assert blocker is not None
-        innermost_frame = next(_stack(thread))
+        innermost_frame = next(_frames_of(thread))
         where = locate(tested_frame(innermost_frame))
         start = f"{thread.process.host.name} {thread.name} waits in {where}"
         if isinstance(subject, HostThread):
@@ -512,21 +533,24 @@ class LockTable:
 
     def name_of(self, lock: Any) -> str:
         """Return text such as "the lock created at jobs.py:7", or "the lock jobs.MUTEX" for an older one."""
-        if (created := self.created.get(lock)) is not None:
-            file, line = created
+        creation_site = self.creation_sites.get(lock)
+        if creation_site is not None:
+            file, line = creation_site
             return f"the lock created at {basename(file)}:{line}"
-        for name, value in _global_values():
+        for name, value in _named_globals():
             if value is lock:
                 return f"the lock {name}"
         return "a lock created before the run"
 
 
-def _stack(thread: HostThread) -> Iterator[FrameType]:
+def _frames_of(thread: HostThread) -> Iterator[FrameType]:
     """Return the current frames of a thread, innermost first."""
-    return (frame for frame, _ in walk_stack(sys._current_frames()[thread.thread.ident or 0]))
+    thread_id = thread.thread.ident or 0  # it is None only before the thread has started
+    innermost_frame = sys._current_frames()[thread_id]
+    return (frame for frame, _ in walk_stack(innermost_frame))
 
 
-def _releases_in_handler(frame: FrameType) -> bool:
+def _will_release_in_finally(frame: FrameType) -> bool:
     """Return whether the frame is inside a ``try`` statement whose ``finally`` block calls ``release``.
 
     Python compiles a ``finally`` block into an exception handler that raises the exception again. So this
@@ -566,7 +590,7 @@ def _instructions_until_reraise(bytecode: dis.Bytecode, start: int) -> list[dis.
     return instructions
 
 
-def _global_values() -> Iterator[tuple[str, Any]]:
+def _named_globals() -> Iterator[tuple[str, Any]]:
     """Yield the globals of the code under test and the attributes of its classes, with their names."""
     for module_name, module in sys.modules.copy().items():
         if type(module) is not ModuleType or ORIGINS[module_name] != TESTED:
@@ -583,11 +607,11 @@ def _force_release(lock: Any) -> None:
     # The lock may be free already: a ``release`` method that was bound before the run bypasses the table.
     with suppress(RuntimeError):
         if type(lock) is _Lock:
-            _release_lock(lock)
+            _real_release_lock(lock)
         elif sys.version_info >= (3, 14):
             lock._at_fork_reinit()  # resets the ``RLock``, because ``_release_save`` now checks the owner
         else:
-            real_release_save = _REAL[_RLock]["_release_save"]
+            real_release_save = _REAL_METHODS[_RLock]["_release_save"]
             real_release_save(lock)  # releases all levels of the ``RLock``, and does not check the owner
 
 
@@ -600,83 +624,86 @@ def current_locks() -> LockTable | None:
     return _table
 
 
-def _use_by(caller: FrameType | None) -> _Use:
-    """Return how much of a call of a lock or queue is simulated, which depends on whose code makes it.
-
-    A program's call waits in virtual time and can be preempted. An internal call of the simulator or of
-    ``Condition`` only waits. A call of the test runner stays real (``_REAL_USE``).
+def _classify_call(caller: FrameType | None) -> _CallKind:
+    """Return the kind of a call of a lock or queue, which depends on whose code makes it.
 
     Args:
         caller: The calling frame, or None if C code calls the method as the function of a new thread.
     """
     is_run_in_progress = _table is not None
     if not is_run_in_progress or caller is None or not is_guarded_thread():
-        return _REAL_USE
+        return _UNSIMULATED_CALL
     caller_globals = caller.f_globals
     # ``threading`` uses locks both for the program, as in ``Condition``, and to manage the real threads.
-    if caller_globals is _THREADING:
-        return _USES_IN_THREADING.get(caller.f_code.co_qualname, _REAL_USE)
+    if caller_globals is _THREADING_GLOBALS:
+        return _CALL_KIND_IN_THREADING.get(caller.f_code.co_qualname, _UNSIMULATED_CALL)
     origin = ORIGINS[caller_globals.get("__name__")]  # the program, a library, the simulator or the runner
-    return _USES[origin]
+    return _CALL_KIND_BY_ORIGIN[origin]
 
 
-def _acquire(lock: Any, caller: FrameType, use: _Use, seconds: float | None, is_with: bool) -> bool:
+def _simulate_acquire(
+    lock: Any, caller: FrameType, call_kind: _CallKind, seconds: float | None, is_with_statement: bool
+) -> bool:
     """Acquire a lock in the simulation. First allow a preemption, and record the call for a failure report.
 
     Args:
         lock: A built-in ``Lock`` or ``RLock``.
         caller: The frame that has called the lock.
-        use: How the call is simulated. Only a ``_SWITCHING`` call, which comes from the program or from a
-            library, can be preempted and is recorded. The internal calls of ``Condition`` and of the
-            simulator only take the lock.
+        call_kind: Only a call of the program or of a library can be preempted, and is recorded.
         seconds: The timeout in virtual seconds; 0 for no wait, and None for no limit.
-        is_with: Whether a ``with`` statement acquires the lock, which is then sure to be released.
+        is_with_statement: A ``with`` statement acquires the lock, which is then sure to be released.
 
     Returns:
         True if the caller now holds the lock, and False if the timeout has expired.
     """
     table = _table
     assert table is not None
-    if use is _SWITCHING:
-        table.switch_point(caller, "acquire")
-        # Only the run that a failure report shows has a log. It calls ``perform`` and records the result.
-        if (log := table.kernel.call_log) is not None:
-            perform = partial(_take, table, lock, caller, use, seconds, is_with)
+    if call_kind is _PROGRAM_CALL:
+        table.allow_interruption(caller, "acquire")
+        log = table.kernel.call_log
+        if log is not None:  # this run is for a failure report; the log performs the call, and records it
+            perform = partial(
+                _acquire_and_record_holder, table, lock, caller, call_kind, seconds, is_with_statement
+            )
             return bool(log.lock_call("acquire", lock, caller, perform))
-    return _take(table, lock, caller, use, seconds, is_with)
+    return _acquire_and_record_holder(table, lock, caller, call_kind, seconds, is_with_statement)
 
 
-def _take(
-    table: LockTable, lock: Any, caller: FrameType, use: _Use, seconds: float | None, is_with: bool
+def _acquire_and_record_holder(
+    table: LockTable,
+    lock: Any,
+    caller: FrameType,
+    call_kind: _CallKind,
+    seconds: float | None,
+    is_with_statement: bool,
 ) -> bool:
     """Acquire a lock, waiting in virtual time if necessary, and record its holder. False means a timeout.
 
     Args:
         caller: The frame that has called the lock.
-        use: The kind of call. ``Condition.wait`` makes two special ones: it sleeps on a lock that ``notify``
-            releases (``_SIGNAL``), and then takes the condition's own lock back (``_RESTORING``).
+        call_kind: Distinguishes the two calls inside ``Condition.wait``, which need special handling.
         seconds: The timeout; 0 for no wait, and None for no limit.
-        is_with: A ``with`` statement acquires the lock.
+        is_with_statement: A ``with`` statement acquires the lock.
     """
     is_reentrant = type(lock) is not _Lock
-    real_acquire = _acquire_reentrant if is_reentrant else _acquire_lock
+    real_acquire = _real_acquire_rlock if is_reentrant else _real_acquire_lock
     if is_reentrant and lock._is_owned():  # the caller holds it already
         return bool(real_acquire(lock))
 
-    # The argument means ``blocking=False``: a simulated holder could not run while this thread blocks.
-    was_free = real_acquire(lock, False)
+    # Never block in real time, because a simulated holder could not run meanwhile.
+    was_free = real_acquire(lock, False)  # ``blocking=False``
     if not was_free:
         try:
-            if not _wait_for_lock(table, lock, use, seconds, is_with=is_with):
+            if not _wait_for_lock(table, lock, call_kind, seconds, is_with_statement=is_with_statement):
                 return False
         except ProcessDied:
-            if use is not _RESTORING:
+            if call_kind is not _CONDITION_REACQUIRE:
                 raise
             # The process was killed while ``Condition.wait`` was taking its lock back. An exception here
             # would skip the cleanup in ``wait``, and leave a stale waiter in a condition that may outlive the
             # process. So pretend that the lock was acquired.
             return True
-    if use is _SIGNAL:  # this lock only serves as a wakeup, so it has no holder
+    if call_kind is _CONDITION_SLEEP:  # this lock only serves as a wakeup, so it has no holder
         return True
 
     # Record the holder, for deadlock reports and to free the lock if its process dies.
@@ -684,153 +711,152 @@ def _take(
     process = CURRENT_PROCESS.get(None) if thread is None else thread.process
     frame = tested_frame(caller)  # the innermost frame of the code under test
     file = frame.f_globals.get("__file__")
-    # The deadlock check needs to know whether the holder is sure to release the lock. That is assumed for a
-    # ``with`` statement, which includes a call from the ``__enter__`` method of a wrapper, and for the lock
-    # that ``Condition.wait`` takes back. For a plain ``acquire``, keep the calling function, in which the
-    # check looks for a ``finally`` block that releases the lock.
-    is_in_with = is_with or use is _RESTORING or caller.f_code.co_name == "__enter__"
-    code = None if is_in_with else frame.f_code
-    table.held[lock] = _Hold(lock, thread, process, file, frame.f_lineno, code)
+    # The deadlock check needs to know whether the holder will release the lock. It will after ``with``, also
+    # through the ``__enter__`` of a wrapper, and after ``Condition.wait``. Otherwise, the check searches the
+    # acquiring function for a ``finally`` block that does.
+    is_sure_to_release = (
+        is_with_statement or call_kind is _CONDITION_REACQUIRE or caller.f_code.co_name == "__enter__"
+    )
+    acquiring_function = None if is_sure_to_release else frame.f_code
+    table.held[lock] = _Hold(lock, thread, process, file, frame.f_lineno, acquiring_function)
     return True
 
 
-def _wait_for_lock(table: LockTable, lock: Any, use: _Use, seconds: float | None, *, is_with: bool) -> bool:
+def _wait_for_lock(
+    table: LockTable, lock: Any, call_kind: _CallKind, seconds: float | None, *, is_with_statement: bool
+) -> bool:
     """Wait for a lock that is not free, and acquire it. Return False after a timeout.
 
     Args:
-        use: The kind of call. ``_SWITCHING`` is an ordinary call of the program, and ``_SIGNAL`` is the sleep
-            in ``Condition.wait``.
         seconds: The timeout in virtual time; 0 for no wait, and None for no limit.
-        is_with: A ``with`` statement acquires the lock.
+        is_with_statement: A ``with`` statement acquires the lock.
     """
     if seconds == 0:
         return False
-    real_acquire = _acquire_lock if type(lock) is _Lock else _acquire_reentrant
-    # If the run has neither created this lock nor recorded a holder, a thread outside the simulation may hold
-    # it. That thread needs real time to release it, so first wait briefly in real time. This is not needed
-    # for the lock on which ``Condition.wait`` sleeps, because the caller has just created it.
-    is_simulated_lock = use is _SIGNAL or lock in table.held or lock in table.created
+    real_acquire = _real_acquire_lock if type(lock) is _Lock else _real_acquire_rlock
+    # A lock that the run knows nothing about may be held by a thread outside the simulation. That thread
+    # needs real time to release it, so first wait briefly in real time.
+    is_new_lock_of_condition = call_kind is _CONDITION_SLEEP
+    is_simulated_lock = is_new_lock_of_condition or lock in table.held or lock in table.creation_sites
     if not is_simulated_lock:
-        was_acquired = real_acquire(lock, timeout=_FOREIGN_SECONDS)
+        was_acquired = real_acquire(lock, timeout=_REAL_WAIT_SECONDS)
         if was_acquired:
             return True
-    # Signal handlers run during two kinds of wait. They do not run while ``Condition.wait`` takes its lock
-    # back, or during a wait for one of the simulator's own locks, which stand in for locks in C code.
-    is_interruptible = use in (_SWITCHING, _SIGNAL)
+    # Signal handlers do not run while ``Condition.wait`` takes its lock back, or during a wait for one of the
+    # simulator's own locks, which stand in for locks in C code.
+    is_interruptible = call_kind in (_PROGRAM_CALL, _CONDITION_SLEEP)
     attempt = partial(real_acquire, lock, blocking=False)
-    return table.wait(lock, attempt, seconds, is_with=is_with, is_interruptible=is_interruptible)
+    return table.wait(
+        lock, attempt, seconds, is_with_statement=is_with_statement, is_interruptible=is_interruptible
+    )
 
 
-def _lock_methods(kind: type) -> dict[str, Any]:
+def _lock_methods(cls: type) -> dict[str, Any]:
     """Return the methods that replace those of the built-in type ``Lock`` or ``RLock``, by name."""
-    release = _release_method(kind)
+    release = _release_method(cls)
     return {
-        "acquire": _acquire_method(kind),
-        "__enter__": _enter_method(kind),
+        "acquire": _acquire_method(cls),
+        "__enter__": _enter_method(cls),
         "release": release,
         "__exit__": release,
     }
 
 
-def _acquire_method(kind: type) -> Callable[..., Any]:
+def _acquire_method(cls: type) -> Callable[..., Any]:
     """Return the replacement for ``acquire`` of the built-in type ``Lock`` or ``RLock``.
 
-    The method is replaced for every lock in the interpreter, including those of the test runner. So it passes
-    the calling frame to ``_use_by``, which infers from the frame's module whether to simulate the call. A
-    simulated call waits in virtual time, and any other call in real time.
+    The method is replaced for every lock in the interpreter, including those of the test runner. So the
+    calling frame determines whether a call is simulated. A simulated call waits in virtual time.
     """
-    real_acquire = _REAL[kind]["acquire"]
+    real_acquire = _REAL_METHODS[cls]["acquire"]
 
     def acquire(self: Any, blocking: bool = True, timeout: float = _NO_TIMEOUT) -> Any:
         caller: Any = sys._getframe().f_back
-        use = _use_by(caller)
-        if use is _REAL_USE:  # the caller is outside the simulation
+        call_kind = _classify_call(caller)
+        if call_kind is _UNSIMULATED_CALL:
             return real_acquire(self, blocking, timeout)
         seconds = None  # the timeout in virtual time; None for no limit, and 0 for no wait
         if timeout != _NO_TIMEOUT:
             # Let CPython validate the arguments, on a new lock, which is free and so cannot block.
-            _acquire_lock(_thread.allocate_lock(), blocking, timeout)
+            _real_acquire_lock(_thread.allocate_lock(), blocking, timeout)
             seconds = timeout
         if not blocking:
             seconds = 0
-        return _acquire(self, caller, use, seconds, is_with=False)
+        return _simulate_acquire(self, caller, call_kind, seconds, is_with_statement=False)
 
     return acquire
 
 
-def _enter_method(kind: type) -> Callable[..., Any]:
+def _enter_method(cls: type) -> Callable[..., Any]:
     """Return the replacement for ``__enter__`` of the built-in type ``Lock`` or ``RLock``.
 
-    The method is replaced for every lock in the interpreter, including those of the test runner. So it passes
-    the calling frame to ``_use_by``, which infers from the frame's module whether to simulate the call.
+    The method is replaced for every lock in the interpreter, including those of the test runner. So the
+    calling frame determines whether a call is simulated.
     """
-    real_acquire = _REAL[kind]["acquire"]
+    real_acquire = _REAL_METHODS[cls]["acquire"]
 
     def __enter__(self: Any) -> Any:
         caller = sys._getframe(1)
-        use = _use_by(caller)
-        if use is _REAL_USE:  # the caller is outside the simulation
+        call_kind = _classify_call(caller)
+        if call_kind is _UNSIMULATED_CALL:
             return real_acquire(self)
-        return _acquire(self, caller, use, seconds=None, is_with=True)
+        return _simulate_acquire(self, caller, call_kind, seconds=None, is_with_statement=True)
 
     return __enter__
 
 
-def _release_method(kind: type) -> Callable[..., None]:
+def _release_method(cls: type) -> Callable[..., None]:
     """Return the replacement for ``release`` and ``__exit__`` of the built-in type ``Lock`` or ``RLock``.
 
-    The method is replaced for every lock in the interpreter, including those of the test runner. So it passes
-    the calling frame to ``_use_by``, which infers from the frame's module whether to simulate the call.
-
-    A simulated call releases the real lock, wakes the threads that wait for it, and then allows a preemption.
+    The method is replaced for every lock in the interpreter, including those of the test runner. So the
+    calling frame determines whether a call is simulated. A simulated call releases the real lock, wakes the
+    threads that wait for it, and then allows a preemption.
     """
-    real_release = _REAL[kind]["release"]
+    real_release = _REAL_METHODS[cls]["release"]
 
     def release(self: Any, *_: object) -> None:
         try:
             caller: Any = sys._getframe(1)  # faster than ``f_back``
         except ValueError:  # no Python code has called it
             caller = None
-        use = _use_by(caller)
+        call_kind = _classify_call(caller)
         table = _table
-        if use is _REAL_USE or table is None:  # the caller is outside the simulation
+        if call_kind is _UNSIMULATED_CALL or table is None:
             real_release(self)
             return
 
         kernel = table.kernel
         thread = kernel.thread  # None for a Trio task
-        if thread is not None and not thread.process.alive:
-            # A thread that is killed in ``Condition.wait`` leaves its ``with`` block without having the lock.
-            # It must not release the lock of the thread that does have it.
-            hold = table.held.get(self)
-            if hold is not None and hold.thread is not thread:
-                return
+        # A thread that is killed in ``Condition.wait`` leaves its ``with`` block without having the lock. It
+        # must not release the lock of the thread that does have it.
+        is_killed = thread is not None and not thread.process.alive
+        if is_killed and table.is_held_by_other(self, thread):
+            return
 
-        is_call_of_program = use is _SWITCHING  # and not an internal one of ``Condition`` or the simulator
+        is_call_of_program = call_kind is _PROGRAM_CALL
         if is_call_of_program and kernel.call_log is not None:
             # This run is for a failure report. The log performs the release, and records it.
             kernel.call_log.lock_call("release", self, caller, partial(real_release, self))
         else:
             real_release(self)
-        if kind is _RLock and self._is_owned():  # the caller has acquired it more than once
+        if cls is _RLock and self._is_owned():  # the caller has acquired it more than once
             return
 
-        table.released(self)
-        # After a release, ``switch_point`` can only preempt the thread or start a fault that is due. For
-        # speed, it is not called if neither is possible.
+        table.record_release(self)
+        # The last two conditions only save time: without either, ``allow_interruption`` would do nothing.
         if is_call_of_program and thread is not None and (thread.is_preemptible or kernel.due_faults):
-            table.switch_point(caller, "release")
+            table.allow_interruption(caller, "release")
 
     return release
 
 
 def _release_save(self: Any) -> Any:
     """Stand in for ``RLock._release_save``, with which ``Condition.wait`` releases the lock completely."""
-    state = _REAL[_RLock]["_release_save"](self)
-    # The table tracks only simulated calls, and the calling code determines whether this is one.
-    if _use_by(sys._getframe(1)) is not _REAL_USE and _table is not None:
+    state = _REAL_METHODS[_RLock]["_release_save"](self)
+    caller = sys._getframe(1)
+    if _classify_call(caller) is not _UNSIMULATED_CALL and _table is not None:
         _table.held.pop(self, None)
-        _table.wake(self)
+        _table.wake_all(self)
     return state
 
 
@@ -841,22 +867,22 @@ def _acquire_restore(self: Any, state: Any) -> None:
         state: The lock's recursion count and owner from before the wait.
     """
     caller = sys._getframe(1)
-    if _use_by(caller) is not _REAL_USE:
+    if _classify_call(caller) is not _UNSIMULATED_CALL:
         # Only the real method can restore ``state``, but it would block in real time. So first acquire the
         # lock in virtual time and release it again. No other thread can run before the real method takes it.
-        # ``is_with`` makes the deadlock check assume that the caller will release the lock later.
-        _acquire(self, caller, _RESTORING, seconds=None, is_with=True)
+        # The deadlock check may assume that the caller will release the lock later, as ``with`` does.
+        _simulate_acquire(self, caller, _CONDITION_REACQUIRE, seconds=None, is_with_statement=True)
         if not self._is_owned():  # the process has died during the wait
             return
-        _release_reentrant(self)
-    real_acquire_restore = _REAL[_RLock]["_acquire_restore"]
+        _real_release_rlock(self)
+    real_acquire_restore = _REAL_METHODS[_RLock]["_acquire_restore"]
     real_acquire_restore(self, state)
 
 
-def _queue_methods(kind: Any) -> dict[str, Any]:
+def _queue_methods(cls: Any) -> dict[str, Any]:
     """Return the methods that replace those of the built-in type ``SimpleQueue``, by name."""
-    put = _put_method(kind)
-    get = _get_method(kind)
+    put = _put_method(cls)
+    get = _get_method(cls)
 
     def get_nowait(self: Any) -> Any:
         return get(self, block=False)
@@ -864,40 +890,42 @@ def _queue_methods(kind: Any) -> dict[str, Any]:
     return {"put": put, "put_nowait": put, "get": get, "get_nowait": get_nowait}
 
 
-def _put_method(kind: Any) -> Callable[..., None]:
+def _put_method(cls: Any) -> Callable[..., None]:
     """Return the replacement for ``put`` of the type ``SimpleQueue``, which also wakes a simulated waiter."""
-    real_put = kind.put
+    real_put = cls.put
 
     def put(self: Any, item: Any, block: bool = True, timeout: float | None = None) -> None:
         # The queue has no size limit, so ``block`` and ``timeout`` have no effect, as in the real method.
         caller: Any = sys._getframe().f_back
         table = _table
-        if _use_by(caller) is _REAL_USE or table is None:  # the caller is outside the simulation
+        if _classify_call(caller) is _UNSIMULATED_CALL or table is None:
             real_put(self, item)
             return
-        table.switch_point(caller, "put")  # allows a preemption before the item is added
+        table.allow_interruption(caller, "put")  # allows a preemption before the item is added
         real_put(self, item)
         table.wake_one(self)
-        table.switch_point(caller, "put")  # and after it, so that a consumer can run before ``put`` returns
+        table.allow_interruption(
+            caller, "put"
+        )  # and after it, so that a consumer can run before ``put`` returns
 
     return put
 
 
-def _get_method(kind: Any) -> Callable[..., Any]:
+def _get_method(cls: Any) -> Callable[..., Any]:
     """Return the replacement for ``get`` of the type ``SimpleQueue``, which waits in virtual time."""
-    real_get = kind.get
+    real_get = cls.get
 
     def get(self: Any, block: bool = True, timeout: float | None = None) -> Any:
         caller: Any = sys._getframe().f_back
         table = _table
-        if _use_by(caller) is _REAL_USE or table is None:  # the caller is outside the simulation
+        if _classify_call(caller) is _UNSIMULATED_CALL or table is None:
             return real_get(self, block, timeout)
         if block and timeout is not None and timeout < 0:
             raise ValueError("'timeout' must be a non-negative number")
-        table.switch_point(caller, "get")  # allows a preemption
-        if block and kind.empty(self):
+        table.allow_interruption(caller, "get")  # allows a preemption
+        if block and cls.empty(self):
             try:
-                table.wait(self, lambda: not kind.empty(self), timeout)
+                table.wait(self, lambda: not cls.empty(self), timeout)
             except BaseException:  # such as the exception of a signal handler
                 table.wake_one(self)  # if this thread was woken for an item, another one must take that
                 raise
@@ -907,21 +935,21 @@ def _get_method(kind: Any) -> Callable[..., Any]:
     return get
 
 
-_METHODS: Final = {
+_SIMULATED_METHODS: Final = {
     _Lock: _lock_methods(_Lock),
     _RLock: _lock_methods(_RLock) | {"_release_save": _release_save, "_acquire_restore": _acquire_restore},
-    **{kind: _queue_methods(kind) for kind in _QUEUES},
+    **{cls: _queue_methods(cls) for cls in _QUEUE_TYPES},
 }
 
 
-def set_methods(kind: type, methods: dict[str, Any]) -> None:
+def set_methods(cls: type, methods: dict[str, Any]) -> None:
     """Replace methods of a built-in type, which ``setattr`` would reject.
 
     The type's C slots stay as they are, so this does not work for operators such as ``__add__``.
     """
-    namespace = gc.get_referents(vars(kind))[0]  # the dictionary behind the read-only view
+    namespace = gc.get_referents(vars(cls))[0]  # the dictionary behind the read-only view
     namespace.update(methods)
-    ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))  # clears Python's method cache
+    ctypes.pythonapi.PyType_Modified(ctypes.py_object(cls))  # clears Python's method cache
 
 
 def _rebinding_property(name: str, default: Any) -> property:
@@ -951,7 +979,7 @@ def _rebinding_property(name: str, default: Any) -> property:
 
 
 #: The lock methods that a ``Condition`` stores, each with the class's own method of that name, or None.
-_CONDITION: Final = {
+_CONDITION_METHODS: Final = {
     name: vars(threading.Condition).get(name)
     for name in ("acquire", "release", "_release_save", "_acquire_restore")
 }
@@ -976,10 +1004,10 @@ def simulated_locks(kernel: Kernel) -> Iterator[None]:
 
 def _replace_methods() -> None:
     """Make the built-in lock and queue types, and all existing conditions, use the simulated methods."""
-    for kind, methods in _METHODS.items():
-        set_methods(kind, methods)
+    for cls, methods in _SIMULATED_METHODS.items():
+        set_methods(cls, methods)
     # A ``Condition`` from before the run has stored the real methods of its lock. Properties override them.
-    for name, own_method in _CONDITION.items():
+    for name, own_method in _CONDITION_METHODS.items():
         setattr(threading.Condition, name, _rebinding_property(name, default=own_method))
 
 
@@ -987,19 +1015,19 @@ def _restore_methods() -> None:
     """Give ``Condition`` and the built-in lock and queue types their real methods back."""
     # ``_replace_methods`` has added a property to ``Condition`` for each of these names. Where the class had
     # a method of that name (``own_method``), the property has overwritten it.
-    for name, own_method in _CONDITION.items():
+    for name, own_method in _CONDITION_METHODS.items():
         delattr(threading.Condition, name)
         if own_method is not None:
             setattr(threading.Condition, name, own_method)
-    for kind, methods in _METHODS.items():
-        set_methods(kind, {name: _REAL[kind][name] for name in methods})
+    for cls, methods in _SIMULATED_METHODS.items():
+        set_methods(cls, {name: _REAL_METHODS[cls][name] for name in methods})
 
 
 def _record_creation(lock: Any) -> Any:
     """Record the line of the code under test that is creating ``lock``, and return the lock."""
     if _table is not None and is_guarded_thread():
         frame = tested_frame(sys._getframe(2))  # above this function and the lock's constructor
-        _table.created[lock] = (frame.f_code.co_filename, frame.f_lineno)
+        _table.creation_sites[lock] = (frame.f_code.co_filename, frame.f_lineno)
     return lock
 
 

@@ -92,7 +92,7 @@ def start_new_thread(function: Callable[..., object], args: tuple[Any, ...], kwa
     return thread.ident or 0
 
 
-def _check_owner(thread: threading.Thread) -> None:
+def _require_own_thread(thread: threading.Thread) -> None:
     """Raise ``Escape`` if another simulated process has started the thread, in this run or an earlier one."""
     owner = vars(thread).get("_simulated_by")
     if owner is not None:
@@ -112,7 +112,7 @@ def submit(executor: ThreadPoolExecutor, /, *args: Any, **options: Any) -> Futur
             refuse(
                 "ThreadPoolExecutor.submit", "its threads are real; create the executor inside the program"
             )
-        _check_owner(worker)  # raises ``Escape`` if another process has started it
+        _require_own_thread(worker)
     return _real_submit(executor, *args, **options)
 
 
@@ -123,7 +123,7 @@ def join(thread: threading.Thread, timeout: float | None = None) -> None:
         raise RuntimeError("cannot join thread before it is started")
     if thread is threading.current_thread():
         raise RuntimeError("cannot join current thread")
-    _check_owner(thread)  # raises ``Escape`` if another simulated process has started it
+    _require_own_thread(thread)
     kernel = current_kernel()
     target = kernel.threads.get(id(thread))
     if target is None:  # it has ended
@@ -132,15 +132,15 @@ def join(thread: threading.Thread, timeout: float | None = None) -> None:
     caller = kernel.thread  # None for a Trio task
     locks = current_locks()
     assert locks is not None
-    # A join without a timeout can be part of a deadlock, so tell the deadlock detector about it.
+    # Only a join without a timeout can be part of a deadlock.
     if caller is not None and timeout is None and not _has_ended(thread):
-        locks.begin_wait(caller, target)
+        locks.record_wait_and_check_deadlock(caller, target)
     try:
         # A main thread counts as ended once its function has returned, so wake up at that event too.
         block("Thread.join", lambda: _has_ended(thread), timeout, target.exited, target.state.main_ended)
     finally:
         if caller is not None:
-            locks.awaited.pop(caller, None)  # undoes ``begin_wait``
+            locks.forget_wait(caller)
 
 
 def _has_ended(thread: threading.Thread) -> bool:
@@ -148,7 +148,8 @@ def _has_ended(thread: threading.Thread) -> bool:
     running = current_kernel().threads.get(id(thread))
     if running is None:
         return True
-    return thread is running.main and running.state.main_has_ended
+    is_main_thread = thread is running.main
+    return is_main_thread and running.state.main_has_ended
 
 
 def is_alive(thread: threading.Thread) -> bool:
@@ -161,8 +162,7 @@ def is_alive(thread: threading.Thread) -> bool:
     if id(thread) not in current_kernel().threads:
         # The thread has not started, has ended, or is not simulated.
         return _real_is_alive(thread)
-    # Real processes share no threads, so this raises ``Escape`` if another process has started the thread.
-    _check_owner(thread)
+    _require_own_thread(thread)
     return not _has_ended(thread)
 
 
@@ -181,7 +181,9 @@ def set_pending_error(ident: Any, error: Any, /) -> int:
     process = system_call()
     kernel = current_kernel()
     thread_id = getattr(ident, "value", ident)  # unwraps a ``ctypes`` object
-    error_class = getattr(error, "value", error) or None
+    error_class = getattr(error, "value", error)
+    if not error_class:  # 0 stands for NULL
+        error_class = None
     for host_thread in kernel.threads.values():
         if host_thread.process is process and host_thread.thread.ident == thread_id:
             host_thread.pending_error = error_class

@@ -15,14 +15,18 @@ from collections.abc import Iterator
 from functools import cache
 from typing import Final, NamedTuple
 
-__all__ = ["Library", "exports", "imports_of", "loaded_libraries", "replace_pointer"]
+__all__ = ["Library", "defines_symbol", "import_pointers", "loaded_libraries", "replace_pointer"]
 
 _RTLD_DI_LINKMAP: Final = 2
 _DT_NULL: Final = 0
+_DT_PLTRELSZ: Final = 2
 _DT_STRTAB: Final = 5
 _DT_SYMTAB: Final = 6
-#: The tags with the address and the size of each relocation table: DT_JMPREL, and DT_RELA for -fno-plt.
-_RELOCATION_TABLES: Final = ((23, 2), (7, 8))
+_DT_RELA: Final = 7
+_DT_RELASZ: Final = 8
+_DT_JMPREL: Final = 23
+#: The tags with the address and the size of each relocation table. Code built with -fno-plt uses the second.
+_RELOCATION_TABLES: Final = ((_DT_JMPREL, _DT_PLTRELSZ), (_DT_RELA, _DT_RELASZ))
 #: GLOB_DAT and JUMP_SLOT, on x86-64 and on AArch64.
 _IMPORT_RELOCATIONS: Final = (6, 7, 1025, 1026)
 _SYMBOL_BYTES: Final = 24  # the size of Elf64_Sym
@@ -54,10 +58,10 @@ def _libc() -> ctypes.CDLL:
 
 def loaded_libraries() -> Iterator[Library]:
     """Yield the shared objects of this process, oldest first."""
-    # The dynamic linker keeps a linked list of ``struct link_map``. It starts with the entry of the main
-    # program, whose handle ``_libc()`` has.
+    # The dynamic linker keeps a linked list of ``struct link_map``, which starts with the main program.
+    main_program = ctypes.c_void_p(_libc()._handle)
     first = ctypes.c_size_t()
-    _libc().dlinfo(ctypes.c_void_p(_libc()._handle), _RTLD_DI_LINKMAP, ctypes.byref(first))
+    _libc().dlinfo(main_program, _RTLD_DI_LINKMAP, ctypes.byref(first))
     address = first.value
     while address:
         entry = _LinkMap.from_address(address)
@@ -66,7 +70,7 @@ def loaded_libraries() -> Iterator[Library]:
 
 
 @cache
-def exports(library: Library, symbol: str) -> bool:
+def defines_symbol(library: Library, symbol: str) -> bool:
     """Return whether a library, or one on which it depends, defines a symbol."""
     try:
         # With RTLD_NOLOAD, this only opens a library that is already loaded, and raises otherwise.
@@ -76,7 +80,7 @@ def exports(library: Library, symbol: str) -> bool:
 
 
 @cache
-def imports_of(library: Library) -> dict[str, int]:
+def import_pointers(library: Library) -> dict[str, int]:
     """Return the address of the pointer through which a library calls each imported function, by name.
 
     Each such pointer has a *relocation*: a record that tells the dynamic linker to store the address of a
@@ -109,17 +113,17 @@ class _DynamicSection:
         """Yield the offset, type, symbol index and addend of each of the library's relocations."""
         for address_tag, size_tag in _RELOCATION_TABLES:
             if address_tag in self._values:
-                table = ctypes.string_at(self._address(address_tag), self._values[size_tag])
+                table = ctypes.string_at(self._table_address(address_tag), self._values[size_tag])
                 yield from _RELOCATION.iter_unpack(table)
 
     def symbol_name(self, symbol_index: int) -> str:
         """Return the name of an entry in the symbol table."""
-        symbol = self._address(_DT_SYMTAB) + symbol_index * _SYMBOL_BYTES
+        symbol = self._table_address(_DT_SYMTAB) + symbol_index * _SYMBOL_BYTES
         # The entry's first field, ``st_name``, is the offset of its name in the string table.
         name_offset = ctypes.c_uint32.from_address(symbol).value
-        return ctypes.string_at(self._address(_DT_STRTAB) + name_offset).decode()
+        return ctypes.string_at(self._table_address(_DT_STRTAB) + name_offset).decode()
 
-    def _address(self, tag: int) -> int:
+    def _table_address(self, tag: int) -> int:
         """Return the absolute address of the table with this tag."""
         value = self._values[tag]
         # On most architectures, glibc has already added the library's base address to the value.

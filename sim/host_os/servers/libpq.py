@@ -37,14 +37,14 @@ from ..network.sockets import Socket, address_of
 from ..ownership import Owner
 from ..process.environment import wall_ns
 from ..waiting import WaitQueue
-from .import_table import Library, exports, imports_of, loaded_libraries, replace_pointer
+from .import_table import Library, defines_symbol, import_pointers, loaded_libraries, replace_pointer
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
 __all__ = ["enable", "in_python", "redirecting"]
 
 #: What libpq sends when a connection is closed or collected.
-_TERMINATE: Final = b"X\0\0\0\4"
+_TERMINATE_MESSAGE: Final = b"X\0\0\0\4"
 #: Kerberos would read the real machine's credentials.
 _DEFAULT_VARIABLES: Final = {"PGGSSENCMODE": "disable"}
 _F_GETFL: Final = 3
@@ -58,9 +58,9 @@ _ADDRESS_PADDING: Final = bytes(8)  # ``sin_zero``
 
 #: Unlike other descriptors, these differ from run to run. Python may collect a connection of an earlier
 #: run at any time, and libpq then closes its number.
-_numbers = count(1 << 30)
+_descriptor_numbers = count(1 << 30)
 #: By descriptor, the creator of each socket that libpq has not closed, in any run.
-_owners: dict[int, Owner] = {}
+_socket_owners: dict[int, Owner] = {}
 #: By name, the address of the function that replaces it. The first call of ``enable`` fills this in.
 _trampolines: dict[str, int] = {}
 
@@ -71,8 +71,8 @@ class _Redirection:
     def __init__(self) -> None:
         self.is_enabled = False  # the run has a PostgreSQL server
         self.sockets: dict[int, Socket] = {}  # by descriptor
-        self.strings: dict[str, ctypes.Array[ctypes.c_char]] = {}  # the results of ``getenv``, by value
-        self.unlocked = WaitQueue()  # fires when psycopg2 releases the mutex of a connection
+        self.getenv_results: dict[str, ctypes.Array[ctypes.c_char]] = {}  # C strings, by their text
+        self.mutex_unlocked = WaitQueue()  # fires when psycopg2 releases the mutex of a connection
         self._libraries: set[Library] = set()  # those that are redirected
 
     def redirect(self, kernel: Kernel, library: Library, names: tuple[str, ...]) -> None:
@@ -84,14 +84,14 @@ class _Redirection:
         if library in self._libraries:
             return
         self._libraries.add(library)
-        pointers = imports_of(library)
+        pointers = import_pointers(library)
         for name in names:
             if name in pointers:  # a build uses only some of them, such as ``fcntl`` or ``fcntl64``
                 previous = replace_pointer(pointers[name], _trampolines[name])
                 kernel.cleanups.append(partial(replace_pointer, pointers[name], previous))
 
 
-def _state() -> _Redirection:
+def _current_redirection() -> _Redirection:
     return current_kernel().singleton(_Redirection)
 
 
@@ -104,9 +104,8 @@ def enable(kernel: Kernel, trampolines: Path) -> None:
     if not _trampolines:
         _load_trampolines(trampolines)
     kernel.singleton(_Redirection).is_enabled = True
-    # The libraries are also redirected before each new connection. But a program may use a connection from an
-    # earlier run without opening a new one, and ``_find`` can report that mistake only if libpq's calls reach
-    # this module. So redirect the libraries that are already loaded now.
+    # Each new connection redirects the libraries too. But a program may use a connection of an earlier run
+    # without opening a new one, and that mistake is detected only if libpq is already redirected.
     _redirect_libraries(kernel)
 
 
@@ -121,8 +120,8 @@ def _load_trampolines(path: Path) -> None:
     table_type = c_size_t * c_long.in_dll(library, "trampoline_count").value
     callbacks = table_type.in_dll(library, "callbacks")
     trampolines = table_type.in_dll(library, "trampolines")
-    for index, name in enumerate(_CALLS):
-        callback_address = ctypes.cast(_callback(name), c_void_p).value
+    for index, name in enumerate(_REDIRECTED_FUNCTIONS):
+        callback_address = ctypes.cast(_c_callback(name), c_void_p).value
         assert callback_address is not None
         callbacks[index] = callback_address
         _trampolines[name] = trampolines[index]
@@ -143,7 +142,7 @@ def redirecting(name: str) -> Callable[..., Any]:
     module, _, function = name.rpartition(".")
 
     def stand_in(*args: Any, **options: Any) -> Any:
-        if _state().is_enabled:  # the run has a PostgreSQL server
+        if _current_redirection().is_enabled:  # the run has a PostgreSQL server
             _redirect_libraries(current_kernel())
         # During a run, the module's attribute is a wrapper that would lead back here. ``unwrap`` finds the
         # original function behind it.
@@ -174,25 +173,29 @@ def _redirect_libraries(kernel: Kernel) -> None:
     for library in loaded_libraries():
         # A wheel bundles its copy under a name such as "libpq-1a2b3c4d.so.5".
         if os.path.basename(library.path).startswith((b"libpq.", b"libpq-")):
-            state.redirect(kernel, library, tuple(_LIBPQ_CALLS))
-        elif exports(library, "PyInit__psycopg"):
+            state.redirect(kernel, library, tuple(_LIBPQ_FUNCTIONS))
+        elif defines_symbol(library, "PyInit__psycopg"):
             # This is psycopg2's extension module. A program that runs as a command line loads its own copy
             # under another file name, so the module is recognized by its entry point.
-            state.redirect(kernel, library, tuple(_PSYCOPG2_CALLS))
+            state.redirect(kernel, library, tuple(_PSYCOPG2_FUNCTIONS))
 
 
 # -- the stand-ins for the C library --------------------------------------------------------------
 
 
-def _find(descriptor: int) -> Socket:
-    """Return the socket of one of libpq's descriptors. Raise EBADF if it is not open in this run."""
-    if descriptor in _owners:
-        # ``_owners`` has the creator of each socket that libpq has not closed, in any run. Fail the run if
-        # that is another process, or belongs to an earlier run.
-        _owners[descriptor].check(current_process(), "a PostgreSQL connection")
-    if descriptor not in _state().sockets:
+def _find_socket(descriptor: int) -> Socket:
+    """Return the socket of one of libpq's descriptors.
+
+    Raises:
+        Escape: Another process, in this run or an earlier one, has created the socket.
+        OSError: The descriptor is not open in this run.
+    """
+    if descriptor in _socket_owners:
+        _socket_owners[descriptor].check(current_process(), "a PostgreSQL connection")
+    sockets = _current_redirection().sockets
+    if descriptor not in sockets:
         raise os_error(errno.EBADF)
-    return _state().sockets[descriptor]
+    return sockets[descriptor]
 
 
 def _socket(family: int, kind: int, protocol: int) -> int:
@@ -201,24 +204,30 @@ def _socket(family: int, kind: int, protocol: int) -> int:
     Python may collect a connection of an earlier run at any time, and libpq then closes its descriptor. That
     must not close a socket of the current run.
     """
-    kernel = current_kernel()
-    descriptor = next(_numbers)  # this counter is shared by all runs, and is never reset
-    # Create an ordinary socket, and move it to that descriptor.
-    temporary_descriptor = Socket(family, kind, protocol).detach()
-    kernel.install(descriptor, kernel.find(temporary_descriptor))
-    kernel.close(temporary_descriptor)
-    connection = Socket(family, kind, protocol, fileno=descriptor)
+    descriptor = next(_descriptor_numbers)  # this counter is shared by all runs, and is never reset
+    connection = _new_socket_at(descriptor, family, kind, protocol)
     # A new ``Socket`` follows ``socket.setdefaulttimeout``, which must not affect C code.
     connection.setblocking(not kind & socket.SOCK_NONBLOCK)
-    _state().sockets[descriptor] = connection
+    _current_redirection().sockets[descriptor] = connection
     # Remember the creator, to detect when another process uses the connection.
-    _owners[descriptor] = Owner(current_process())
+    _socket_owners[descriptor] = Owner(current_process())
     return descriptor
 
 
+def _new_socket_at(descriptor: int, family: int, kind: int, protocol: int) -> Socket:
+    """Create a simulated socket whose descriptor has the given number, as ``socket`` and ``dup2`` would."""
+    kernel = current_kernel()
+    temporary_descriptor = Socket(family, kind, protocol).detach()
+    kernel.install(descriptor, kernel.find(temporary_descriptor))
+    kernel.close(temporary_descriptor)
+    return Socket(family, kind, protocol, fileno=descriptor)
+
+
 def _close(descriptor: int) -> int:
-    _owners.pop(descriptor, None)
-    if (connection := _state().sockets.pop(descriptor, None)) is not None:
+    """Stand in for ``close``. A descriptor of an earlier run is only forgotten."""
+    _socket_owners.pop(descriptor, None)
+    connection = _current_redirection().sockets.pop(descriptor, None)
+    if connection is not None:
         current_kernel().close(connection.detach())
     return 0
 
@@ -228,7 +237,7 @@ def _connect(descriptor: int, address: int, size: int) -> int:
 
     The socket is an IPv4 or a Unix socket. On failure this raises ``OSError``, which libpq gets as an errno.
     """
-    connection = _find(descriptor)
+    connection = _find_socket(descriptor)
     raw = ctypes.string_at(address, size)
     if connection.family == socket.AF_INET:
         host = socket.inet_ntoa(raw[_HOST_FIELD])
@@ -240,20 +249,24 @@ def _connect(descriptor: int, address: int, size: int) -> int:
 
 
 def _send(descriptor: int, buffer: int, size: int, flags: int) -> int:
+    """Stand in for ``send``, and return the number of bytes sent from the address ``buffer``."""
     data = ctypes.string_at(buffer, size)
-    # The garbage collector can close another process's connection. That must neither send nor fail.
-    if data == _TERMINATE and not _is_own(descriptor):
+    # The garbage collector can close another process's connection, and libpq then sends this message. Pretend
+    # that it was sent.
+    if data == _TERMINATE_MESSAGE and not _belongs_to_caller(descriptor):
         return size
-    return _find(descriptor).send(data, flags)
+    return _find_socket(descriptor).send(data, flags)
 
 
-def _is_own(descriptor: int) -> bool:
+def _belongs_to_caller(descriptor: int) -> bool:
+    """Return whether a descriptor is open in this run, and belongs to the calling process."""
     description = current_kernel().descriptors.get(descriptor)
     return description is not None and description.process is current_process()
 
 
 def _recv(descriptor: int, buffer: int, size: int, flags: int) -> int:
-    data = _find(descriptor).recv(size, flags)
+    """Stand in for ``recv``, and return the number of bytes stored at the address ``buffer``."""
+    data = _find_socket(descriptor).recv(size, flags)
     ctypes.memmove(buffer, data, len(data))
     return len(data)
 
@@ -280,7 +293,7 @@ def _poll(request: int, length: int, milliseconds: int) -> int:
 
 def _fcntl(descriptor: int, command: int, argument: int) -> int:
     """Stand in for ``fcntl``. Only the flag O_NONBLOCK has an effect."""
-    connection = _find(descriptor)
+    connection = _find_socket(descriptor)
     if command == _F_SETFL:
         connection.setblocking(not argument & os.O_NONBLOCK)
     if command == _F_GETFL and not connection.getblocking():
@@ -289,12 +302,14 @@ def _fcntl(descriptor: int, command: int, argument: int) -> int:
 
 
 def _setsockopt(descriptor: int, level: int, option: int, value: int, size: int) -> int:
-    _find(descriptor).setsockopt(level, option, c_int.from_address(value).value)
+    """Stand in for ``setsockopt``. ``value`` points to a C ``int``, as for all options that libpq sets."""
+    _find_socket(descriptor).setsockopt(level, option, c_int.from_address(value).value)
     return 0
 
 
 def _getsockopt(descriptor: int, level: int, option: int, value: int, size: int) -> int:
-    c_int.from_address(value).value = _find(descriptor).getsockopt(level, option)
+    """Stand in for ``getsockopt``. ``value`` points to the C ``int`` that receives the result."""
+    c_int.from_address(value).value = _find_socket(descriptor).getsockopt(level, option)
     return 0
 
 
@@ -305,7 +320,7 @@ def _getsockname(descriptor: int, address: int, size: int) -> int:
         address: Points to the ``struct sockaddr`` that receives the socket's local address.
         size: Points to the integer that receives the length of that structure.
     """
-    connection = _find(descriptor)
+    connection = _find_socket(descriptor)
     # The structure starts with the family. For a Unix socket without a name, that is all.
     raw = struct.pack("H", connection.family)
     if connection.family == socket.AF_INET:
@@ -328,7 +343,7 @@ def _getaddrinfo(name: bytes | None, service: bytes | None, hints: int, result: 
     except OSError:
         return socket.EAI_NONAME
     # For a numeric address, the real function queries no name server.
-    status: int = _real("getaddrinfo")(address.encode(), service, hints, result)
+    status: int = _real_function("getaddrinfo")(address.encode(), service, hints, result)
     return status
 
 
@@ -340,13 +355,14 @@ def _getenv(name: bytes) -> int:
     value = os.environ.get(key, _DEFAULT_VARIABLES.get(key))
     if value is None:
         return 0
-    strings = _state().strings  # keeps the memory valid until the run ends
+    strings = _current_redirection().getenv_results  # keeps the memory valid until the run ends
     if value not in strings:
         strings[value] = ctypes.create_string_buffer(os.fsencode(value))
     return ctypes.addressof(strings[value])
 
 
 def _gettimeofday(result: int, zone: int | None) -> int:
+    """Stand in for ``gettimeofday``. ``result`` points to the ``struct timeval`` to fill in."""
     seconds, microseconds = divmod(wall_ns() // 1000, 1_000_000)
     timeval = (c_long * 2).from_address(result)
     timeval[:] = [seconds, microseconds]
@@ -354,6 +370,7 @@ def _gettimeofday(result: int, zone: int | None) -> int:
 
 
 def _time(result: int | None) -> int:
+    """Stand in for ``time``. Return the seconds, and also store them at ``result`` unless that is NULL."""
     seconds = wall_ns() // 1_000_000_000
     if result:
         c_long.from_address(result).value = seconds
@@ -376,17 +393,18 @@ def _lock_mutex(mutex: int) -> int:
     # A real wait would stop the whole simulation, including the holder. So let ``block`` call ``try_lock``
     # now and whenever a mutex has been unlocked, until it succeeds.
     no_timeout = None
-    block("psycopg2", try_lock, no_timeout, _state().unlocked)
+    block("psycopg2", try_lock, no_timeout, _current_redirection().mutex_unlocked)
     return 0
 
 
 def _unlock_mutex(mutex: int) -> int:
-    status: int = _real("pthread_mutex_unlock")(mutex)
-    _state().unlocked.fire()
+    """Stand in for ``pthread_mutex_unlock``, and wake the threads that wait in ``_lock_mutex``."""
+    status: int = _real_function("pthread_mutex_unlock")(mutex)
+    _current_redirection().mutex_unlocked.fire()
     return status
 
 
-class _Function(NamedTuple):
+class _RedirectedFunction(NamedTuple):
     """A function of the C library that is redirected."""
 
     stand_in: Callable[..., int]
@@ -395,30 +413,39 @@ class _Function(NamedTuple):
 
 
 #: The redirected functions of each library, by name.
-_LIBPQ_CALLS: Final = {
-    "socket": _Function(_socket, c_int, (c_int, c_int, c_int)),
-    "close": _Function(_close, c_int, (c_int,)),
-    "connect": _Function(_connect, c_int, (c_int, c_void_p, c_uint)),
-    "send": _Function(_send, c_ssize_t, (c_int, c_void_p, c_size_t, c_int)),
-    "recv": _Function(_recv, c_ssize_t, (c_int, c_void_p, c_size_t, c_int)),
-    "poll": _Function(_poll, c_int, (c_void_p, c_size_t, c_int)),
-    "fcntl": _Function(_fcntl, c_int, (c_int, c_int, c_long)),
-    "fcntl64": _Function(_fcntl, c_int, (c_int, c_int, c_long)),
-    "setsockopt": _Function(_setsockopt, c_int, (c_int, c_int, c_int, c_void_p, c_uint)),
-    "getsockopt": _Function(_getsockopt, c_int, (c_int, c_int, c_int, c_void_p, c_void_p)),
-    "getsockname": _Function(_getsockname, c_int, (c_int, c_void_p, c_void_p)),
-    "getaddrinfo": _Function(_getaddrinfo, c_int, (c_char_p, c_char_p, c_void_p, c_void_p)),
-    "getenv": _Function(_getenv, c_size_t, (c_char_p,)),
-    "gettimeofday": _Function(_gettimeofday, c_int, (c_void_p, c_void_p)),
-    "time": _Function(_time, c_long, (c_void_p,)),
+_LIBPQ_FUNCTIONS: Final = {
+    "socket": _RedirectedFunction(_socket, c_int, (c_int, c_int, c_int)),
+    "close": _RedirectedFunction(_close, c_int, (c_int,)),
+    "connect": _RedirectedFunction(_connect, c_int, (c_int, c_void_p, c_uint)),
+    "send": _RedirectedFunction(_send, c_ssize_t, (c_int, c_void_p, c_size_t, c_int)),
+    "recv": _RedirectedFunction(_recv, c_ssize_t, (c_int, c_void_p, c_size_t, c_int)),
+    "poll": _RedirectedFunction(_poll, c_int, (c_void_p, c_size_t, c_int)),
+    "fcntl": _RedirectedFunction(_fcntl, c_int, (c_int, c_int, c_long)),
+    "fcntl64": _RedirectedFunction(_fcntl, c_int, (c_int, c_int, c_long)),
+    "setsockopt": _RedirectedFunction(_setsockopt, c_int, (c_int, c_int, c_int, c_void_p, c_uint)),
+    "getsockopt": _RedirectedFunction(_getsockopt, c_int, (c_int, c_int, c_int, c_void_p, c_void_p)),
+    "getsockname": _RedirectedFunction(_getsockname, c_int, (c_int, c_void_p, c_void_p)),
+    "getaddrinfo": _RedirectedFunction(_getaddrinfo, c_int, (c_char_p, c_char_p, c_void_p, c_void_p)),
+    "getenv": _RedirectedFunction(_getenv, c_size_t, (c_char_p,)),
+    "gettimeofday": _RedirectedFunction(_gettimeofday, c_int, (c_void_p, c_void_p)),
+    "time": _RedirectedFunction(_time, c_long, (c_void_p,)),
 }
-_PSYCOPG2_CALLS: Final = {
-    "pthread_mutex_lock": _Function(_lock_mutex, c_int, (c_void_p,)),
-    "pthread_mutex_unlock": _Function(_unlock_mutex, c_int, (c_void_p,)),
+_PSYCOPG2_FUNCTIONS: Final = {
+    "pthread_mutex_lock": _RedirectedFunction(_lock_mutex, c_int, (c_void_p,)),
+    "pthread_mutex_unlock": _RedirectedFunction(_unlock_mutex, c_int, (c_void_p,)),
 }
-_CALLS: Final = _LIBPQ_CALLS | _PSYCOPG2_CALLS
+_REDIRECTED_FUNCTIONS: Final = _LIBPQ_FUNCTIONS | _PSYCOPG2_FUNCTIONS
 #: The stand-ins whose first argument is a descriptor.
-_TAKE_DESCRIPTOR: Final = (_close, _connect, _send, _recv, _fcntl, _setsockopt, _getsockopt, _getsockname)
+_STAND_INS_WITH_DESCRIPTOR: Final = (
+    _close,
+    _connect,
+    _send,
+    _recv,
+    _fcntl,
+    _setsockopt,
+    _getsockopt,
+    _getsockname,
+)
 
 
 @cache
@@ -428,31 +455,31 @@ def _libc() -> ctypes.CDLL:
 
 def _prototype(name: str) -> Any:
     """Return the ``ctypes`` type of a redirected function."""
-    function = _CALLS[name]
+    function = _REDIRECTED_FUNCTIONS[name]
     return ctypes.CFUNCTYPE(function.result_type, *function.argument_types, use_errno=True)
 
 
 @cache
-def _real(name: str) -> Any:
+def _real_function(name: str) -> Any:
     """Return the C library's own version of a redirected function."""
     prototype = _prototype(name)
     return prototype((name, _libc()))
 
 
 @cache
-def _callback(name: str) -> Any:
+def _c_callback(name: str) -> Any:
     """Return a C function that libpq can call in place of the C library's function ``name``.
 
     The cache keeps it alive forever, because a thread that the simulator has stopped for good may still be
     inside it.
     """
-    stand_in = _CALLS[name].stand_in
+    stand_in = _REDIRECTED_FUNCTIONS[name].stand_in
 
     def callback(*args: Any) -> Any:
         """Call the stand-in. If it raises, report a failure as C does: set errno, and return -1 or NULL."""
         # Outside a run, in a thread that is not simulated, or for a real file, libpq works as usual.
         if Kernel.current is None or not is_guarded_thread() or _has_real_descriptor(stand_in, args):
-            return _real(name)(*args)
+            return _real_function(name)(*args)
         try:
             return _call_deferring_signals(stand_in, args)
         except OSError as error:
@@ -461,7 +488,7 @@ def _callback(name: str) -> Any:
             # The process was killed, or has made a forbidden call. The run already knows about either.
             ctypes.set_errno(errno.EIO)
         except BaseException as error:
-            # The exception cannot pass through C code, so hand it to the engine, which fails the run.
+            # The exception cannot pass through C code, so let the engine fail the run with it.
             Kernel.current.sim.engine.fail(error)
             ctypes.set_errno(errno.EIO)
         return 0 if stand_in is _getenv else -1  # ``getenv`` fails with NULL
@@ -481,7 +508,7 @@ def _has_real_descriptor(stand_in: object, args: tuple[Any, ...]) -> bool:
     """
     if stand_in is _poll:  # its first argument points to a structure that starts with the descriptor
         return c_int.from_address(args[0]).value < FIRST_DESCRIPTOR
-    return stand_in in _TAKE_DESCRIPTOR and args[0] < FIRST_DESCRIPTOR
+    return stand_in in _STAND_INS_WITH_DESCRIPTOR and args[0] < FIRST_DESCRIPTOR
 
 
 def _call_deferring_signals(stand_in: Callable[..., int], args: tuple[Any, ...]) -> int:
@@ -498,20 +525,18 @@ def _call_deferring_signals(stand_in: Callable[..., int], args: tuple[Any, ...])
     try:
         return stand_in(*args)
     except ProcessDied:
-        # The process has been killed, but ``ProcessDied`` cannot pass through libpq either. The driver would
-        # see only a connection error, and the killed program could handle that and continue. So
-        # ``_raise_died_in`` makes the Python code that has called libpq raise ``ProcessDied`` once libpq
-        # returns. That is unnecessary if the process was dead before the call, because its thread is then
-        # already unwinding its stack.
+        # ``ProcessDied`` cannot pass through libpq either, and the killed program could handle the resulting
+        # connection error and continue. So raise it again once libpq has returned. A process that was dead
+        # before the call is already unwinding.
         if was_alive:
             caller_of_libpq = sys._getframe(2)  # frame 1 is the ``callback`` that libpq has called
-            _raise_died_in(caller_of_libpq)
+            _raise_died_on_return_to(caller_of_libpq)
         raise
     finally:
         thread.state.defers_handlers = was_deferring
 
 
-def _raise_died_in(frame: FrameType) -> None:
+def _raise_died_on_return_to(frame: FrameType) -> None:
     """Make a frame of the calling thread raise ``ProcessDied`` as soon as it continues.
 
     The driver would otherwise raise an ordinary connection error, which a killed program could handle.

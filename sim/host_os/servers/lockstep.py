@@ -5,8 +5,8 @@ its processes wait. The processes report that themselves, so the load of the mac
 Only one of them, or the simulator, runs at a time: it has the "turn", and passes it on through a semaphore.
 During a run, call these methods inside ``escape_guard.harness``.
 
-Both sides map the same memory, ``_Shared``. It holds the server's virtual clocks, and a table of its
-processes; an index in that table is a *slot*. The server is *idle* while all of its processes wait.
+Both sides map ``_SharedMemory``. It holds the server's virtual clocks, and a table of its processes. An
+index in that table is a *slot*. The server is *idle* while all of its processes wait.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ from contextlib import ExitStack, closing, suppress
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import Final, NamedTuple
+from typing import IO, Final, NamedTuple
 
 from ...engine.engine import SECOND
 from ..isolation.watchdog import ProgramHung
-from .programs import Kind, ServerError
+from .programs import ServerError, ServerKind
 from .storage import DataDirectory, descriptor_path, process_options
 
 __all__ = ["RealServer", "Worker"]
 
 #: Real seconds for which a server may compute without waiting.
 BUSY_SECONDS = 60.0
-_CHECK_SECONDS: Final = 0.2  # between two checks whether the process with the turn still exists
-_STOP_SECONDS: Final = 5.0
+_CRASH_CHECK_SECONDS: Final = 0.2  # between two checks whether the process with the turn still exists
+_EXIT_WAIT_SECONDS: Final = 5.0
 #: How many of its timers a server may wait for while it starts or shuts down.
 _TIMERS_MAX: Final = 1000
 _NEVER: Final = 2**63 - 1  # the deadline of a wait without a timeout
@@ -47,7 +47,7 @@ _RUNNABLE: Final = 2
 _EXITED: Final = 3
 
 
-class _Process(ctypes.Structure):
+class _ProcessEntry(ctypes.Structure):
     """The entry of one process in the shared memory. The layout is that in ``lockstep.c``."""
 
     _fields_ = (
@@ -59,7 +59,7 @@ class _Process(ctypes.Structure):
     )
 
 
-class _Shared(ctypes.Structure):
+class _SharedMemory(ctypes.Structure):
     """The memory that the simulator shares with the server. The layout is that in ``lockstep.c``."""
 
     _fields_ = (
@@ -73,14 +73,14 @@ class _Shared(ctypes.Structure):
         ("slots", ctypes.c_int64),  # how many of ``processes`` have been used
         ("running", ctypes.c_int64),  # the slot that has the turn
         ("earliest", ctypes.c_int64),  # while the server is idle, the slot with the next deadline
-        ("processes", _Process * 512),
+        ("processes", _ProcessEntry * 512),
     )
 
 
 class Worker(NamedTuple):
     """The process of the server that serves a connection."""
 
-    slot: int  # the index in ``_Shared.processes``, which a later process can reuse
+    slot: int  # the index in ``_SharedMemory.processes``, which a later process can reuse
     pid: int  # as the server sees it
 
 
@@ -100,7 +100,15 @@ def _is_zombie(pid: int) -> bool:
     return fields_after_name.startswith("Z")
 
 
-def _initialize(shared: _Shared, seed: int, wall_ns: int) -> None:
+def _try_acquire(semaphore: ctypes.Array[ctypes.c_int64], timeout_seconds: float) -> bool:
+    """Wait for a POSIX semaphore in real time. Return False after a timeout or an interruption."""
+    deadline_ns = time.time_ns() + round(timeout_seconds * 1e9)
+    seconds, nanoseconds = divmod(deadline_ns, SECOND)
+    deadline = (ctypes.c_long * 2)(seconds, nanoseconds)  # a ``struct timespec``
+    return bool(_libc().sem_timedwait(semaphore, deadline) == 0)
+
+
+def _initialize_shared_memory(shared: _SharedMemory, seed: int, wall_ns: int) -> None:
     """Prepare the shared memory of a server that is about to start, for a run that begins at ``wall_ns``."""
     # Redis seeds its random generators with the wall time at its start. To make them depend on the run's
     # seed, the server's wall clock starts early by a fraction of a second that the seed determines.
@@ -122,7 +130,7 @@ class RealServer:
     Only ``stop`` may follow either.
     """
 
-    def __init__(self, name: str, kind: Kind, data: DataDirectory) -> None:
+    def __init__(self, name: str, kind: ServerKind, data: DataDirectory) -> None:
         self.name = name  # of its host
         self.kind = kind
         self._data = data
@@ -135,12 +143,12 @@ class RealServer:
         self._is_starting = False
         #: How far the server's monotonic clock is ahead of its host's, in ns. The server's start advances
         #: only its own clock.
-        self._offset_ns = 0
+        self._monotonic_offset_ns = 0
         # ``start`` sets the remaining attributes.
-        self._shared: _Shared  # the memory that the server also maps
-        self._process: subprocess.Popen[bytes]  # the server's first process, which starts the others
-        self._hangup: int  # a pipe that becomes readable when all of the server's processes have exited
-        self._address: str  # of its Unix socket
+        self._shared: _SharedMemory  # the memory that the server also maps
+        self._main_process: subprocess.Popen[bytes]  # the server's first process, which starts the others
+        self._all_exited_pipe: int  # becomes readable when all of the server's processes have exited
+        self._socket_path: str  # of its Unix socket
 
     def start(self, library: Path, seed: int, wall_ns: int) -> None:
         """Start the server from its initial data. Call ``stop`` afterwards, even if this raises.
@@ -161,20 +169,23 @@ class RealServer:
         # another user.
         directory = os.open(self._data.path, os.O_RDONLY)
         self._resources.callback(os.close, directory)
-        self._address = f"{descriptor_path(directory)}/{self.kind.socket_name}"
+        self._socket_path = f"{descriptor_path(directory)}/{self.kind.socket_name}"
         # The server inherits the descriptors of both files, and maps the temporary one as shared memory.
         with TemporaryFile() as memory, library.open("rb") as code:
-            memory.truncate(ctypes.sizeof(_Shared))
-            self._shared = _Shared.from_buffer(mmap.mmap(memory.fileno(), 0))
-            # ``mmap`` keeps its own copy of the descriptor until the map is freed. ``_shared`` refers to the
-            # map, so ``stop`` has to delete that attribute.
-            self._resources.callback(delattr, self, "_shared")
-            _initialize(self._shared, seed, wall_ns)
+            self._map_shared_memory(memory)
+            _initialize_shared_memory(self._shared, seed, wall_ns)
             self._spawn(directory, library=code.fileno(), memory=memory.fileno())
         self._resources.callback(self._kill)
         self._is_starting = True
         if is_first_start:  # an unsuitable installation must fail before the run
             self._finish_starting()
+
+    def _map_shared_memory(self, file: IO[bytes]) -> None:
+        """Give an empty file the size of ``_SharedMemory``, and map it as ``_shared`` until ``stop``."""
+        file.truncate(ctypes.sizeof(_SharedMemory))
+        self._shared = _SharedMemory.from_buffer(mmap.mmap(file.fileno(), 0))
+        # The map keeps a descriptor open until it is freed, which happens when this attribute is deleted.
+        self._resources.callback(delattr, self, "_shared")
 
     def _finish_starting(self) -> None:
         """If the server is still starting, run it until it is ready for connections.
@@ -188,12 +199,12 @@ class RealServer:
         for _ in range(_TIMERS_MAX):
             self._require_alive()
             if self.kind.is_ready(self._data.path):
-                # Starting has advanced the server's monotonic clock, but not the host's. ``set_clocks`` adds
-                # this offset to the host's reading, so that the server's clock cannot go back.
-                self._offset_ns = self._shared.monotonic
+                # Starting has advanced the server's monotonic clock, but not the host's. This offset keeps
+                # ``set_clocks`` from turning the server's clock back.
+                self._monotonic_offset_ns = self._shared.monotonic
                 return
             self._skip_to_next_timer()
-        raise self._error("does not finish starting")
+        raise self._error_with_log("does not finish starting")
 
     def _spawn(self, directory: int, library: int, memory: int) -> None:
         """Start the server's first process, which inherits the three descriptors.
@@ -203,16 +214,16 @@ class RealServer:
             library: The descriptor of the compiled ``lockstep.c``.
             memory: The descriptor of the file that it must map as shared memory.
         """
-        command = self.kind.command(descriptor_path(directory))
-        # Nothing is written to this pipe. The server's processes inherit one end, and the ``with`` statement
-        # closes our copy of it. So ``_hangup`` becomes readable when the last of them has exited.
-        self._hangup, other_end = os.pipe()
-        self._resources.callback(os.close, self._hangup)
+        command = self.kind.start_command(descriptor_path(directory))
+        # Nothing is written to this pipe. Only the server's processes keep its other end open, so it becomes
+        # readable when the last of them has exited.
+        self._all_exited_pipe, other_end = os.pipe()
+        self._resources.callback(os.close, self._all_exited_pipe)
         # The linker loads our library into the server, and the library finds the shared memory.
         options = process_options(LD_PRELOAD=descriptor_path(library), TERCET_LOCKSTEP=str(memory))
         with open(other_end, "wb"), self._data.log.open("wb") as log:
             try:
-                self._process = subprocess.Popen(
+                self._main_process = subprocess.Popen(
                     command,
                     cwd="/",
                     stdout=log,
@@ -233,15 +244,15 @@ class RealServer:
         self._finish_starting()
         self._request_shutdown()
         self._run_until_exit()
-        exit_status = self._process.wait(BUSY_SECONDS)
+        exit_status = self._main_process.wait(BUSY_SECONDS)
         if exit_status:
-            raise self._error("has failed to save its data")
+            raise self._error_with_log("has failed to save its data")
         self._data.save()
 
     def _request_shutdown(self) -> None:
         """Request a shutdown of the server, and let it run so that it notices."""
         if self.kind.shutdown_signal is not None:  # PostgreSQL needs a signal
-            self._process.send_signal(self.kind.shutdown_signal)
+            self._main_process.send_signal(self.kind.shutdown_signal)
             self._give_turn(_MAIN_SLOT)
             return
         # Redis needs a request from a client.
@@ -254,10 +265,10 @@ class RealServer:
         """Run a server that is shutting down until its first process has exited."""
         # The server may sleep meanwhile, and its time passes only if we advance it.
         for _ in range(_TIMERS_MAX):
-            if self._shared.processes[_MAIN_SLOT].state == _EXITED:
+            if self._has_announced_exit():
                 return
             self._skip_to_next_timer()
-        raise self._error("does not shut down")
+        raise self._error_with_log("does not shut down")
 
     def connect(self) -> tuple[_socket.socket, Worker]:
         """Open a real connection to the server, and let the server accept it.
@@ -266,24 +277,26 @@ class RealServer:
             Our end of the connection, which is non-blocking, and the process of the server that serves it.
         """
         self._finish_starting()
-        shared = self._shared
         connection = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
         try:
             connection.setblocking(False)
-            connection.connect(self._address)
+            connection.connect(self._socket_path)
             # PostgreSQL forks for each connection. Its PIDs are consecutive, so the child will get this one.
-            child_pid = shared.next_pid
+            child_pid = self._shared.next_pid
             self._give_turn(_MAIN_SLOT)  # let the first process run, which accepts the connection
             self._require_alive()
         except BaseException:
             connection.close()
             raise
-        # Look for that child in the table of the server's processes.
-        for slot in range(shared.slots):
-            if shared.processes[slot].pid == child_pid:
-                return connection, Worker(slot, child_pid)
-        # The server has not forked, so its first process serves the connection.
-        return connection, Worker(_MAIN_SLOT, shared.processes[_MAIN_SLOT].pid)
+        return connection, self._find_worker(child_pid)
+
+    def _find_worker(self, child_pid: int) -> Worker:
+        """Return the server's process with this PID, or its first process if the server has not forked."""
+        processes = self._shared.processes
+        for slot in range(self._shared.slots):
+            if processes[slot].pid == child_pid:
+                return Worker(slot, child_pid)
+        return Worker(_MAIN_SLOT, processes[_MAIN_SLOT].pid)
 
     def wake(self, worker: Worker) -> None:
         """Let the server react to a change of the worker's connection."""
@@ -298,7 +311,7 @@ class RealServer:
         self._finish_starting()
         shared = self._shared
         shared.wall = wall_ns
-        shared.monotonic = monotonic_ns + self._offset_ns
+        shared.monotonic = monotonic_ns + self._monotonic_offset_ns
         # ``earliest`` is the slot with the next deadline. Waking that process is enough, because it passes
         # the turn on to all others that are due.
         if shared.processes[shared.earliest].deadline <= shared.monotonic:
@@ -311,7 +324,10 @@ class RealServer:
         return None if deadline == _NEVER else deadline - int(self._shared.monotonic)
 
     def _skip_to_next_timer(self) -> None:
-        self._shared.monotonic += self.next_timer_ns() or 0
+        """Advance the server's monotonic clock to its next timer, if it has one, and let the server run."""
+        delay_ns = self.next_timer_ns()
+        if delay_ns is not None:
+            self._shared.monotonic += delay_ns
         self._give_turn(self._shared.earliest)
 
     def _give_turn(self, slot: int) -> None:
@@ -327,38 +343,38 @@ class RealServer:
         A process that crashes cannot return the turn. So this waits in short intervals of real time, and
         checks for a crash after each.
         """
-        for _ in range(round(BUSY_SECONDS / _CHECK_SECONDS)):
-            # ``sem_timedwait`` takes an absolute time as a ``struct timespec``, and returns 0 on success.
-            deadline_ns = time.time_ns() + round(_CHECK_SECONDS * 1e9)
-            seconds, nanoseconds = divmod(deadline_ns, SECOND)
-            timespec = (ctypes.c_long * 2)(seconds, nanoseconds)
-            if _libc().sem_timedwait(self._shared.idle, timespec) == 0:
+        for _ in range(round(BUSY_SECONDS / _CRASH_CHECK_SECONDS)):
+            if _try_acquire(self._shared.idle, timeout_seconds=_CRASH_CHECK_SECONDS):
                 self._is_idle = True
                 return
             if self._has_crashed():
-                raise self._error("has crashed")
+                raise self._error_with_log("has crashed")
         raise ProgramHung(
             f"{self.kind.title} on {self.name} has been busy for {BUSY_SECONDS:g} s of real time. Computing"
             " takes no virtual time, so no timeout can end a statement or script that never waits"
         )
 
     def _has_crashed(self) -> bool:
-        """Return whether the server's first process, or the process that has the turn, has crashed."""
-        # A process that exits in an orderly way first sets its state in the shared memory to ``_EXITED``. So
-        # a process has crashed if it has really ended, but still has another state there.
-        if self._process.poll() is not None:
-            return bool(self._shared.processes[_MAIN_SLOT].state != _EXITED)
-        # The first process is alive, so check the one that has the turn. If that has ended, it is still a
-        # zombie, because its parent would need the turn to reap it. The two states below are those of a
-        # process that has not announced its exit.
+        """Return whether the server's first process, or the process that has the turn, has crashed.
+
+        A process announces an orderly exit in the shared memory. It has crashed if it has ended without that.
+        """
+        main_has_ended = self._main_process.poll() is not None
+        if main_has_ended:
+            return not self._has_announced_exit()
+        # If the process with the turn has ended, it is a zombie: its parent would need the turn to reap it.
         running = self._shared.processes[self._shared.running]
         return _is_zombie(running.real_pid) and running.state in (_WAITING, _RUNNABLE)
 
-    def _require_alive(self) -> None:
-        if self._shared.processes[_MAIN_SLOT].state == _EXITED:
-            raise self._error("has exited")
+    def _has_announced_exit(self) -> bool:
+        """Return whether the server's first process has exited in an orderly way, or is about to."""
+        return bool(self._shared.processes[_MAIN_SLOT].state == _EXITED)
 
-    def _error(self, problem: str) -> ServerError:
+    def _require_alive(self) -> None:
+        if self._has_announced_exit():
+            raise self._error_with_log("has exited")
+
+    def _error_with_log(self, problem: str) -> ServerError:
         """Return an error about the server that includes the end of its log."""
         log = self._data.log.read_text(encoding="utf-8", errors="replace")
         output = log[-_LOG_CHARACTERS:].strip()
@@ -370,12 +386,12 @@ class RealServer:
         # A server that is still starting cannot exit on request. If it fails to start, it is killed below.
         with suppress(ServerError, ProgramHung):
             self._finish_starting()
-        if self._is_idle and self._process.poll() is None:
+        if self._is_idle and self._main_process.poll() is None:
             self._request_exit()
         # This ends a server that was busy or has not reacted. Linux then kills its children too, because
         # ``lockstep.c`` sets PR_SET_PDEATHSIG in each of them.
-        self._process.kill()
-        self._process.wait()
+        self._main_process.kill()
+        self._main_process.wait()
 
     def _request_exit(self) -> None:
         """Make an idle server's first process kill and reap the others, and wait a while for all to exit.
@@ -386,8 +402,7 @@ class RealServer:
         # Wake the first process. Our library in it sees this flag, and does the rest.
         self._shared.is_stopping = True
         _libc().sem_post(self._shared.processes[_MAIN_SLOT].turn)
-        # The pipe ``_hangup`` becomes readable as soon as all of them have exited. ``Popen.wait`` with a
-        # timeout would poll at growing intervals, and notice that later.
+        # Wait for the pipe. ``Popen.wait`` with a timeout would poll, and so notice the exit later.
         exit_event = select.poll()
-        exit_event.register(self._hangup, select.POLLIN)
-        exit_event.poll(_STOP_SECONDS * 1000)
+        exit_event.register(self._all_exited_pipe, select.POLLIN)
+        exit_event.poll(_EXIT_WAIT_SECONDS * 1000)

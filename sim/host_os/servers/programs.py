@@ -12,7 +12,7 @@ from typing import Final
 
 from tercet.core.suggest import unknown_name_message
 
-__all__ = ["KINDS", "Kind", "ServerError", "find_compiler", "require_valid_servers"]
+__all__ = ["KINDS", "ServerError", "ServerKind", "find_compiler", "require_valid_servers"]
 
 _POSTGRESQL_SETTINGS: Final = """
 listen_addresses = ''
@@ -38,7 +38,7 @@ class ServerError(RuntimeError):
     """A real server is not installed, cannot be started, or has exited."""
 
 
-class Kind:
+class ServerKind:
     """A kind of server. In its methods, ``directory`` is the data directory as the server sees it."""
 
     title: str  # for people
@@ -54,14 +54,14 @@ class Kind:
         """Return the server's program. Raise ``ServerError``, which names the package, if it is missing."""
         raise NotImplementedError
 
-    def initialization(self, directory: str) -> list[str]:
+    def initialization_command(self, directory: str) -> list[str]:
         """Return the command that fills an empty data directory, or no words if it needs none."""
         return []
 
     def configure(self, data: Path) -> None:
         """Change the settings in a new data directory."""
 
-    def command(self, directory: str) -> list[str]:
+    def start_command(self, directory: str) -> list[str]:
         """Return the command that starts the server."""
         raise NotImplementedError
 
@@ -70,7 +70,7 @@ class Kind:
         return True
 
 
-class _PostgreSQL(Kind):
+class _PostgreSQL(ServerKind):
     title = "PostgreSQL"
     port = 5432
     socket_name = ".s.PGSQL.5432"
@@ -84,9 +84,9 @@ class _PostgreSQL(Kind):
         if installed:
             # Debian installs each major version in its own directory, outside PATH. Use the newest.
             return max(installed, key=_version_in_path)
-        raise _missing("the program postgres", debian="postgresql", conda="postgresql")
+        raise _not_installed_error("the program postgres", debian="postgresql", conda="postgresql")
 
-    def initialization(self, directory: str) -> list[str]:
+    def initialization_command(self, directory: str) -> list[str]:
         options = (
             "--no-sync --auth=trust --username=postgres --encoding=UTF8 --locale=C.UTF-8 --wal-segsize=1"
         )
@@ -101,18 +101,21 @@ class _PostgreSQL(Kind):
                 # Do without the processes for asynchronous I/O. Older versions would reject this setting.
                 settings.write("io_method = sync\n")
 
-    def command(self, directory: str) -> list[str]:
+    def start_command(self, directory: str) -> list[str]:
+        # -D is the data directory, and -k that of the Unix socket.
         return [str(self.find_program()), "-D", directory, "-k", directory]
 
     def is_ready(self, data: Path) -> bool:
+        # PostgreSQL writes its status, such as "starting" or "ready", to this file.
         return "ready" in (data / "postmaster.pid").read_text(encoding="utf-8").split()
 
 
 def _version_in_path(path: Path) -> list[int]:
+    """Return the numbers in a path, such as [16] for "/usr/lib/postgresql/16/bin/postgres"."""
     return [int(number) for number in re.findall(r"\d+", str(path))]
 
 
-class _Redis(Kind):
+class _Redis(ServerKind):
     title = "Redis"
     port = 6379
     socket_name = "redis.sock"
@@ -122,16 +125,18 @@ class _Redis(Kind):
     def find_program(self) -> Path:
         on_path = shutil.which("redis-server")
         if on_path:
-            return Path(on_path).absolute()  # a link, whose name selects what the program does
-        raise _missing("the program redis-server", debian="redis-server", conda="redis-server")
+            # Do not resolve the link. Redis has several tools in one file, and selects one by its name.
+            return Path(on_path).absolute()
+        raise _not_installed_error("the program redis-server", debian="redis-server", conda="redis-server")
 
-    def command(self, directory: str) -> list[str]:
+    def start_command(self, directory: str) -> list[str]:
+        # ``--port 0`` turns off TCP, and ``--save ""`` the periodic snapshots.
         options = f"--port 0 --dir {directory} --jemalloc-bg-thread no --loglevel warning"
         address = f"{directory}/{self.socket_name}"
         return [str(self.find_program()), *options.split(), "--save", "", "--unixsocket", address]
 
 
-KINDS: Final[Mapping[str, Kind]] = {"postgresql": _PostgreSQL(), "redis": _Redis()}
+KINDS: Final[Mapping[str, ServerKind]] = {"postgresql": _PostgreSQL(), "redis": _Redis()}
 
 
 def find_compiler() -> str:
@@ -140,7 +145,7 @@ def find_compiler() -> str:
         on_path = shutil.which(name)
         if on_path:
             return on_path
-    raise _missing(
+    raise _not_installed_error(
         "a C compiler, for the library that gives it the simulated clock", debian="gcc", conda="c-compiler"
     )
 
@@ -156,7 +161,7 @@ def require_valid_servers(servers: Mapping[str, str]) -> None:
             raise ValueError(unknown_name_message("server", kind, KINDS))
 
 
-def _missing(what: str, debian: str, conda: str) -> ServerError:
+def _not_installed_error(what: str, debian: str, conda: str) -> ServerError:
     """Return the error for a missing program. ``debian`` and ``conda`` name the packages that have it."""
     return ServerError(
         f"a simulated server needs {what}, which is not on PATH. Install Debian's package {debian}, or"

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import _socket
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -20,6 +20,7 @@ from typing import Final
 
 from ...engine.escape_guard import harness
 from ...engine.seeds import stream
+from ...world.clock import HostClock
 from ...world.connection import CAPACITY, Endpoint
 from ...world.host import Waiter
 from ...world.network import ANY, NetworkPort, SimListener
@@ -58,21 +59,21 @@ class _Connection:
         self.awaits_response = False
         #: Both connections are closed.
         self.is_closed = False
-        self._request = b""  # what the real socket has not accepted yet
-        self._response = b""  # what the simulated one has not accepted yet
-        self._has_client_finished = False  # the server has been sent the end of the stream
+        self._unsent_request = b""  # what the real socket has not accepted yet
+        self._unsent_response = b""  # what the simulated one has not accepted yet
+        self._has_forwarded_end_of_stream = False  # from the client to the server
 
     def forward_request(self) -> bool:
         """Pass the client's bytes, or the end of its stream, to the server. Return whether there were any."""
         # Take new bytes only when the server has accepted the previous ones, so that a slow server slows down
         # the client.
-        if not self._request:
-            self._request = self._endpoint.receive_now(CAPACITY, peek=False)
-        if self._request:
+        if not self._unsent_request:
+            self._unsent_request = self._endpoint.receive_now(CAPACITY, peek=False)
+        if self._unsent_request:
             return self._send_request()
         # All bytes are forwarded. If the client has closed its side, notify the server, once.
-        if self._endpoint.peer_has_finished and not self._has_client_finished:
-            self._has_client_finished = True
+        if self._endpoint.peer_has_finished and not self._has_forwarded_end_of_stream:
+            self._has_forwarded_end_of_stream = True
             with harness():
                 self.socket.shutdown(_socket.SHUT_WR)
                 self._server.wake(self.worker)
@@ -83,13 +84,13 @@ class _Connection:
         """Send pending bytes to the server, and let it process them. Return False if its socket is full."""
         with harness():
             try:
-                sent = self.socket.send(self._request, _socket.MSG_NOSIGNAL)
-                self._request = self._request[sent:]
+                sent = self.socket.send(self._unsent_request, _socket.MSG_NOSIGNAL)
+                self._unsent_request = self._unsent_request[sent:]
             except BlockingIOError:  # the bytes stay for a later call
                 return False
             except ConnectionError:
                 # The server has closed the connection, which ``forward_response`` will pass on to the client.
-                self._request = b""
+                self._unsent_request = b""
             self._server.wake(self.worker)
         self.awaits_response = True
         return True
@@ -100,30 +101,41 @@ class _Connection:
         Return whether any bytes were passed on, or the connection was closed.
         """
         if self._endpoint.error:  # the simulated connection has failed, for example by a reset
-            self._close()
+            self._close_both()
             return True
         # Take new bytes from the server only when the client's connection has accepted the previous ones.
-        if not self._response:
+        if not self._unsent_response:
             try:
-                self._response = self.socket.recv(CAPACITY)
+                self._unsent_response = self._receive_from_server()
             except BlockingIOError:  # the server has sent nothing
                 return False
-            except ConnectionError:
-                pass  # ``_response`` stays empty, as at the end of the stream
-            if not self._response:  # the server has closed or reset the connection
-                self._close()
+            if not self._unsent_response:  # the server has closed or reset the connection
+                self._close_both()
                 return True
             self.awaits_response = False
-            # A large response may have filled the real socket. The server then waits for the space that we
-            # have just freed, and continues only if we wake it.
-            if len(self._response) >= _SMALL_RESPONSE_BYTES:
-                with harness():
-                    self._server.wake(self.worker)
-        sent = self._endpoint.try_send(self._response)
-        self._response = self._response[sent:]
+            self._wake_server_if_socket_was_full(received_bytes=len(self._unsent_response))
+        sent = self._endpoint.try_send(self._unsent_response)
+        self._unsent_response = self._unsent_response[sent:]
         return sent > 0
 
-    def _close(self) -> None:
+    def _receive_from_server(self) -> bytes:
+        """Return the server's next bytes, or b"" if it has closed or reset the connection.
+
+        Raises:
+            BlockingIOError: The server has sent nothing.
+        """
+        try:
+            return self.socket.recv(CAPACITY)
+        except ConnectionError:
+            return b""
+
+    def _wake_server_if_socket_was_full(self, received_bytes: int) -> None:
+        """Wake the server if its response may have filled the real socket, so that it sends the rest."""
+        if received_bytes >= _SMALL_RESPONSE_BYTES:
+            with harness():
+                self._server.wake(self.worker)
+
+    def _close_both(self) -> None:
         self.is_closed = True
         self._endpoint.close()
         self.disconnect()
@@ -161,22 +173,13 @@ class Relay:
             # Without a client, nothing can observe the server, so it need not run. The listener is readable
             # if a client waits to be accepted.
             if self._connections or listener.readable:
-                self._set_clocks()
-            while listener.readable:
-                endpoint = listener.accept_now()
-                endpoint.notify(waiter)
-                self._connections.append(_Connection(endpoint, self._server))
-            if self._forward():
+                self._sync_server_clocks()
+            self._accept_clients(listener, waiter)
+            if self._forward_all():
                 active_at = clock.monotonic_ns()
 
-            # Wait for a client, or for the server's next timer.
-            delay = self._delay_ns(idle_ns=clock.monotonic_ns() - active_at)
-            timer = None if delay is None else clock.start_timer(delay, waiter)
-            try:
-                await waiter.wait()
-            finally:
-                if timer is not None:
-                    clock.stop_timer(timer)
+            delay_ns = self._time_until_next_wakeup_ns(idle_ns=clock.monotonic_ns() - active_at)
+            await _wait_with_timeout(waiter, clock, delay_ns)
 
     def _listen(self, waiter: Waiter) -> SimListener:
         """Listen on the server's port of the simulated host. A new client wakes ``waiter``."""
@@ -188,13 +191,20 @@ class Relay:
         listener.is_opaque = True
         return listener
 
+    def _accept_clients(self, listener: SimListener, waiter: Waiter) -> None:
+        """Connect each waiting client to the real server. Its further activity wakes ``waiter``."""
+        while listener.readable:
+            endpoint = listener.accept_now()
+            endpoint.notify(waiter)
+            self._connections.append(_Connection(endpoint, self._server))
+
     def _close_connections_from_before_crash(self) -> None:
         """Let the server see that the clients from before a crash of its simulated host are gone.
 
         Such a crash ends ``serve`` and the simulated connections, but not the real server or its connections.
         """
         while self._connections:
-            self._set_clocks()  # the server reacts to the disconnection, and must do so at the current time
+            self._sync_server_clocks()  # the server must react to the disconnection at the current time
             oldest = self._connections.pop(0)
             oldest.disconnect()
 
@@ -203,7 +213,7 @@ class Relay:
         while self._connections:
             self._connections.pop().socket.close()
 
-    def _set_clocks(self) -> None:
+    def _sync_server_clocks(self) -> None:
         """Give the server the current virtual time, and let it handle the timers that are due."""
         clock = machine_of(current_process()).clock
         # File calls and process starts advance the clocks that programs read by ``elapsed_ns``, but not the
@@ -212,7 +222,7 @@ class Relay:
         with harness():
             self._server.set_clocks(wall_ns, clock.monotonic_ns())
 
-    def _forward(self) -> bool:
+    def _forward_all(self) -> bool:
         """Move bytes until no connection accepts more. Return whether anything has changed.
 
         A request on one connection can cause a response on any other, as when a COMMIT releases a lock. So
@@ -232,7 +242,7 @@ class Relay:
                 return has_changed
             has_changed = True
 
-    def _delay_ns(self, idle_ns: int) -> int | None:
+    def _time_until_next_wakeup_ns(self, idle_ns: int) -> int | None:
         """Return the time until the server must run again without a request, or None if it need not.
 
         Args:
@@ -252,6 +262,16 @@ class Relay:
         return max(delay, idle_ns // _IDLE_DIVISOR)
 
 
+async def _wait_with_timeout(waiter: Waiter, clock: HostClock, timeout_ns: int | None) -> None:
+    """Wait until ``waiter`` is woken, but for at most ``timeout_ns``. None means no limit."""
+    timer = None if timeout_ns is None else clock.start_timer(timeout_ns, waiter)
+    try:
+        await waiter.wait()
+    finally:
+        if timer is not None:
+            clock.stop_timer(timer)
+
+
 @contextmanager
 def running_servers(
     kernel: Kernel, servers: Mapping[str, str], directory: Path | None, saves: bool
@@ -269,10 +289,7 @@ def running_servers(
     if not servers:
         yield {}
         return
-    if sys.platform != "linux":
-        raise ServerError(f"simulated servers need Linux, and this is {sys.platform}")
-    for kind in servers.values():  # report a missing program before anything is compiled or started
-        KINDS[kind].find_program()
+    _require_installed(servers.values())
     with ExitStack() as stack:
         if directory is None:
             directory = Path(stack.enter_context(TemporaryDirectory(prefix="tercet-servers-")))
@@ -298,6 +315,14 @@ def running_servers(
                 server.save()
 
 
+def _require_installed(kinds: Iterable[str]) -> None:
+    """Raise ``ServerError`` unless this machine runs Linux, and has the program of each kind of server."""
+    if sys.platform != "linux":
+        raise ServerError(f"simulated servers need Linux, and this is {sys.platform}")
+    for kind in kinds:
+        KINDS[kind].find_program()  # raises if it is missing
+
+
 def _start_server(kernel: Kernel, server: RealServer, library: Path, cleanup: ExitStack) -> Relay:
     """Start a real server for the kernel's run, and return its relay.
 
@@ -311,7 +336,6 @@ def _start_server(kernel: Kernel, server: RealServer, library: Path, cleanup: Ex
     server.start(library, seed, kernel.sim.epoch_ns)
     relay = Relay(server)
     cleanup.callback(relay.close)
-    # ``trusted`` names the real components that a run relies on. The summary of a search over many seeds
-    # lists them as not simulated.
+    # The test's summary lists these as not simulated.
     kernel.trusted.add(f"the disk and scheduler of {server.kind.title}")
     return relay

@@ -13,12 +13,12 @@ import subprocess
 from pathlib import Path
 from typing import Any, Final
 
-from .programs import Kind, ServerError, find_compiler
+from .programs import ServerError, ServerKind, find_compiler
 
 __all__ = ["DataDirectory", "build_library", "descriptor_path", "process_options"]
 
-_NOBODY: Final = 65534
-_COMMAND_SECONDS: Final = 300
+_NOBODY_ID: Final = 65534
+_PROGRAM_TIMEOUT_SECONDS: Final = 300
 
 
 def descriptor_path(descriptor: int) -> str:
@@ -37,7 +37,7 @@ def process_options(**variables: str) -> dict[str, Any]:
         environment["LD_LIBRARY_PATH"] = os.environ["LD_LIBRARY_PATH"]
     options: dict[str, Any] = {"env": environment, "stdin": subprocess.DEVNULL}
     if os.geteuid() == 0:
-        options |= {"user": _NOBODY, "group": _NOBODY, "extra_groups": []}
+        options |= {"user": _NOBODY_ID, "group": _NOBODY_ID, "extra_groups": []}
     return options
 
 
@@ -48,7 +48,9 @@ def build_library(name: str, directory: Path) -> Path:
         # Compile under another name, so that an interrupted build is not mistaken for a finished one.
         unfinished = library.with_suffix(".new")
         source = Path(__file__).with_name(f"{name}.c")
-        _run([find_compiler(), "-shared", "-fPIC", "-o", str(unfinished), str(source), "-ldl", "-pthread"])
+        _run_program(
+            [find_compiler(), "-shared", "-fPIC", "-o", str(unfinished), str(source), "-ldl", "-pthread"]
+        )
         unfinished.chmod(0o755)  # the server may run as another user
         unfinished.rename(library)
     return library
@@ -57,7 +59,7 @@ def build_library(name: str, directory: Path) -> Path:
 class DataDirectory:
     """The data of one server, below ``root``. Only one run at a time may use it."""
 
-    def __init__(self, root: Path, kind: Kind) -> None:
+    def __init__(self, root: Path, kind: ServerKind) -> None:
         self._kind = kind
         #: What each run starts from. It exists only once it is complete.
         self._initial = root / "initial"
@@ -79,14 +81,14 @@ class DataDirectory:
         # An earlier attempt may have been interrupted, and have left partial data.
         shutil.rmtree(self.path, ignore_errors=True)
         self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        _make_directory(str(self.path))
+        _make_server_directory(str(self.path))
         # The program may run as the user "nobody", who cannot enter the parent directory. So it reaches its
         # directory through an inherited descriptor.
         descriptor = os.open(self.path, os.O_RDONLY)
         try:
-            command = self._kind.initialization(descriptor_path(descriptor))
+            command = self._kind.initialization_command(descriptor_path(descriptor))
             if command:  # Redis needs no initialization
-                _run(command, cwd="/", pass_fds=[descriptor], **process_options())
+                _run_program(command, cwd="/", pass_fds=[descriptor], **process_options())
         finally:
             os.close(descriptor)
         self._kind.configure(self.path)
@@ -99,15 +101,15 @@ class DataDirectory:
         if self._initial.exists():
             self._initial.rename(unfinished)
         elif not unfinished.exists():
-            _make_directory(str(unfinished))
+            _make_server_directory(str(unfinished))
         _mirror(str(self.path), str(unfinished))
         unfinished.rename(self._initial)
 
 
-def _run(command: list[str], **options: Any) -> None:
+def _run_program(command: list[str], **options: Any) -> None:
     """Run a real program to its end. Raise ``ServerError`` if it fails or cannot start."""
     try:
-        subprocess.run(command, check=True, capture_output=True, timeout=_COMMAND_SECONDS, **options)
+        subprocess.run(command, check=True, capture_output=True, timeout=_PROGRAM_TIMEOUT_SECONDS, **options)
     except subprocess.CalledProcessError as error:
         raise ServerError(f"{command[0]} has failed:\n{error.stderr.decode(errors='replace')}") from None
     except (OSError, subprocess.TimeoutExpired) as error:
@@ -115,14 +117,15 @@ def _run(command: list[str], **options: Any) -> None:
         raise ServerError(f"cannot run {command[0]}{user}: {error}") from None
 
 
-def _give_to_server(path: str) -> None:
+def _chown_to_server_user(path: str) -> None:
+    """Give a file to the user "nobody" if the server will run as that user, as it does under root."""
     if os.geteuid() == 0:
-        os.chown(path, _NOBODY, _NOBODY, follow_symlinks=False)
+        os.chown(path, _NOBODY_ID, _NOBODY_ID, follow_symlinks=False)
 
 
-def _make_directory(path: str) -> None:
+def _make_server_directory(path: str) -> None:
     os.mkdir(path, 0o700)
-    _give_to_server(path)
+    _chown_to_server_user(path)
 
 
 def _mirror(source: str, target: str) -> None:
@@ -132,28 +135,28 @@ def _mirror(source: str, target: str) -> None:
     for entry in list(os.scandir(source)):
         copy_path = f"{target}/{entry.name}"
         old_copy = unmatched.pop(entry.name, None)
-        can_keep_copy = old_copy is not None and _is_alike(old_copy, entry)
+        can_keep_copy = old_copy is not None and _is_up_to_date(old_copy, entry)
         if old_copy is not None and not can_keep_copy:
             _remove(old_copy)
 
         # Other kinds of entry, such as sockets and links, are not copied.
         if entry.is_dir(follow_symlinks=False):
             if not can_keep_copy:
-                _make_directory(copy_path)
+                _make_server_directory(copy_path)
             _mirror(entry.path, copy_path)
         elif entry.is_file(follow_symlinks=False) and not can_keep_copy:
             shutil.copy2(entry.path, copy_path)  # keeps the timestamp for the next comparison
-            _give_to_server(copy_path)
+            _chown_to_server_user(copy_path)
     for leftover in unmatched.values():
         _remove(leftover)
 
 
-def _is_alike(first: os.DirEntry[str], second: os.DirEntry[str]) -> bool:
+def _is_up_to_date(copy: os.DirEntry[str], original: os.DirEntry[str]) -> bool:
     """Return whether two entries are both directories, or are files with the same size and timestamp."""
-    return _version(first) == _version(second)
+    return _size_and_mtime(copy) == _size_and_mtime(original)
 
 
-def _version(entry: os.DirEntry[str]) -> tuple[int, int] | None:
+def _size_and_mtime(entry: os.DirEntry[str]) -> tuple[int, int] | None:
     """Return the size and modification time of a file, or None for a directory."""
     if entry.is_dir(follow_symlinks=False):
         return None
