@@ -14,7 +14,7 @@ import tempfile
 from functools import partial
 
 from ...engine.escape_guard import harness
-from ..fs.files import OpenFile, find_file, open_descriptor
+from ..fs.files import OpenFile, begin_file_call, open_descriptor
 from ..kernel import current_kernel
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -48,10 +48,10 @@ def _create_placeholder(path: str) -> OpenFile:
         descriptor = open_descriptor(path, os.O_RDWR | os.O_CREAT)
     except OSError as error:
         raise sqlite3.OperationalError("unable to open database file") from error
-    file = find_file(descriptor)
+    file = begin_file_call(descriptor)
     current_kernel().close(descriptor)
     # Commits count as durable at once, so a power cut must not lose the database's name either.
-    file.system.persist_path(file.node)
+    file.file_system.persist_path(file.node)
     return file
 
 

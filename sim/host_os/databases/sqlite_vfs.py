@@ -133,7 +133,7 @@ def _sync_parent(path: str) -> None:
     except OSError:  # the Unix VFS ignores this, too
         return
     try:
-        files.find_file(descriptor).sync()
+        files.begin_file_call(descriptor).sync()
     finally:
         current_kernel().close(descriptor)
 
@@ -190,7 +190,7 @@ class _File:
         self._descriptor = descriptor  # of the simulated file
         self._path = path
         self.process = current_process()  # the process that has opened it
-        self.node = files.find_file(descriptor).node  # identifies the file, even after a rename
+        self.node = files.begin_file_call(descriptor).node  # identifies the file, even after a rename
         is_journal = flags & (_OPEN_MAIN_JOURNAL | _OPEN_SUPER_JOURNAL | _OPEN_WAL)
         is_rollback_journal = flags & _OPEN_MAIN_JOURNAL
         may_be_new = flags & _OPEN_CREATE
@@ -235,7 +235,7 @@ class _File:
         if offset == 0:
             self._removal_commits = False
         try:
-            data = files.find_file(self._descriptor).read_at(size, offset)
+            data = files.begin_file_call(self._descriptor).read_at(size, offset)
         except OSError as error:
             # Since 3.34, the Unix VFS reports EIO with this code, which programs see as "database disk image
             # is malformed". ``_callback`` turns any other error into SQLITE_IOERR_READ.
@@ -251,17 +251,17 @@ class _File:
         written = 0
         try:
             while written < size:
-                file = files.find_file(self._descriptor)  # each part is a system call
+                file = files.begin_file_call(self._descriptor)  # each part is a system call
                 written += file.write_at(data[written:], offset + written)
         except OSError as error:
             return _FULL if error.errno == errno.ENOSPC else _IOERR_WRITE
         return None
 
     def truncate(self, size: int) -> None:
-        files.find_file(self._descriptor).truncate(size)
+        files.begin_file_call(self._descriptor).truncate(size)
 
     def sync(self, flags: int) -> None:
-        files.find_file(self._descriptor).sync()
+        files.begin_file_call(self._descriptor).sync()
         if self._syncs_parent:  # this also makes the name of a new database durable
             self._syncs_parent = False
             with suppress(OSError):
@@ -349,7 +349,7 @@ class _File:
         """
         descriptor = files.open_descriptor(f"{self._path}-shm", os.O_RDWR | os.O_CREAT, _FILE_MODE)
         try:
-            files.find_file(descriptor).allocate(offset=0, length=size)
+            files.begin_file_call(descriptor).allocate(offset=0, length=size)
         finally:
             current_kernel().close(descriptor)
 

@@ -3,8 +3,8 @@
 The layers above the raw file are the standard library's.
 
 A ``FileIO`` is either *real*, and then behaves like the standard class, or *simulated*, and then keeps its
-fields in a ``_State``. Methods with the decorator ``_unless_real`` run only for simulated files. Descriptors
-below ``FIRST_DESCRIPTOR`` are real.
+fields in a ``_FileState``. Methods with the decorator ``_only_if_simulated`` run only for simulated files.
+Descriptors below ``FIRST_DESCRIPTOR`` are real.
 
 A file object can outlive the simulated process and the *run* (one execution of a simulated test) that opened
 it, for example in a global variable or as garbage. Its methods must then not touch the simulation.
@@ -38,7 +38,7 @@ from ..kernel import (
     os_error,
     system_call,
 )
-from .files import OpenFile, find_file, open_descriptor, real_file, status
+from .files import OpenFile, begin_file_call, open_descriptor, real_path_of, status
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -68,15 +68,16 @@ _C_INT_LIMIT: Final = 1 << 31
 #: The special values of the argument ``buffering`` of ``open``.
 _UNBUFFERED: Final = 0
 _LINE_BUFFERED: Final = 1
-_NO_LINE_BUFFERING: Final = (
+_LINE_BUFFERING_WARNING: Final = (
     "line buffering (buffering=1) isn't supported in binary mode, the default buffer size will be used"
 )
 #: The import system reads and writes its own files with ``_io.FileIO``.
-_IMPORTERS: Final = ("importlib._bootstrap", "_frozen_importlib", "zipimport")
+_IMPORT_SYSTEM_MODULES: Final = ("importlib._bootstrap", "_frozen_importlib", "zipimport")
 #: The functions with which it writes bytecode. ``py_compile`` and programs call them too.
-_IMPORT_WRITERS: Final = ("_write_atomic", "set_data")
-#: The methods that ``_unless_real`` adds to the call log. ``write`` adds itself, before a kill can follow it.
-_RECORDED: Final = ("read", "readall", "readinto", "truncate", "close")
+_BYTECODE_WRITERS: Final = ("_write_atomic", "set_data")
+#: The methods that ``_only_if_simulated`` adds to the call log. ``write`` adds itself, before a kill can
+#: follow it.
+_LOGGED_METHODS: Final = ("read", "readall", "readinto", "truncate", "close")
 _RealFileIO: Any = io.FileIO
 _real_open = open
 
@@ -84,34 +85,34 @@ _real_open = open
 def is_importer(frame: FrameType) -> bool:
     """Return whether ``frame`` is the import system working on its own files, which are on the real disk.
 
-    The functions in ``_IMPORT_WRITERS``, which write bytecode, belong to the import system, but
+    The functions in ``_BYTECODE_WRITERS`` belong to the import system, but
     ``py_compile`` and programs call them too. A frame of one of them therefore counts only if the import
     system has called it.
     """
-    if not str(frame.f_globals.get("__name__")).startswith(_IMPORTERS):
+    if not str(frame.f_globals.get("__name__")).startswith(_IMPORT_SYSTEM_MODULES):
         return False
-    if frame.f_code.co_name in _IMPORT_WRITERS:
+    if frame.f_code.co_name in _BYTECODE_WRITERS:
         return frame.f_back is not None and is_importer(frame.f_back)
     return True
 
 
-def _unless_real(method: Any) -> Any:
+def _only_if_simulated(method: Any) -> Any:
     """Decorate a method of ``FileIO``, so that it runs only for a simulated file.
 
     For a real file, the wrapper calls the method of the standard ``FileIO`` instead. It also adds the calls
-    of the ``_RECORDED`` methods to the call log, which lists a program's calls in a failure report.
+    of the ``_LOGGED_METHODS`` methods to the call log, which lists a program's calls in a failure report.
     """
     inherited = getattr(_RealFileIO, method.__name__)
     # If the inherited member is a property, then its getter is the function to call.
-    real = inherited if callable(inherited) else inherited.__get__
+    real_method = inherited if callable(inherited) else inherited.__get__
 
     @wraps(method)
     def choose(self: FileIO, *args: Any, **options: Any) -> Any:
         state = self._simulated
         if state is None:  # the file is real
-            return real(self, *args, **options)
+            return real_method(self, *args, **options)
         log = state.kernel.call_log  # None, except in the run that a report shows
-        if log is not None and method.__name__ in _RECORDED and state.is_in_own_run():
+        if log is not None and method.__name__ in _LOGGED_METHODS and state.is_in_own_run():
             perform = partial(method, self, *args, **options)
             # The log calls ``perform``, records the call, and returns its result.
             return log.file_call(method.__name__, (state.descriptor, *args), perform)
@@ -120,7 +121,7 @@ def _unless_real(method: Any) -> Any:
     return choose
 
 
-class _State:
+class _FileState:
     """The fields of a simulated ``FileIO``. They are kept apart from the attributes of its subclasses."""
 
     def __init__(self, descriptor: int, mode: str, closefd: bool, block_size: int) -> None:
@@ -146,13 +147,12 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
 
     __module__ = "_io"
     __slots__ = ()  # the layout of the base class, which ``adopt_subclasses`` needs
-    _simulated: Any = None  # the ``_State``, or None for a real file
+    _simulated: Any = None  # the ``_FileState``, or None for a real file
 
     def __init__(self, file: Any, mode: str = "r", closefd: bool = True, opener: Any = None) -> None:
         """Open a path or wrap a descriptor, and decide whether this object is real or simulated."""
-        # The file is real outside a run, and in a thread that is not part of the run. It is also real if
-        # Python's import system opens it, because modules are installed on the real disk.
         is_in_simulation = Kernel.current is not None and is_guarded_thread()
+        # The import system gets real files too, because modules are installed on the real disk.
         if not is_in_simulation or is_importer(sys._getframe(1)):
             self._simulated = None
             _RealFileIO.__init__(self, file, mode, closefd, opener)
@@ -162,31 +162,17 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
 
         flags, binary_mode = _parse_raw_mode(mode)
         target = _open_target(file, flags, closefd, opener)
-        # ``target`` is normally a simulated descriptor. It is a path if the program only reads a file of the
-        # real machine, and a real descriptor for a standard stream, for example. In both cases, this object
-        # is real.
+        # A path stands for a real file that is only read. A low descriptor is real too, such as stdout.
         if isinstance(target, str) or target < FIRST_DESCRIPTOR:
             self._simulated = None
-            # ``harness`` suspends the simulator's guard against access to real files.
-            with harness():
+            with harness():  # allows access to real files
                 _RealFileIO.__init__(self, target, mode, closefd)
             self.name = file  # type: ignore[misc]
-            return
+        else:
+            _init_simulated_file(self, file, target, binary_mode, closefd)
 
-        file_status = status(target)
-        if stat.S_ISDIR(file_status.st_mode):
-            # Close the descriptor only if it was opened above. Otherwise it belongs to the caller.
-            if not _is_descriptor(file):
-                current_kernel().close(target)
-            raise os_error(errno.EISDIR, file)
-        # A subclass can make this assignment fail, and the object must not count as open then.
-        self.name = file
-        self._simulated = _State(target, binary_mode, bool(closefd), file_status.st_blksize)
-        if "a" in mode and self._simulated.seekable:
-            find_file(target).seek(0, os.SEEK_END)
-
-    def _open_state(self, needs: str | None = None) -> Any:
-        """Return the ``_State`` of this simulated file, after checking that it is open.
+    def _state_if_open(self, needs: str | None = None) -> Any:
+        """Return the ``_FileState`` of this simulated file, after checking that it is open.
 
         Args:
             needs: "reading" or "writing" if the file must be open for that, or None if any mode will do.
@@ -200,45 +186,48 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
             raise io.UnsupportedOperation("File not open for writing")
         return state
 
-    def _own_state(self, needs: str | None = None) -> Any:
-        """Like ``_open_state``, but also fail the run if the file belongs to another simulated process."""
-        state = self._open_state(needs)
+    def _state_if_open_and_owned(self, needs: str | None = None) -> Any:
+        """Return the state of this open file. Fail the run if the file belongs to another process.
+
+        ``needs`` is "reading" or "writing" if the file must be open for that.
+        """
+        state = self._state_if_open(needs)
         state.description.check_owner()
         return state
 
-    def _live_descriptor(self, needs: str | None = None) -> int:
+    def _usable_descriptor(self, needs: str | None = None) -> int:
         """Return the descriptor, after checking that the file is open and the calling process may use it.
 
         ``needs`` is "reading" or "writing" if the file must be open for that. Raise EBADF if the file has
         outlived the run that opened it.
         """
-        state = self._own_state(needs)
+        state = self._state_if_open_and_owned(needs)
         if not state.is_in_own_run():
             raise os_error(errno.EBADF)
         descriptor: int = state.descriptor
         return descriptor
 
     @property
-    @_unless_real
+    @_only_if_simulated
     def closed(self) -> bool:
         return bool(self._simulated.descriptor < 0)
 
     @property
-    @_unless_real
+    @_only_if_simulated
     def closefd(self) -> Any:
         return self._simulated.closefd
 
     @property
-    @_unless_real
+    @_only_if_simulated
     def mode(self) -> Any:
         return self._simulated.mode
 
     @property
-    @_unless_real
+    @_only_if_simulated
     def _blksize(self) -> Any:
         return self._simulated.block_size
 
-    @_unless_real
+    @_only_if_simulated
     def __repr__(self) -> str:
         kind = "_io.FileIO" if type(self) is FileIO else type(self).__name__
         if self.closed:
@@ -246,53 +235,53 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
         name = f"name={self.name!r}" if hasattr(self, "name") else f"fd={self._simulated.descriptor}"
         return f"<{kind} {name} mode={self.mode!r} closefd={self.closefd}>"
 
-    @_unless_real
+    @_only_if_simulated
     def fileno(self) -> Any:
-        return self._own_state().descriptor
+        return self._state_if_open_and_owned().descriptor
 
-    @_unless_real
+    @_only_if_simulated
     def readable(self) -> Any:
-        return self._open_state().readable
+        return self._state_if_open().readable
 
-    @_unless_real
+    @_only_if_simulated
     def writable(self) -> Any:
-        return self._open_state().writable
+        return self._state_if_open().writable
 
-    @_unless_real
+    @_only_if_simulated
     def seekable(self) -> Any:
-        return self._open_state().seekable
+        return self._state_if_open().seekable
 
-    @_unless_real
+    @_only_if_simulated
     def isatty(self) -> bool:
-        self._open_state()
+        self._state_if_open()  # raises if the file is closed
         return False
 
-    @_unless_real
+    @_only_if_simulated
     def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:
-        state = self._own_state()  # raises if the file is closed or belongs to another process
+        state = self._state_if_open_and_owned()
         offset = index(offset)
         whence = index(whence)
         # If the run that opened the file is over, the buffered file around this one may still seek and flush
         # when it is closed. That must neither fail nor touch the simulation, so any position will do.
         if not state.is_in_own_run():
             return 0
-        return find_file(state.descriptor).seek(offset, whence)
+        return begin_file_call(state.descriptor).seek(offset, whence)
 
-    @_unless_real
+    @_only_if_simulated
     def tell(self) -> Any:
         return FileIO.seek(self, 0, os.SEEK_CUR)
 
-    @_unless_real
+    @_only_if_simulated
     def truncate(self, size: int | None = None, /) -> int:
-        file = find_file(self._live_descriptor(needs="writing"))
+        file = begin_file_call(self._usable_descriptor(needs="writing"))
         size = file.offset if size is None else index(size)
         file.truncate(size)
         return size
 
-    @_unless_real
+    @_only_if_simulated
     def read(self, size: int | None = -1, /) -> Any:
         size = -1 if size is None else index(size)
-        descriptor = self._live_descriptor(needs="reading")
+        descriptor = self._usable_descriptor(needs="reading")
         if size < 0:
             return FileIO.readall(self)
         # A raw file returns None if it is non-blocking and has no data.
@@ -300,32 +289,33 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
             return descriptors.read(descriptor, size)
         return None
 
-    @_unless_real
+    @_only_if_simulated
     def readall(self) -> bytes | None:
-        descriptor = self._live_descriptor()
+        """Read to the end of the file. Return None if a non-blocking file has no data yet."""
+        descriptor = self._usable_descriptor()
         parts = []
         try:
             while part := descriptors.read(descriptor, _READ_ALL_BYTES):
                 parts.append(part)
         except BlockingIOError:
-            if not parts:  # a non-blocking pipe has no data yet
+            if not parts:
                 return None
         return b"".join(parts)
 
-    @_unless_real
+    @_only_if_simulated
     def readinto(self, buffer: Any, /) -> int | None:
         # A raw file returns None if it is non-blocking and has no data.
         with descriptors.writable_view(buffer) as view, suppress(BlockingIOError):
-            data = descriptors.read(self._live_descriptor(needs="reading"), len(view))
+            data = descriptors.read(self._usable_descriptor(needs="reading"), len(view))
             view[: len(data)] = data
             return len(data)
         return None
 
-    @_unless_real
+    @_only_if_simulated
     def write(self, data: Any, /) -> int | None:
         """Write ``data``, and return the number of bytes written, or None if a non-blocking file is full."""
         size = memoryview(data).nbytes
-        state = self._own_state(needs="writing")
+        state = self._state_if_open_and_owned(needs="writing")
         # A file can outlive its run or its process, as that of a log handler does. In both cases, discard the
         # data and pretend that it was written.
         if not state.is_in_own_run():
@@ -346,7 +336,7 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
             return end_call(written)
         return None  # the write would have blocked
 
-    @_unless_real
+    @_only_if_simulated
     def close(self) -> None:
         """Flush the file and close it. It is closed even if the flush fails."""
         state = self._simulated
@@ -363,11 +353,11 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
             if state.closefd:
                 descriptors.release(state.kernel, state.process, descriptor)
 
-    @_unless_real
+    @_only_if_simulated
     def flush(self) -> None:
-        self._open_state()
+        self._state_if_open()  # raises if the file is closed
 
-    @_unless_real
+    @_only_if_simulated
     def _dealloc_warn(self, source: object) -> None:
         """Warn about an unclosed file. CPython calls this when it collects the file object ``source``.
 
@@ -377,13 +367,30 @@ class FileIO(_RealFileIO, metaclass=StandInType):  # type: ignore[misc]
         # The descriptor belongs to other code, so this object does not leak it.
         if not state.closefd:
             return
-        # CPython flushes and closes the file right after this call. It does so in whichever simulated process
-        # has triggered the garbage collection, and a process that uses another one's file normally fails the
-        # run. No other hook announces the collection, so that check is turned off here.
+        # CPython is about to flush and close the file, in whichever simulated process has triggered the
+        # garbage collection. That must not fail the run as a use of another process's file.
         state.description.is_finalizing = True
         # Warn only if the program is at fault: not if its process was killed or its run is over.
         if state.descriptor >= 0 and state.process.alive and state.is_in_own_run():
             warnings.warn(f"unclosed file {source!r}", ResourceWarning, stacklevel=3, source=source)
+
+
+def _init_simulated_file(raw: FileIO, file: Any, descriptor: int, binary_mode: str, closefd: bool) -> None:
+    """Make the new object ``raw`` use a simulated descriptor. Raise EISDIR if that is a directory's.
+
+    Args:
+        file: The path or descriptor that the program has passed to ``FileIO``.
+    """
+    file_status = status(descriptor)
+    if stat.S_ISDIR(file_status.st_mode):
+        if not _is_descriptor(file):  # a descriptor that the program has passed stays open
+            current_kernel().close(descriptor)
+        raise os_error(errno.EISDIR, file)
+    # A subclass can make this assignment fail, and the object must not count as open then.
+    raw.name = file
+    raw._simulated = _FileState(descriptor, binary_mode, bool(closefd), file_status.st_blksize)
+    if "a" in binary_mode and raw._simulated.seekable:
+        begin_file_call(descriptor).seek(0, os.SEEK_END)
 
 
 def _is_descriptor(file: Any) -> bool:
@@ -449,7 +456,7 @@ def _open_path(path: Any, flags: int) -> int | str:
     # makes that read. If it counted as a simulated disk operation, that run would differ from its replays. So
     # the caller gets the real path, and opens it outside the simulation.
     if flags == os.O_RDONLY:
-        real_path = real_file(path)
+        real_path = real_path_of(path)
         if real_path is not None:
             return real_path
     return open_descriptor(path, flags | _O_CLOEXEC, mode=0o666)
@@ -473,10 +480,12 @@ def adopt_subclasses() -> Callable[[], None]:
     Returns:
         A function that gives the subclasses their original bases back.
     """
-    # Each stand-in by the class that it replaces, which is its base class.
-    stand_ins: dict[Any, type] = {kind.__base__: kind for kind in (FileIO, *BUFFER_CLASSES.values())}
+    # Each stand-in replaces its own base class.
+    stand_in_by_real_class: dict[Any, type] = {
+        kind.__base__: kind for kind in (FileIO, *BUFFER_CLASSES.values())
+    }
     original_bases: dict[type, tuple[type, ...]] = {}
-    for real_class, stand_in in stand_ins.items():
+    for real_class, stand_in in stand_in_by_real_class.items():
         for subclass in real_class.__subclasses__():
             if subclass is not stand_in:
                 original_bases[subclass] = subclass.__bases__
@@ -484,7 +493,7 @@ def adopt_subclasses() -> Callable[[], None]:
         # The bases of a class that is written in C cannot be changed. If one of its instances opens a real
         # file, the simulator's guard refuses that.
         with suppress(TypeError):
-            subclass.__bases__ = tuple(stand_ins.get(base, base) for base in bases)
+            subclass.__bases__ = tuple(stand_in_by_real_class.get(base, base) for base in bases)
 
     def restore() -> None:
         for subclass, bases in original_bases.items():
@@ -514,7 +523,7 @@ def open_file(
     _check_mode_letters(mode)
     is_binary = "b" in mode
     if is_binary and buffering == _LINE_BUFFERED:
-        warnings.warn(_NO_LINE_BUFFERING, RuntimeWarning, stacklevel=3)
+        warnings.warn(_LINE_BUFFERING_WARNING, RuntimeWarning, stacklevel=3)
 
     if not _is_descriptor(file):
         file = os.fspath(file)
@@ -557,7 +566,10 @@ def _check_mode_letters(mode: str) -> None:
 
 
 def _default_buffer_size(block_size: int) -> int:
-    """Return the size that ``open`` chooses, which decides how much data a kill loses."""
+    """Return the buffer size that ``open`` chooses in this version of Python.
+
+    It matters because a kill loses the buffered data.
+    """
     if sys.version_info >= (3, 14):
         return max(block_size, io.DEFAULT_BUFFER_SIZE)
     return block_size
@@ -567,20 +579,20 @@ def read_into_at(descriptor: int, buffers: Sequence[Any], offset: int, flags: in
     """Stand in for ``os.preadv``."""
     if flags:
         refuse("os.preadv", "its flags are not simulated")
-    return descriptors.scatter(buffers, lambda size: find_file(descriptor).read_at(size, offset))
+    return descriptors.scatter(buffers, lambda size: begin_file_call(descriptor).read_at(size, offset))
 
 
-def _file_to_change(call: str, descriptor: int) -> OpenFile:
-    """Begin a system call that changes a file. Refuse a real descriptor."""
+def _begin_write_call(call: str, descriptor: int) -> OpenFile:
+    """Begin the system call ``call`` on a descriptor, and return its file. Refuse a real descriptor."""
     if index(descriptor) < FIRST_DESCRIPTOR:
         descriptors.refuse_real(call, descriptor)
-    return find_file(descriptor)
+    return begin_file_call(descriptor)
 
 
 def write_at(descriptor: int, data: Any, offset: int) -> int:
     """Stand in for ``os.pwrite``."""
     payload = bytes(memoryview(data))
-    return _file_to_change("os.pwrite", descriptor).write_at(payload, index(offset))
+    return _begin_write_call("os.pwrite", descriptor).write_at(payload, index(offset))
 
 
 def write_parts_at(descriptor: int, buffers: Sequence[Any], offset: int, flags: int = 0) -> int:
@@ -592,12 +604,12 @@ def write_parts_at(descriptor: int, buffers: Sequence[Any], offset: int, flags: 
 
 def allocate(descriptor: int, offset: int, length: int) -> None:
     """Stand in for ``os.posix_fallocate``."""
-    _file_to_change("os.posix_fallocate", descriptor).allocate(offset, length)
+    _begin_write_call("os.posix_fallocate", descriptor).allocate(offset, length)
 
 
 def advise(descriptor: int, offset: int, length: int, advice: int) -> None:
     """Stand in for ``os.posix_fadvise``. Linux is free to ignore the advice."""
-    find_file(descriptor)
+    begin_file_call(descriptor)  # raises unless it is an open file
     if length < 0 or not 0 <= advice <= _ADVICE_MAX:
         raise os_error(errno.EINVAL)
 

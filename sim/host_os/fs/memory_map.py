@@ -63,7 +63,7 @@ _ACCESSORS: Final = (
 _STORING_ACCESSORS: Final = ("__setitem__", "move", "write", "write_byte")
 
 
-class _Span(NamedTuple):
+class _MappedSpan(NamedTuple):
     """The part of a file that one map covers."""
 
     offset: int
@@ -90,17 +90,17 @@ class _Mirror:
     def __init__(self, file: OpenFile, inode: Inode) -> None:
         """Create a real file with the contents of ``inode``, which belongs to the simulated ``file``."""
         #: Writes bytes to the simulated file at an offset.
-        self._write = partial(file.system.write, file.node)
+        self._write_to_inode = partial(file.file_system.write, file.node)
         self.inode = inode
         self.kernel = current_kernel()  # identifies the run
         self.process = current_process()
         #: The span of each open map, by the map's ``id``.
-        self.spans: dict[int, _Span] = {}
+        self.spans: dict[int, _MappedSpan] = {}
         #: The open maps, by their ``id``.
         self.maps: weakref.WeakValueDictionary[int, MemoryMap] = weakref.WeakValueDictionary()
-        self.file = _open_unnamed_file()  # the real file
-        self.extent = 0  # the size of the real file; it never shrinks, or an access could raise SIGBUS
-        self._is_collecting = False  # ``collect`` is writing to the inode, so ``changed`` must not copy back
+        self.real_file = _open_unnamed_file()
+        self.real_file_size = 0  # it never shrinks, or an access could raise SIGBUS
+        self._is_copying_stores = False  # ``copy_stores_to_inode`` is running
         self.reload()
 
         # Observe the inode. From now on, it calls ``changed``, ``resized``, ``reload`` and ``flush``.
@@ -109,7 +109,11 @@ class _Mirror:
         # the process ends, it calls ``cut`` of each entry.
         self._handle = self.process.next_handle()
         self.process.sockets[self._handle] = self
-        self.kernel.cleanups.append(self.file.close)  # in case the process outlasts the run
+        self.kernel.cleanups.append(self.real_file.close)  # in case the process outlasts the run
+
+    def is_attached(self) -> bool:
+        """Return whether the mirror still follows its inode. That ends with its last map or its process."""
+        return self in self.inode.mirrors
 
     def reload(self) -> None:
         """Copy the whole inode to the real file."""
@@ -118,54 +122,53 @@ class _Mirror:
 
     def changed(self, offset: int, data: bytes) -> None:
         """Apply a write to the real file. The inode calls this after each of its writes."""
-        if not self._is_collecting:
-            self.extent = max(self.extent, offset + len(data))
-            self.file.seek(offset)
-            self.file.write(data)
-            self._check_maps()
+        if not self._is_copying_stores:  # otherwise the data has just come from the real file
+            self.real_file_size = max(self.real_file_size, offset + len(data))
+            self.real_file.seek(offset)
+            self.real_file.write(data)
+            self._mark_maps_beyond_file()
 
     def resized(self, size: int) -> None:
         """Apply a change of the simulated file's size to the real file. The inode calls this.
 
-        The real file keeps its greatest size, ``extent``, because touching a mapped page beyond its end would
+        The real file keeps its greatest size, because touching a mapped page beyond its end would
         kill the interpreter with SIGBUS. So a truncation only turns the removed part into zeros.
         """
-        if size < self.extent:
+        if size < self.real_file_size:
             # This discards the rest. No other thread can touch it before the size is restored below.
-            self.file.truncate(size)
-        self.extent = max(self.extent, size)
-        self.file.truncate(self.extent)
-        # Mark the maps that reach beyond the end of the simulated file, so that using them fails the test.
-        self._check_maps()
+            self.real_file.truncate(size)
+        self.real_file_size = max(self.real_file_size, size)
+        self.real_file.truncate(self.real_file_size)
+        self._mark_maps_beyond_file()
 
-    def _check_maps(self) -> None:
-        """Record in each map whether it has pages beyond the end of the file."""
-        for key, memory_map in self.maps.items():
-            span = self.spans[key]
+    def _mark_maps_beyond_file(self) -> None:
+        """Record in each map whether it has pages beyond the end of the file, whose use fails the test."""
+        for map_id, memory_map in self.maps.items():
+            span = self.spans[map_id]
             end_of_last_page = _round_up(self.inode.size, mmap.PAGESIZE)
             memory_map._extends_past_file = span.offset + span.length > end_of_last_page
 
-    def collect(self, start: int, end: int) -> bool:
+    def copy_stores_to_inode(self, start: int, end: int) -> bool:
         """Find what the program has stored into its maps, and write that to the simulated file.
 
         Only the file's bytes from ``start`` to ``end`` are searched. Return whether any had changed.
         """
         # Reading the inode makes it call ``flush``, which would reenter this method.
-        if self._is_collecting:
+        if self._is_copying_stores:
             return False
         has_changed = False
-        self._is_collecting = True
+        self._is_copying_stores = True
         try:
             for span in list(self.spans.values()):
                 if not span.is_shared:  # the stores into a private map never reach the file
                     continue
-                if self._collect_from_span(span, start, end):
+                if self._copy_stores_in_span(span, start, end):
                     has_changed = True
         finally:
-            self._is_collecting = False
+            self._is_copying_stores = False
         return has_changed
 
-    def _collect_from_span(self, span: _Span, start: int, end: int) -> bool:
+    def _copy_stores_in_span(self, span: _MappedSpan, start: int, end: int) -> bool:
         """Write to the simulated file what the program has stored into the one map that covers ``span``.
 
         Only the bytes from ``start`` to ``end`` that lie within both the map and the file are compared.
@@ -191,15 +194,15 @@ class _Mirror:
         ``offset`` must be the start of a disk sector. Only the sectors that differ are written. Return
         whether there were any.
         """
-        self.file.seek(offset)
-        new = self.file.read(size)
+        self.real_file.seek(offset)
+        new = self.real_file.read(size)
         old = self.inode.read(offset, size)
         if new == old:
             return False
         for start in range(0, size, SECTOR):
             sector = new[start : start + SECTOR]
             if sector != old[start : start + SECTOR]:
-                self._write(offset + start, sector)
+                self._write_to_inode(offset + start, sector)
         return True
 
     def flush(self, start: int, end: int) -> None:
@@ -208,7 +211,7 @@ class _Mirror:
         The methods of a map write to the simulated file at once. So this finds only what a program has stored
         through the map's buffer, as with a ``memoryview``.
         """
-        if self.collect(start, end):
+        if self.copy_stores_to_inode(start, end):
             # A store through the buffer is not a system call, so the simulator could not inject a fault at
             # it. Report that the run may therefore have missed a bug.
             self.kernel.trusted.add("stores through the buffer of an mmap")
@@ -218,7 +221,7 @@ class _Mirror:
 
         The mirror ends with its last map.
         """
-        if self not in self.inode.mirrors:  # the mirror has already ended with its process
+        if not self.is_attached():  # the mirror has already ended with its process
             return
         span = self.spans[map_id]
         self.flush(span.offset, span.offset + span.length)
@@ -234,11 +237,11 @@ class _Mirror:
         never reach the file. ``reset`` and ``silent`` are unused. The process passes them because it ends its
         sockets by the same method.
         """
-        if self in self.inode.mirrors:
+        if self.is_attached():
             self.flush(0, self.inode.size)
             self.inode.mirrors = tuple(mirror for mirror in self.inode.mirrors if mirror is not self)
             self.process.sockets.pop(self._handle, None)
-            self.file.close()
+            self.real_file.close()
 
 
 def _mirror_of(file: OpenFile, inode: Inode, is_shared: bool) -> _Mirror:
@@ -255,7 +258,26 @@ def _mirror_of(file: OpenFile, inode: Inode, is_shared: bool) -> _Mirror:
         elif is_shared or any(span.is_shared for span in mirror.spans.values()):
             # Each process has its own mirror, so one would not see the other's stores at once.
             refuse("mmap.mmap", "processes cannot share memory; another one has mapped this file")
-    return own_mirror or _Mirror(file, inode)
+    return _Mirror(file, inode) if own_mirror is None else own_mirror
+
+
+def _arguments_by_name(args: tuple[Any, ...], options: dict[str, Any]) -> dict[str, Any]:
+    """Return the optional arguments of ``mmap.mmap``, whether they were passed by position or by keyword."""
+    positional = dict(zip(("flags", "prot", "access", "offset"), args, strict=False))
+    return positional | options
+
+
+def _map_real_descriptor(
+    map_class: type, fileno: int, length: int, args: tuple[Any, ...], options: dict[str, Any]
+) -> Any:
+    """Map a real file, or anonymous memory if ``fileno`` is -1. Refuse a map that can change a real file."""
+    # Create the map even if it is refused below, so that invalid arguments get their usual error.
+    with harness():  # allows access to real files
+        real_map = _RealMap.__new__(map_class, fileno, length, *args, **options)
+    if fileno >= 0 and _is_shared_and_writable(_arguments_by_name(args, options)):
+        real_map.close()
+        refuse_real("mmap.mmap", fileno)
+    return real_map
 
 
 def _is_shared_and_writable(arguments: dict[str, Any]) -> bool:
@@ -273,13 +295,14 @@ def _length_of_map(length: int, offset: int, file_size: int) -> int:
     """Check a new map against the file's size, and return its length. A length of 0 means up to the end."""
     if index(length) < 0 or index(offset) < 0:
         return length  # the real constructor raises the error
-    if not length and not file_size:
+    maps_to_end = length == 0
+    if maps_to_end and file_size == 0:
         raise ValueError("cannot mmap an empty file")
-    if not length and offset >= file_size:
+    if maps_to_end and offset >= file_size:
         raise ValueError("mmap offset is greater than file size")
     if offset + length > file_size:
         raise ValueError("mmap length is greater than file size")
-    return length or file_size - offset
+    return file_size - offset if maps_to_end else length
 
 
 def _require_access(file: OpenFile, is_shared: bool) -> None:
@@ -291,10 +314,12 @@ def _require_access(file: OpenFile, is_shared: bool) -> None:
 
 
 class _MapType(type):
-    """Makes maps from before the run instances of the stand-in."""
+    """Makes ``isinstance`` accept the maps that were created before the run as instances of the stand-in."""
 
     def __instancecheck__(cls, instance: object) -> bool:
-        return type.__instancecheck__(_RealMap if cls is MemoryMap else cls, instance)
+        if cls is MemoryMap:
+            return type.__instancecheck__(_RealMap, instance)
+        return type.__instancecheck__(cls, instance)  # ``cls`` is a program's subclass
 
 
 class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
@@ -309,20 +334,13 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
     def __new__(cls, fileno: int, length: int, *args: Any, **options: Any) -> Any:
         """Create a map. For a simulated file, that is a real map of the file's mirror."""
         is_in_simulation = Kernel.current is not None and is_guarded_thread()
-        # Collect the optional arguments by name, whether they were passed by position or by keyword.
-        arguments = dict(zip(("flags", "prot", "access", "offset"), args, strict=False)) | options
+        arguments = _arguments_by_name(args, options)
         is_shared = _is_shared_and_writable(arguments)
         if not is_in_simulation:
             return _RealMap.__new__(cls, fileno, length, *args, **options)
 
         if index(fileno) < FIRST_DESCRIPTOR:  # a real file, or -1 for an anonymous map
-            # Create the map even if it is rejected below, so that invalid arguments get their usual error.
-            with harness():
-                real_map = _RealMap.__new__(cls, fileno, length, *args, **options)
-            if is_shared and fileno >= 0:  # stores into this map would change a real file
-                real_map.close()
-                refuse_real("mmap.mmap", fileno)
-            return real_map
+            return _map_real_descriptor(cls, fileno, length, args, options)
 
         # The descriptor is simulated. Make the checks of Linux, and then map the mirror instead of the file.
         file = find(fileno)
@@ -334,22 +352,23 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
         _require_access(file, is_shared)
         mirror = _mirror_of(file, file.inode, is_shared)
         with harness():
-            self = _RealMap.__new__(cls, mirror.file.fileno(), length, *args, **options)
+            self = _RealMap.__new__(cls, mirror.real_file.fileno(), length, *args, **options)
         self._mirror = mirror
         self._file = file
         self._offset = offset
         self._is_shared = is_shared
-        mirror.spans[id(self)] = _Span(offset, length, is_shared)
+        mirror.spans[id(self)] = _MappedSpan(offset, length, is_shared)
         mirror.maps[id(self)] = self
         return self
 
     def __del__(self) -> None:
+        """Remove this map from its mirror, which saves its last stores. Do nothing after the run."""
         if self._mirror is not None and self._mirror.kernel is Kernel.current:
             self._mirror.remove(id(self))
 
     def close(self) -> None:
         _RealMap.close(self)
-        MemoryMap.__del__(self)
+        MemoryMap.__del__(self)  # saves the last stores to the simulated file
         self._mirror = None
 
     def __repr__(self) -> str:
@@ -372,13 +391,14 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
         system_call()
         # The mirror may have ended with its process. Another thread may also have closed the map just now,
         # because ``system_call`` can preempt the caller.
-        if mirror not in mirror.inode.mirrors or self.closed:
+        if not mirror.is_attached() or self.closed:
             return None
         return mirror
 
     def size(self) -> Any:
-        size = _RealMap.size(self)
-        return size if self._mirror is None else self._mirror.inode.size
+        """Return the size of the mapped file, which can differ from the length of the map."""
+        real_size = _RealMap.size(self)  # raises if the map is closed
+        return real_size if self._mirror is None else self._mirror.inode.size
 
     def flush(self, offset: int = 0, size: int | None = None, /) -> None:
         """Sync the file of a shared map. The simulator syncs all of it, even if only a part is requested."""
@@ -424,10 +444,10 @@ class MemoryMap(_RealMap, metaclass=_MapType):  # type: ignore[misc]
         try:
             _RealMap.resize(self, length)
         finally:
-            # Record the length that the map has now. ``reload`` then restores the real file to ``extent``
-            # bytes, which must cover the whole map.
-            mirror.spans[id(self)] = _Span(self._offset, len(self), self._is_shared)
-            mirror.extent = max(mirror.extent, self._offset + len(self))
+            # Record the length that the map has now. ``reload`` then restores the real file to
+            # ``real_file_size`` bytes, which must cover the whole map.
+            mirror.spans[id(self)] = _MappedSpan(self._offset, len(self), self._is_shared)
+            mirror.real_file_size = max(mirror.real_file_size, self._offset + len(self))
             mirror.reload()
 
 
@@ -439,17 +459,7 @@ def _stored_range(memory_map: MemoryMap, name: str, args: tuple[Any, ...]) -> tu
         args: The arguments of that call.
     """
     if name == "__setitem__":
-        index_or_slice = args[0]
-        # Indexing a ``range`` converts a negative index or a slice to actual positions.
-        positions = range(len(memory_map))[index_or_slice]
-        if isinstance(positions, int):
-            return positions, positions + 1
-        # An empty slice has changed nothing. The caller only searches the range for changed bytes, so an
-        # arbitrary short range is harmless.
-        if not positions:
-            return -1, 1
-        ends = (positions[0], positions[-1])  # a slice can run backward
-        return min(ends), max(ends) + 1
+        return _range_of_subscript(args[0], len(memory_map))
     if name == "move":
         destination, _, count = args
         return destination, destination + count
@@ -458,7 +468,19 @@ def _stored_range(memory_map: MemoryMap, name: str, args: tuple[Any, ...]) -> tu
     return memory_map.tell() - count, memory_map.tell()
 
 
-def _accessor(name: str) -> Any:
+def _range_of_subscript(index_or_slice: Any, length: int) -> tuple[int, int]:
+    """Return the start and end of a range that includes all positions of ``map[index_or_slice]``."""
+    # Indexing a ``range`` converts a negative index or a slice to actual positions.
+    positions = range(length)[index_or_slice]
+    if isinstance(positions, int):
+        return positions, positions + 1
+    if not positions:  # any range includes an empty slice
+        return -1, 1
+    ends = (positions[0], positions[-1])  # a slice can run backward
+    return min(ends), max(ends) + 1
+
+
+def _wrap_accessor(name: str) -> Any:
     """Return a wrapper for the method ``name`` of ``mmap.mmap``, which reads or changes the mapped memory.
 
     If the method stores into a shared map of a simulated file, the wrapper makes that a system call, and
@@ -483,7 +505,7 @@ def _accessor(name: str) -> Any:
         result = inherited(self, *args)
         # Copy the changed bytes to the simulated file, in which the map begins at ``_offset``.
         start, end = _stored_range(self, name, args)
-        mirror.collect(self._offset + start, self._offset + end)
+        mirror.copy_stores_to_inode(self._offset + start, self._offset + end)
         return result
 
     method.__name__ = name
@@ -491,4 +513,4 @@ def _accessor(name: str) -> Any:
 
 
 for _name in _ACCESSORS:
-    setattr(MemoryMap, _name, _accessor(_name))
+    setattr(MemoryMap, _name, _wrap_accessor(_name))

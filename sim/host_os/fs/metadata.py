@@ -1,8 +1,7 @@
 """Stand-ins for the functions of ``os`` that read or change modes, owners, times and extended attributes.
 
-Within ``naming(path)``, an ``OSError`` gets the path as its ``filename``. ``report_io`` announces a change,
-so that a simulated fault can fail the call or kill the process before the change takes effect. A *real* file
-is one of the machine on which the test runs.
+``report_io`` announces a change, so that a simulated fault can fail the call or kill the process before the
+change takes effect. A *real* file is one of the machine on which the test runs.
 """
 
 from __future__ import annotations
@@ -25,12 +24,12 @@ from .paths import (
     PATH_MAX,
     NodeDescription,
     current_file_system,
+    decode_path,
+    filename_in_errors,
     find_node,
+    find_real_node,
     is_permitted,
-    naming,
-    parse,
-    real_node,
-    require,
+    require_permission,
 )
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
@@ -39,37 +38,41 @@ __all__ = [
     "access",
     "chmod",
     "chown",
-    "drop_privileges",
+    "clear_set_id_bits",
     "getxattr",
-    "limit",
     "listxattr",
     "look_up",
+    "pathconf",
     "removexattr",
-    "set_times",
     "set_umask",
     "setxattr",
-    "space",
     "status",
+    "statvfs",
+    "utime",
 ]
 
-_BLOCK: Final = 4096  # in bytes
-_STAT_BLOCK: Final = 512  # the unit of ``st_blocks``, in bytes
+_BLOCK_BYTES: Final = 4096
+_STAT_BLOCK_BYTES: Final = 512  # the unit of ``st_blocks``
 _UNCHANGED_ID: Final = -1  # as an argument of ``chown``
+_ID_MAX: Final = 0xFFFF_FFFE  # of a user or group
 _REPORTED_CAPACITY: Final = 1 << 40  # in bytes, of a disk that has no limit
-_NULL_DEVICE: Final = 0x103
+_NULL_DEVICE_NUMBER: Final = 0x103
 _XATTR_CREATE = 1
 _XATTR_REPLACE = 2
 _XATTR_SIZE_MAX = 65_536
+_XATTR_NAMESPACES: Final = ("user.", "trusted.")
 _NO_ATTRIBUTE: Final = errno.ENODATA
-_LIMITS: Final = {"PC_NAME_MAX": NAME_MAX, "PC_PATH_MAX": PATH_MAX, "PC_PIPE_BUF": 4096}
+_PATHCONF_LIMITS: Final = {"PC_NAME_MAX": NAME_MAX, "PC_PATH_MAX": PATH_MAX, "PC_PIPE_BUF": 4096}
 
 
 def look_up(path: Any, dir_fd: int | None = None, follow: bool = True) -> Node:
-    """Begin a system call that only reads, and return the node of a path or descriptor."""
-    # A system call affects the run, because the caller can be delayed or preempted there. Libraries cache
-    # what they read from real files, so only the first run in an interpreter would make such a call, and
-    # would differ from later runs. Therefore looking up a real file does not count as a system call.
-    if (node := real_node(path, dir_fd, follow)) is not None:
+    """Return the node of a path or descriptor. This begins a system call, except for a real file.
+
+    A system call can delay or preempt the caller. Libraries cache what they read from real files, so only the
+    first run in an interpreter would make that call, and it would differ from its replays.
+    """
+    node = find_real_node(path, dir_fd, follow)
+    if node is not None:
         return node
     system_call()
     return find_node(path, dir_fd, follow)
@@ -80,20 +83,20 @@ def status(path: Any, *, dir_fd: int | None = None, follow_symlinks: bool = True
     is_pipe_or_socket = isinstance(path, int) and not isinstance(current_kernel().find(path), NodeDescription)
     if is_pipe_or_socket:
         system_call()
-        node = _temporary_node(descriptor=path)
+        node = _node_for_pipe_or_socket(descriptor=path)
     else:
-        with naming(path):
+        with filename_in_errors(path):
             node = look_up(path, dir_fd, follow_symlinks)
     return _stat_result(node)
 
 
-def _temporary_node(descriptor: int) -> Node:
+def _node_for_pipe_or_socket(descriptor: int) -> Node:
     """Return a new node that describes a pipe or a socket, which has none in the file system."""
-    system = current_file_system()
+    file_system = current_file_system()
     kind = current_kernel().find(descriptor).file_type
     permissions = 0o777 if kind == stat.S_IFSOCK else 0o600
-    attributes = Attributes(kind | permissions, system.uid, system.gid)
-    node = Node(number=descriptor, device=0, attributes=attributes, now=system.now())
+    attributes = Attributes(kind | permissions, file_system.uid, file_system.gid)
+    node = Node(number=descriptor, device=0, attributes=attributes, now=file_system.now())
     node.links = 1
     return node
 
@@ -102,8 +105,8 @@ def _stat_result(node: Node) -> os.stat_result:
     """Return the metadata of a node as ``os.stat`` does."""
     mode, uid, gid, _ = node.attributes
     # As on ext4, a directory takes one block, and a symbolic link none, because it is stored in its inode.
-    size = _BLOCK if node.kind == stat.S_IFDIR else node.contents.size
-    blocks = 0 if node.kind == stat.S_IFLNK else (size + _BLOCK - 1) // _BLOCK
+    size = _BLOCK_BYTES if node.kind == stat.S_IFDIR else node.contents.size
+    blocks = 0 if node.kind == stat.S_IFLNK else (size + _BLOCK_BYTES - 1) // _BLOCK_BYTES
     times_ns = {"st_atime": node.accessed, "st_mtime": node.modified, "st_ctime": node.changed}
 
     # A ``stat_result`` is a tuple of ten fields, in which the times are whole seconds.
@@ -111,9 +114,9 @@ def _stat_result(node: Node) -> os.stat_result:
     tuple_fields = (mode, node.number, node.device, node.links, uid, gid, size, *whole_seconds)
     # Its further fields, including the exact times, are available only by name.
     named_fields: dict[str, float] = {
-        "st_blksize": _BLOCK,
-        "st_blocks": blocks * _BLOCK // _STAT_BLOCK,
-        "st_rdev": _NULL_DEVICE if node.kind == stat.S_IFCHR else 0,  # /dev/null is the only device
+        "st_blksize": _BLOCK_BYTES,
+        "st_blocks": blocks * _BLOCK_BYTES // _STAT_BLOCK_BYTES,
+        "st_rdev": _NULL_DEVICE_NUMBER if node.kind == stat.S_IFCHR else 0,  # /dev/null is the only device
     }
     for name, ns in times_ns.items():
         named_fields[name] = ns // SECOND + (ns % SECOND) * 1e-9  # rounded as CPython does
@@ -134,7 +137,7 @@ def access(
     ``effective_ids`` is ignored, because the simulated file system has only one user ID for all calls.
     """
     try:
-        node = look_up(parse(path), dir_fd, follow_symlinks)
+        node = look_up(decode_path(path), dir_fd, follow_symlinks)
     except OSError:
         return False
     # Linux rejects unknown bits with EINVAL, and ``os.access`` turns every error into False.
@@ -143,7 +146,7 @@ def access(
     return is_permitted(current_file_system(), node, mode)
 
 
-def space(path: Any) -> os.statvfs_result:
+def statvfs(path: Any) -> os.statvfs_result:
     """Stand in for ``os.statvfs`` and ``os.fstatvfs``.
 
     It reports a block size of one byte, so all counts of blocks are exact counts of bytes.
@@ -151,7 +154,7 @@ def space(path: Any) -> os.statvfs_result:
     device = status(path).st_dev
     disk = current_file_system().disk
     capacity = _REPORTED_CAPACITY if disk.capacity is None else disk.capacity
-    total = capacity + _BLOCK  # the root directory takes space, too
+    total = capacity + _BLOCK_BYTES  # the root directory takes space, too
     free = max(capacity - disk.used(), 0)
     return os.statvfs_result(
         (
@@ -170,13 +173,13 @@ def space(path: Any) -> os.statvfs_result:
     )
 
 
-def limit(path: Any, name: str | int) -> int:
-    """Stand in for ``os.pathconf`` and ``os.fpathconf``."""
+def pathconf(path: Any, name: str | int) -> int:
+    """Stand in for ``os.pathconf`` and ``os.fpathconf``. ``name`` is the name or the number of a limit."""
     status(path)  # raises if the path does not exist
-    for limit_name, value in _LIMITS.items():
+    for limit_name, value in _PATHCONF_LIMITS.items():
         if name in (limit_name, os.pathconf_names[limit_name]):
             return value
-    refuse(f"os.pathconf({name!r})", f"only {', '.join(_LIMITS)} are simulated")
+    refuse(f"os.pathconf({name!r})", f"only {', '.join(_PATHCONF_LIMITS)} are simulated")
 
 
 def set_umask(mask: int, /) -> int:
@@ -187,24 +190,24 @@ def set_umask(mask: int, /) -> int:
     return previous
 
 
-def _begin_change(path: Any, dir_fd: int | None, follow: bool) -> tuple[FileSystem, Node]:
+def _begin_call_on_node(path: Any, dir_fd: int | None, follow: bool) -> tuple[FileSystem, Node]:
     """Begin a system call, and return the caller's file system and the node of a path or descriptor."""
     system_call()
     return current_file_system(), find_node(path, dir_fd, follow)
 
 
-def _is_owner(system: FileSystem, node: Node) -> bool:
+def _has_owner_rights(file_system: FileSystem, node: Node) -> bool:
     """Return whether the user has an owner's rights. Root has them, and so has any user for a real file."""
-    return system.uid in (ROOT_UID, node.attributes.uid) or node.real is not None
+    return file_system.uid in (ROOT_UID, node.attributes.uid) or node.real is not None
 
 
-def _change(system: FileSystem, node: Node, call: str, **fields: Any) -> None:
-    """Replace these fields of the node's ``Attributes``. ``call`` names the crash point before the change."""
-    report_io("write", call, node.path)
-    system.set_attributes(node, node.attributes._replace(**fields))
+def _change_attributes(file_system: FileSystem, node: Node, call: str, **fields: Any) -> None:
+    """Replace these fields of the node's ``Attributes``, for the system call ``call``, such as "chmod"."""
+    report_io("write", call, node.path)  # a fault can fail the call or kill the caller here
+    file_system.set_attributes(node, node.attributes._replace(**fields))
 
 
-def _unprivileged(mode: int) -> int:
+def _without_set_id_bits(mode: int) -> int:
     """Return a mode without the bits that let a program run as the file's user or group."""
     mode &= ~stat.S_ISUID
     if mode & stat.S_IXGRP:  # otherwise, the set-group-ID bit grants no privilege
@@ -212,54 +215,55 @@ def _unprivileged(mode: int) -> int:
     return mode
 
 
-def drop_privileges(system: FileSystem, node: Node) -> None:
+def clear_set_id_bits(file_system: FileSystem, node: Node) -> None:
     """Clear the set-user-ID and set-group-ID bits of a file that an ordinary user is about to change."""
-    if system.uid == ROOT_UID:
+    if file_system.uid == ROOT_UID:
         return
-    mode = _unprivileged(node.attributes.mode)
+    mode = _without_set_id_bits(node.attributes.mode)
     if mode != node.attributes.mode:
-        system.set_attributes(node, node.attributes._replace(mode=mode))
+        file_system.set_attributes(node, node.attributes._replace(mode=mode))
 
 
 def chmod(path: Any, mode: int, *, dir_fd: int | None = None, follow_symlinks: bool = True) -> None:
     """Stand in for ``os.chmod`` and ``os.fchmod``."""
     mode = operator.index(mode) & 0o7777
-    with naming(path):
-        system, node = _begin_change(path, dir_fd, follow_symlinks)
+    with filename_in_errors(path):
+        file_system, node = _begin_call_on_node(path, dir_fd, follow_symlinks)
         # Linux cannot change the mode of a symbolic link itself. This is Python's error for that case.
         if node.kind == stat.S_IFLNK:
             raise NotImplementedError("chmod: follow_symlinks unavailable on this platform")
-        if not _is_owner(system, node):
+        if not _has_owner_rights(file_system, node):
             raise os_error(errno.EPERM)
-    _change(system, node, "chmod", mode=node.kind | mode)
+    _change_attributes(file_system, node, "chmod", mode=node.kind | mode)
 
 
-def _identifier(value: int, current: int) -> int:
-    """Return the user or group ID that results from an argument of ``chown``."""
-    if not _UNCHANGED_ID <= operator.index(value) < 0xFFFF_FFFF:
+def _resulting_id(requested: int, current: int) -> int:
+    """Return the user or group ID that a file has after ``chown``, where -1 keeps the ``current`` one."""
+    if not _UNCHANGED_ID <= operator.index(requested) <= _ID_MAX:
         raise OverflowError("the user or group ID is out of range")
-    return current if value == _UNCHANGED_ID else operator.index(value)
+    return current if requested == _UNCHANGED_ID else operator.index(requested)
 
 
 def chown(path: Any, uid: int, gid: int, *, dir_fd: int | None = None, follow_symlinks: bool = True) -> None:
     """Stand in for ``os.chown``, ``os.fchown`` and ``os.lchown``."""
-    with naming(path):
-        system, node = _begin_change(path, dir_fd, follow_symlinks)
+    with filename_in_errors(path):
+        file_system, node = _begin_call_on_node(path, dir_fd, follow_symlinks)
         mode, old_uid, old_gid, _ = node.attributes
-        new_uid = _identifier(uid, old_uid)
-        new_gid = _identifier(gid, old_gid)
-        if system.uid != ROOT_UID and (uid, gid) != (_UNCHANGED_ID, _UNCHANGED_ID):
-            # Other users than root can only give their own files to one of their own groups.
-            is_own_group = new_gid == old_gid or new_gid in system.groups
-            if not _is_owner(system, node) or new_uid != old_uid or not is_own_group:
+        new_uid = _resulting_id(uid, old_uid)
+        new_gid = _resulting_id(gid, old_gid)
+        sets_an_id = uid != _UNCHANGED_ID or gid != _UNCHANGED_ID
+        if sets_an_id and file_system.uid != ROOT_UID:
+            # An ordinary user can only give one of their own files to one of their own groups.
+            is_own_group = new_gid == old_gid or new_gid in file_system.groups
+            if not _has_owner_rights(file_system, node) or new_uid != old_uid or not is_own_group:
                 raise os_error(errno.EPERM)
     # Linux clears a file's set-user-ID and set-group-ID bits in ``chown``, even for root.
     if node.kind != stat.S_IFDIR:
-        mode = _unprivileged(mode)
-    _change(system, node, "chown", mode=mode, uid=new_uid, gid=new_gid)
+        mode = _without_set_id_bits(mode)
+    _change_attributes(file_system, node, "chown", mode=mode, uid=new_uid, gid=new_gid)
 
 
-def _nanoseconds(seconds: Any) -> int:
+def _to_nanoseconds(seconds: Any) -> int:
     """Convert an integer or a float to ns, rounding down as ``os.utime`` does."""
     if not isinstance(seconds, float):
         return operator.index(seconds) * SECOND
@@ -267,22 +271,22 @@ def _nanoseconds(seconds: Any) -> int:
     return int(whole) * SECOND + math.floor(fraction * 1e9)
 
 
-def set_times(
+def utime(
     path: Any, times: Any = None, *, ns: Any = None, dir_fd: int | None = None, follow_symlinks: bool = True
 ) -> None:
     """Stand in for ``os.utime``."""
     new_times = _parse_times(times, ns)
     # Only since Python 3.13 do the errors of ``os.utime`` include the file name.
     paths_in_errors = [path] if sys.version_info >= (3, 13) else []
-    with naming(*paths_in_errors):
-        system, node = _begin_change(path, dir_fd, follow_symlinks)
-        # Another user than the owner can only set the current time, and needs write permission for that.
-        if not _is_owner(system, node):
+    with filename_in_errors(*paths_in_errors):
+        file_system, node = _begin_call_on_node(path, dir_fd, follow_symlinks)
+        # A user who is not the owner can only set the current time, and needs write permission for that.
+        if not _has_owner_rights(file_system, node):
             if new_times is not None:
                 raise os_error(errno.EPERM)
-            require(system, node, os.W_OK)
+            require_permission(file_system, node, os.W_OK)
     report_io("write", "utime", node.path)
-    node.changed = system.now()
+    node.changed = file_system.now()
     if new_times is None:  # the caller requests the current time
         node.accessed = node.changed
         node.modified = node.changed
@@ -296,7 +300,7 @@ def _parse_times(times: Any, ns: Any) -> tuple[int, int] | None:
         raise ValueError("utime: you may specify either 'times' or 'ns' but not both")
     if times is not None:
         accessed, modified = _require_pair("times", times)
-        return _nanoseconds(accessed), _nanoseconds(modified)
+        return _to_nanoseconds(accessed), _to_nanoseconds(modified)
     if ns is not None:
         accessed, modified = _require_pair("ns", ns)
         return operator.index(accessed), operator.index(modified)
@@ -309,43 +313,36 @@ def _require_pair(parameter: str, value: Any) -> tuple[Any, Any]:
     return value
 
 
-def _begin_xattr_call(
-    path: Any, name: str, follow: bool, wanted: int
-) -> tuple[FileSystem, Node, dict[str, bytes]]:
-    """Begin a system call on the extended attribute ``name`` of a file, and check that the call is allowed.
+def _require_xattr_access(file_system: FileSystem, node: Node, name: str, wanted: int) -> None:
+    """Raise ``OSError`` unless ``name`` is valid for an extended attribute, and the caller may access it.
 
     Args:
-        follow: Whether to follow a symbolic link at the end of ``path``.
         wanted: ``os.R_OK`` to read the attribute, or ``os.W_OK`` to change it.
-
-    Returns:
-        The file system, the file's node, and a copy of all of its extended attributes by name.
     """
-    system, node = _begin_change(path, dir_fd=None, follow=follow)
     if not 0 < len(os.fsencode(name)) <= NAME_MAX:
         raise os_error(errno.ERANGE)
-    if not name.startswith(("user.", "trusted.")):  # the file system has only these two namespaces
+    if not name.startswith(_XATTR_NAMESPACES):
         raise os_error(errno.ENOTSUP)
     # See xattr(7): only files and directories have "user" attributes, and only root sees "trusted" ones.
     if name.startswith("user."):
         is_available = node.kind in (stat.S_IFREG, stat.S_IFDIR)
     else:
-        is_available = system.uid == ROOT_UID
+        is_available = file_system.uid == ROOT_UID
     if not is_available:
         # A change is forbidden, and to a reader the attribute appears to be missing.
         raise os_error(errno.EPERM if wanted == os.W_OK else _NO_ATTRIBUTE)
-    require(system, node, wanted)
-    # The name has a namespace, but nothing after it.
-    if name in ("user.", "trusted."):
+    require_permission(file_system, node, wanted)
+    if name in _XATTR_NAMESPACES:  # nothing follows the namespace
         raise os_error(errno.EINVAL)
-    return system, node, dict(node.attributes.extended)
 
 
 def getxattr(path: Any, attribute: Any, *, follow_symlinks: bool = True) -> bytes:
     """Stand in for ``os.getxattr``."""
-    with naming(path):
-        name = parse(attribute)
-        _, _, values = _begin_xattr_call(path, name, follow_symlinks, os.R_OK)
+    with filename_in_errors(path):
+        name = decode_path(attribute)
+        file_system, node = _begin_call_on_node(path, dir_fd=None, follow=follow_symlinks)
+        _require_xattr_access(file_system, node, name, os.R_OK)
+        values = dict(node.attributes.extended)
         if name not in values:
             raise os_error(_NO_ATTRIBUTE)
     return values[name]
@@ -353,10 +350,12 @@ def getxattr(path: Any, attribute: Any, *, follow_symlinks: bool = True) -> byte
 
 def setxattr(path: Any, attribute: Any, value: Any, flags: int = 0, *, follow_symlinks: bool = True) -> None:
     """Stand in for ``os.setxattr``."""
-    name = parse(attribute)
+    name = decode_path(attribute)
     data = bytes(memoryview(value))
-    with naming(path):
-        system, node, values = _begin_xattr_call(path, name, follow_symlinks, os.W_OK)
+    with filename_in_errors(path):
+        file_system, node = _begin_call_on_node(path, dir_fd=None, follow=follow_symlinks)
+        _require_xattr_access(file_system, node, name, os.W_OK)
+        values = dict(node.attributes.extended)
         if len(data) > _XATTR_SIZE_MAX:
             raise os_error(errno.E2BIG)
         if flags & _XATTR_CREATE and name in values:
@@ -364,22 +363,24 @@ def setxattr(path: Any, attribute: Any, value: Any, flags: int = 0, *, follow_sy
         if flags & _XATTR_REPLACE and name not in values:
             raise os_error(_NO_ATTRIBUTE)
     values[name] = data
-    _change(system, node, "setxattr", extended=tuple(values.items()))
+    _change_attributes(file_system, node, "setxattr", extended=tuple(values.items()))
 
 
 def removexattr(path: Any, attribute: Any, *, follow_symlinks: bool = True) -> None:
     """Stand in for ``os.removexattr``."""
-    with naming(path):
-        name = parse(attribute)
-        system, node, values = _begin_xattr_call(path, name, follow_symlinks, os.W_OK)
+    with filename_in_errors(path):
+        name = decode_path(attribute)
+        file_system, node = _begin_call_on_node(path, dir_fd=None, follow=follow_symlinks)
+        _require_xattr_access(file_system, node, name, os.W_OK)
+        values = dict(node.attributes.extended)
         if name not in values:
             raise os_error(_NO_ATTRIBUTE)
     del values[name]
-    _change(system, node, "removexattr", extended=tuple(values.items()))
+    _change_attributes(file_system, node, "removexattr", extended=tuple(values.items()))
 
 
 def listxattr(path: Any = None, *, follow_symlinks: bool = True) -> list[str]:
     """Stand in for ``os.listxattr``."""
-    with naming(path):
+    with filename_in_errors(path):
         node = look_up("." if path is None else path, follow=follow_symlinks)
     return [name for name, _ in node.attributes.extended]

@@ -24,24 +24,24 @@ from .file_system import HOME, ROOT_UID, FileSystem
 __all__ = [
     "NAME_MAX",
     "PATH_MAX",
+    "Location",
     "NodeDescription",
-    "Place",
-    "Resolver",
+    "PathResolver",
     "current_file_system",
+    "decode_path",
+    "filename_in_errors",
     "find_node",
+    "find_real_node",
     "is_permitted",
-    "naming",
-    "parse",
-    "real_file",
-    "real_node",
-    "require",
+    "real_path_of",
+    "require_permission",
     "working_directory",
 ]
 
 NAME_MAX: Final = 255  # the longest name, in bytes
 PATH_MAX: Final = 4096  # the longest path with its final NUL, in bytes
-_MAX_LINKS: Final = 40  # how many symbolic links the resolution of one path may follow
-_CHARACTER_BYTES_MAX: Final = 4  # in UTF-8; a short string needs no encoding to check its length
+_SYMLINKS_MAX: Final = 40  # how many symbolic links the resolution of one path may follow
+_CHARACTER_BYTES_MAX: Final = 4  # in UTF-8
 _EXECUTE_BITS: Final = stat.S_IXUSR | stat.S_IXGRP | stat.S_IXOTH
 
 
@@ -58,9 +58,8 @@ def current_file_system() -> FileSystem:
     if isinstance(mounted, FileSystem):
         return mounted
     kernel = current_kernel()
-    # The constructor stores the new file system in ``machine.disk.mounted``. Its last argument lets the file
-    # system find out which of its files the host's processes have open.
-    file_system = FileSystem(machine, kernel.durations, lambda: _open_nodes(kernel, machine))
+    # The constructor stores the new file system in ``machine.disk.mounted``.
+    file_system = FileSystem(machine, kernel.durations, open_nodes=lambda: _open_nodes(kernel, machine))
     # A run can start with the files that the host had in an earlier run.
     if machine.name in kernel.saved_files:
         file_system.restore(kernel.saved_files[machine.name])
@@ -81,7 +80,7 @@ def working_directory() -> Directory:
     return current_kernel().state().directory or current_file_system().home
 
 
-class naming:
+class filename_in_errors:
     """A context manager that sets ``filename`` and ``filename2`` of an ``OSError`` to the given paths."""
 
     def __init__(self, *paths: Any) -> None:
@@ -91,49 +90,57 @@ class naming:
         pass
 
     def __exit__(self, kind: object, error: BaseException | None, _: object) -> None:
+        """Set ``filename`` of an ``OSError`` to the first path, and ``filename2`` to the second, if any."""
         if isinstance(error, OSError):
             for field, path in zip(("filename", "filename2"), self._paths, strict=False):
                 setattr(error, field, os.fspath(path) if isinstance(path, os.PathLike) else path)
 
 
-def parse(path: Any) -> str:
+def decode_path(path: Any) -> str:
     """Return a path as a string. Raise ``TypeError`` or ``ValueError`` as the functions of ``os`` do."""
     if type(path) is str and path.isascii():  # the fast path
-        text = path
+        decoded = path
     else:
         # Encoding accepts bytes and path objects too, and rejects a string that no file name can represent.
-        text = os.fsdecode(os.fsencode(path))
-    if "\0" in text:
+        decoded = os.fsdecode(os.fsencode(path))
+    if "\0" in decoded:
         raise ValueError("embedded null byte")
-    return text
+    return decoded
 
 
-def is_permitted(system: FileSystem, node: Node, wanted: int) -> bool:
+def is_permitted(file_system: FileSystem, node: Node, wanted: int) -> bool:
     """Return whether the user has the ``wanted`` permissions, a sum of ``os.R_OK``, ``W_OK`` and ``X_OK``."""
     mode, uid, gid, _ = node.attributes
     # Root has every permission. So does any user for a file of the real machine, because a host changes only
     # its own copy of that. In both cases, executing a file still requires one of its execute bits.
-    if system.uid == ROOT_UID or node.real is not None:
+    if file_system.uid == ROOT_UID or node.real is not None:
         if wanted & os.X_OK and node.kind != stat.S_IFDIR:
             return bool(mode & _EXECUTE_BITS)
         return True
     # Exactly one class applies: owner, group or others. The shift aligns its three bits with ``wanted``.
-    if uid == system.uid:
+    if uid == file_system.uid:
         granted = (mode & stat.S_IRWXU) >> 6
-    elif gid in system.groups:
+    elif gid in file_system.groups:
         granted = (mode & stat.S_IRWXG) >> 3
     else:
         granted = mode & stat.S_IRWXO
     return granted & wanted == wanted
 
 
-def require(system: FileSystem, node: Node, wanted: int) -> None:
-    """Raise ``PermissionError`` unless ``is_permitted``."""
-    if not is_permitted(system, node, wanted):
+def require_permission(file_system: FileSystem, node: Node, wanted: int) -> None:
+    """Raise ``PermissionError`` unless the user has the ``wanted`` permissions, such as ``os.W_OK``."""
+    if not is_permitted(file_system, node, wanted):
         raise os_error(errno.EACCES)
 
 
-class Place(NamedTuple):
+def _has_more_bytes_than(name: str, limit: int) -> bool:
+    """Return whether a name or path is longer than ``limit`` bytes when it is encoded."""
+    if len(name) * _CHARACTER_BYTES_MAX <= limit:  # it is short enough to skip the slow encoding
+        return False
+    return len(os.fsencode(name)) > limit
+
+
+class Location(NamedTuple):
     """A path that is resolved up to its last component: a directory, and a name that need not exist in it.
 
     ``name`` is "" for the path "/".
@@ -141,11 +148,11 @@ class Place(NamedTuple):
 
     directory: Directory
     name: str
-    has_slash: bool  # the path ends with a slash, so it must name a directory
+    has_trailing_slash: bool  # the path ends with a slash, so it must name a directory
 
     @property
-    def is_entry(self) -> bool:
-        """Whether the name can be created or removed."""
+    def has_ordinary_name(self) -> bool:
+        """Whether the name is one that can be created or removed, unlike the root, "." and ".."."""
         return self.name not in ("", ".", "..")
 
     @property
@@ -153,78 +160,76 @@ class Place(NamedTuple):
         """The absolute path, without symbolic links."""
         return f"{self.directory.path.rstrip('/')}/{self.name}"
 
-    def get(self) -> Node | None:
-        """Return the node at this place, or None. Raise ENAMETOOLONG if no entry can have the name."""
+    def find_node(self) -> Node | None:
+        """Return the node at this location, or None. Raise ENAMETOOLONG if no entry can have the name."""
         directory = self.directory
-        if not self.is_entry:  # the name is "", "." or ".."
-            if self.name == ".." and directory.parent is not None:
-                return directory.parent
-            return directory  # this includes ".." in the root, which is its own parent
-        # The limit is in bytes. Encoding is slow, so skip it for a name with too few characters to matter.
-        may_be_too_long = len(self.name) > NAME_MAX // _CHARACTER_BYTES_MAX
+        if self.name == ".." and directory.parent is not None:
+            return directory.parent
+        if self.name in ("", ".", ".."):  # the root is its own parent
+            return directory
         # In a removed directory, Linux reports every name as missing, even one that is too long.
-        is_removed = not directory.links
-        if may_be_too_long and not is_removed and len(os.fsencode(self.name)) > NAME_MAX:
+        is_removed = directory.links == 0
+        if not is_removed and _has_more_bytes_than(self.name, NAME_MAX):
             raise os_error(errno.ENAMETOOLONG)
         return directory.get(self.name)
 
 
-class Resolver:
+class PathResolver:
     """Resolves one path. Its methods raise ``OSError`` without a file name."""
 
-    def __init__(self, system: FileSystem) -> None:
-        self._system = system
-        self._links = 0  # how many symbolic links it has followed
+    def __init__(self, file_system: FileSystem) -> None:
+        self._file_system = file_system
+        self._links_followed = 0
 
-    def place(self, path: str, dir_fd: int | None) -> Place:
+    def locate(self, path: str, dir_fd: int | None) -> Location:
         """Resolve all components but the last. A relative path starts at ``dir_fd``, if that is given."""
         if not path:
             raise os_error(errno.ENOENT)
-        # The first comparison avoids encoding a path that has too few characters to be too long.
-        if len(path) >= PATH_MAX // _CHARACTER_BYTES_MAX and len(os.fsencode(path)) >= PATH_MAX:
+        if _has_more_bytes_than(path, PATH_MAX - 1):  # the limit includes the final NUL
             raise os_error(errno.ENAMETOOLONG)
         if dir_fd is None or path[0] == "/":
-            return self._walk(working_directory(), path)
+            return self._locate_from(working_directory(), path)
         opened = current_kernel().find(operator.index(dir_fd))
         if not (isinstance(opened, NodeDescription) and isinstance(opened.node, Directory)):
             raise os_error(errno.ENOTDIR)
-        return self._walk(opened.node, path)
+        return self._locate_from(opened.node, path)
 
-    def _walk(self, directory: Directory, path: str) -> Place:
+    def _locate_from(self, directory: Directory, path: str) -> Location:
         """Resolve all components but the last. A relative path starts at ``directory``."""
         if path[0] == "/":
-            directory = self._system.root
+            directory = self._file_system.root
         components = [name for name in path.split("/") if name]
-        last = components.pop() if components else ""
+        last_name = components.pop() if components else ""  # the path "/" has no components
         for name in components:
-            require(self._system, directory, os.X_OK)
-            # ``has_slash`` makes the lookup raise ENOTDIR unless it finds a directory.
-            child = self.node(Place(directory, name, has_slash=True), follow=True)
+            require_permission(self._file_system, directory, os.X_OK)
+            # ``has_trailing_slash`` makes the lookup raise ENOTDIR unless it finds a directory.
+            child = self.node_at(Location(directory, name, has_trailing_slash=True), follow=True)
             assert isinstance(child, Directory)
             directory = child
-        # Looking up the last name needs search permission too. The path "/" has no name to look up.
-        if last:
-            require(self._system, directory, os.X_OK)
-        return Place(directory, last, has_slash=path[-1] == "/")
+        # Looking up the last name needs search permission too.
+        if last_name:
+            require_permission(self._file_system, directory, os.X_OK)
+        return Location(directory, last_name, has_trailing_slash=path[-1] == "/")
 
-    def follow_link(self, place: Place, link: Node) -> Place:
-        """Return the place to which the symbolic link at ``place`` points."""
-        self._links += 1
-        if self._links > _MAX_LINKS:
+    def follow_link(self, location: Location, link: Node) -> Location:
+        """Return the target of the symbolic link at ``location``. Raise ELOOP after too many links."""
+        self._links_followed += 1
+        if self._links_followed > _SYMLINKS_MAX:
             raise os_error(errno.ELOOP)
-        target = self._walk(place.directory, link.target)
-        return target._replace(has_slash=True) if place.has_slash else target
+        target = self._locate_from(location.directory, link.target)
+        # If the path of the link ends with a slash, its target must be a directory too.
+        return target._replace(has_trailing_slash=True) if location.has_trailing_slash else target
 
-    def node(self, place: Place, *, follow: bool) -> Node:
-        """Return the node at a place. ``follow`` tells whether to follow a symbolic link there."""
-        node = place.get()
+    def node_at(self, location: Location, *, follow: bool) -> Node:
+        """Return the node at a location. ``follow`` tells whether to follow a symbolic link there."""
+        node = location.find_node()
         # A trailing slash makes Linux follow the link even for a call such as ``lstat``.
-        while node is not None and node.kind == stat.S_IFLNK and (follow or place.has_slash):
-            place = self.follow_link(place, node)
-            node = place.get()
+        while node is not None and node.kind == stat.S_IFLNK and (follow or location.has_trailing_slash):
+            location = self.follow_link(location, node)
+            node = location.find_node()
         if node is None:
             raise os_error(errno.ENOENT)
-        if place.has_slash and node.kind != stat.S_IFDIR:
+        if location.has_trailing_slash and node.kind != stat.S_IFDIR:
             raise os_error(errno.ENOTDIR)
         return node
 
@@ -243,12 +248,12 @@ def find_node(path: Any, dir_fd: int | None = None, follow: bool = True) -> Node
         if not isinstance(opened, NodeDescription):
             raise os_error(errno.EINVAL)
         return opened.node
-    resolver = Resolver(current_file_system())
-    place = resolver.place(parse(path), dir_fd)
-    return resolver.node(place, follow=follow)
+    resolver = PathResolver(current_file_system())
+    location = resolver.locate(decode_path(path), dir_fd)
+    return resolver.node_at(location, follow=follow)
 
 
-def real_node(path: Any, dir_fd: int | None = None, follow: bool = True) -> Node | None:
+def find_real_node(path: Any, dir_fd: int | None = None, follow: bool = True) -> Node | None:
     """Return the node at ``path`` if it shows a file or directory of the real machine.
 
     The result is None for the host's own files, for a missing file, and for a descriptor. This is no system
@@ -256,23 +261,28 @@ def real_node(path: Any, dir_fd: int | None = None, follow: bool = True) -> Node
     """
     if isinstance(path, int):
         return None
-    text = parse(path)
-    # Most paths are in the host's own directories, such as ``HOME``. Recognize those without a lookup.
-    if text[:1] == "/":
-        is_in_own_directory = text.startswith(f"{HOME}/")
-    else:
-        is_in_own_directory = working_directory().real is None
-    if is_in_own_directory and dir_fd is None:
+    decoded_path = decode_path(path)
+    if dir_fd is None and _starts_in_own_directory(decoded_path):  # the usual case needs no lookup
         return None
     try:
-        node = find_node(text, dir_fd, follow)
+        node = find_node(decoded_path, dir_fd, follow)
     except OSError:
         return None
     # ``node.real`` is the path on the real machine, which the host's own nodes lack.
     return None if node.real is None else node
 
 
-def real_file(path: Any) -> str | None:
-    """Return the real path if ``path`` names a regular real file of which the host has no copy."""
-    node = real_node(path)
+def _starts_in_own_directory(path: str) -> bool:
+    """Return whether a path is below ``HOME``, or is relative to a working directory that is not real."""
+    if path.startswith("/"):
+        return path.startswith(f"{HOME}/")
+    return working_directory().real is None
+
+
+def real_path_of(path: Any) -> str | None:
+    """Return where a file is on the real disk, or None unless it is a regular file of the real machine.
+
+    The result is also None once the host has its own copy of the file.
+    """
+    node = find_real_node(path)
     return node.real if node is not None and node.kind == stat.S_IFREG else None

@@ -30,7 +30,7 @@ _PAGE_KIB: Final = 4
 _RESIDENT_PAGES: Final = RESIDENT_KIB // _PAGE_KIB
 _TICKS_PER_SECOND: Final = 100
 _BOOT_TIME: Final = 1_699_999_000  # in seconds since 1970, before every run
-_STAT_FIELDS: Final = 52
+_STAT_FIELD_COUNT: Final = 52
 _DEVICE: Final = 22
 _NAME_CHARACTERS: Final = 15  # Linux truncates the name of a process
 #: All entries belong to root, and are read-only.
@@ -53,7 +53,7 @@ class ProcDirectory(Directory):
 
     def get(self, name: str) -> Node | None:
         """Return a new node with the current contents of an entry, or None if there is no such entry."""
-        content = self._contents().get(name)
+        content = self._generate_entries().get(name)
         if content is None:
             return None
         # The inode number is derived from the path, so that each lookup gives the same one.
@@ -72,9 +72,9 @@ class ProcDirectory(Directory):
         return node
 
     def names(self) -> list[str]:
-        return list(self._contents())
+        return list(self._generate_entries())
 
-    def _contents(self) -> Mapping[str, _Content]:
+    def _generate_entries(self) -> Mapping[str, _Content]:
         """Generate the entries of this directory, as the calling process sees them."""
         caller = current_process()
         processes = {str(process.pid): process for process in (*caller.host.children, caller)}
@@ -152,7 +152,7 @@ def _stat_of_process(process: Process, state: ProcessState) -> str:
         23: RESIDENT_KIB * 1024,  # the virtual memory in bytes
         24: _RESIDENT_PAGES,
     }
-    return " ".join(str(fields.get(number, 0)) for number in range(1, _STAT_FIELDS + 1)) + "\n"
+    return " ".join(str(fields.get(number, 0)) for number in range(1, _STAT_FIELD_COUNT + 1)) + "\n"
 
 
 def _status_of_process(process: Process, state: ProcessState) -> str:

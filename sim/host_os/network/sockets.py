@@ -23,7 +23,7 @@ from typing import Any, Final
 
 from ...engine.escape_guard import is_guarded_thread, refuse
 from ...world.network import ANY, LOOPBACK, unix_port
-from ..fs.directories import socket_name
+from ..fs.directories import unix_socket_name
 from ..io.buffering import add_layers
 from ..io.descriptors import refuse_real, release, scatter, writable_view
 from ..kernel import (
@@ -355,7 +355,7 @@ class Socket(socket.socket):
         if creates and not name:
             refuse("socket.bind", "automatic names of Unix sockets are not simulated")
         # All paths to the socket's file give the same name here, and thus the same port.
-        canonical_name = socket_name(os.fsdecode(name), creates=creates)
+        canonical_name = unix_socket_name(os.fsdecode(name), creates=creates)
         return LOOPBACK, unix_port(canonical_name)
 
     # -- data -------------------------------------------------------------------------------------

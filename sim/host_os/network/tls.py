@@ -7,8 +7,8 @@ OpenSSL reads the real clock, which is years ahead of a host's. So ``Session`` c
 accepts a certificate that is valid on either clock: a fixture creates it at one, and a program at the other.
 
 A ``transport`` is the kernel's side of a socket, whose methods never block. In the body of ``harness()``,
-calls reach the real clock and disk. ``real_file`` and ``real_node`` return None for a path that is not on the
-real disk.
+calls reach the real clock and disk. ``real_path_of`` and ``find_real_node`` return None for a path that is
+not on the real disk.
 
 Source: CPython's ``Modules/_ssl.c``. ``tests/contract/test_blocking_tls.py`` compares the two.
 """
@@ -28,7 +28,7 @@ from typing import Any, Final, NamedTuple
 from tercet.net.common.portable import private_file
 
 from ...engine.escape_guard import harness
-from ..fs.paths import real_file, real_node
+from ..fs.paths import find_real_node, real_path_of
 from ..kernel import block, current_process, machine_of
 from .sockets import Socket
 from .transports import Transport
@@ -362,7 +362,7 @@ def _readable_by_openssl(path: Any) -> Iterator[str | None]:
     if path is None:
         yield None
         return
-    real_path = real_file(path)
+    real_path = real_path_of(path)
     if real_path is not None:
         yield real_path
         return
@@ -403,7 +403,7 @@ def load_verify_locations(
     files in the directory ``capath`` are loaded one by one.
     """
     # If the directory exists on the real disk, OpenSSL can search it itself.
-    real_directory = None if capath is None else real_node(capath)
+    real_directory = None if capath is None else find_real_node(capath)
     real_capath = None if real_directory is None else real_directory.real
     with _readable_by_openssl(cafile) as real_cafile:
         has_simulated_capath = capath is not None and real_directory is None
@@ -421,7 +421,7 @@ def _load_simulated_certificates(context: ssl.SSLContext, directory: str) -> Non
     """Load the files of a ``capath`` that exist only on the simulated disk, where OpenSSL cannot see them."""
     for name in sorted(os.listdir(directory)):
         path = os.path.join(directory, name)
-        if _HASHED_NAME.fullmatch(name) and real_file(path) is None and os.path.isfile(path):
+        if _HASHED_NAME.fullmatch(name) and real_path_of(path) is None and os.path.isfile(path):
             load_verify_locations(context, path)
 
 
@@ -436,8 +436,8 @@ def set_default_verify_paths(context: ssl.SSLContext) -> None:
     file = os.environ.get("SSL_CERT_FILE")
     directory = os.environ.get("SSL_CERT_DIR")
     with suppress(OSError):
-        if file and real_file(file) is None:
+        if file and real_path_of(file) is None:
             load_verify_locations(context, cafile=file)
     with suppress(OSError):
-        if directory and real_node(directory) is None:
+        if directory and find_real_node(directory) is None:
             load_verify_locations(context, capath=directory)
