@@ -177,7 +177,7 @@ class TrioSocket(trio.socket.SocketType):
         return TrioSocket(self._sock.dup())
 
     def is_readable(self) -> bool:
-        return self._sock.transport().readable()
+        return self._sock.begin_call().readable()
 
     async def wait_writable(self) -> None:
         await wait_writable(self._sock)
@@ -197,7 +197,7 @@ class TrioSocket(trio.socket.SocketType):
             if error_code == errno.EINPROGRESS:
                 # The socket becomes writable when the attempt has ended. Its result is then in SO_ERROR.
                 await self.wait_writable()
-                error_code = self._sock.transport().take_error()
+                error_code = self._sock.begin_call().take_error()
         except trio.Cancelled:
             self._sock.close()  # as Trio does, because a real connect cannot be cancelled
             raise

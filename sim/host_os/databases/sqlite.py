@@ -33,7 +33,7 @@ from ...world.host import Process, ProcessDied
 from ..host_thread import HostThread
 from ..kernel import Kernel, block, current_kernel, current_process, system_call
 from ..process.threads import sleep
-from ..process_state import ExitHandler
+from ..process_state import ExitHandler, ProcessState
 from ..waiting import WaitQueue
 from . import sqlite_trusted, sqlite_vfs
 from .sqlite_vfs import pending
@@ -44,8 +44,8 @@ __all__ = ["Connection", "Cursor", "connect", "simulated_subclasses"]
 
 _RealConnection: Any = sqlite3.Connection
 _RealCursor: Any = sqlite3.Cursor
-#: The parameters of ``sqlite3.connect`` after the database.
-_PARAMETERS: Final = (
+#: The parameters of ``sqlite3.connect`` after the database, in their order.
+_CONNECT_PARAMETERS: Final = (
     "timeout",
     "detect_types",
     "isolation_level",
@@ -54,20 +54,28 @@ _PARAMETERS: Final = (
     "cached_statements",
     "uri",
 )
-_IMMUTABLE_TYPE: Final = 1 << 8  # the flag of a class in C; the escape guard refuses its connections
-_DEFAULT_TIMEOUT: Final = 5.0
+_IMMUTABLE_TYPE_FLAG: Final = 1 << 8  # the flag of a class in C; the escape guard refuses its connections
+_DEFAULT_BUSY_SECONDS: Final = 5.0
 _BUSY_POLL_SECONDS: Final = 0.005
-_DEFAULT_BACKUP_SLEEP: Final = 0.25  # in seconds
+_DEFAULT_BACKUP_SLEEP_SECONDS: Final = 0.25
 #: The methods that a trusted connection repeats while the database is locked.
 _RETRIED_METHODS: Final = ("execute", "executemany", "commit")
-_WRONG_THREAD: Final = (
+_WRONG_THREAD_MESSAGE: Final = (
     "SQLite objects created in a thread can only be used in that same thread. The object was created in"
     " thread id {} and this is thread id {}."
 )
 
 
-def _is_simulated() -> bool:
+def _is_in_simulation() -> bool:
     return Kernel.current is not None and is_guarded_thread()
+
+
+def _state_if_caller_handles_signals() -> ProcessState | None:
+    """Return the state of the caller's process if the caller is its main thread, and otherwise None."""
+    caller = current_kernel().thread  # None for a Trio task
+    if caller is not None and caller.thread is caller.main:
+        return caller.state
+    return None
 
 
 class _Mutex:
@@ -148,8 +156,8 @@ class _Session:
         self.mutex = mutex  # held during each call of SQLite
         #: The connection's cursors, by their ``id``.
         self.cursors: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-        #: How long ``call_until_free`` retries while the database is locked. It is 0 with the simulated VFS,
-        #: where SQLite itself waits in virtual time.
+        #: How long ``call_with_busy_retries`` retries while the database is locked. It is 0 with the
+        #: simulated VFS, where SQLite itself waits in virtual time.
         self.busy_seconds = 0.0
         self._connection = weakref.ref(connection)
         #: With ``check_same_thread``, the only thread that may use the connection. Otherwise None.
@@ -168,7 +176,9 @@ class _Session:
         if process is not self.process and self.process.alive:
             refuse("an SQLite connection of another process", "let each program open its own")
         if self._creator is not None and self._creator.thread is not current_kernel().thread:
-            raise sqlite3.ProgrammingError(_WRONG_THREAD.format(self._creator.ident, threading.get_ident()))
+            raise sqlite3.ProgrammingError(
+                _WRONG_THREAD_MESSAGE.format(self._creator.ident, threading.get_ident())
+            )
 
     def call(self, function: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         """Call a function of the C module ``_sqlite3`` under the connection's lock, and return its result.
@@ -183,12 +193,9 @@ class _Session:
         was_expected = pending.is_expected
         pending.is_expected = True
         was_alive = self.process.alive
-        # Hold back the signal handlers, as CPython does in C code. Only a program's main thread runs them, so
-        # nothing is needed for another thread, or for a Trio task, for which ``caller`` is None.
-        caller = current_kernel().thread
-        signal_state = None
-        if caller is not None and caller.thread is caller.main:
-            signal_state = caller.state
+        # As CPython does in C code, hold back the signal handlers.
+        signal_state = _state_if_caller_handles_signals()
+        if signal_state is not None:
             was_deferring = signal_state.defers_handlers
             signal_state.defers_handlers = True
         try:
@@ -204,15 +211,14 @@ class _Session:
 
             if callback_error is not None:
                 raise callback_error from None
-            # The process may have been killed inside a Python function that the program has registered with
-            # SQLite, as with ``create_function``. The C module swallows the exceptions of such functions,
-            # including ``ProcessDied``, so raise it again.
+            # The C module swallows a ``ProcessDied`` from a function that the program has registered with
+            # SQLite, as with ``create_function``. So raise it again.
             if was_alive and not self.process.alive:
                 raise ProcessDied(self.process.host.name) from None
             if signal_state is not None:
                 signal_state.run_signal_handlers()
 
-    def call_until_free(self, function: Callable[..., Any], /, *args: Any) -> Any:
+    def call_with_busy_retries(self, function: Callable[..., Any], /, *args: Any) -> Any:
         """Like ``call``, but retry for ``busy_seconds`` of virtual time while the database is locked.
 
         Connections that use real files need this, because SQLite's own wait would take real time.
@@ -228,8 +234,13 @@ class _Session:
         # The time is up. If the database is still locked, the program gets the error of this last attempt.
         return self.call(function, *args)
 
-    def forget(self) -> None:
-        """Stop waiting for the end of the process, after the program has closed the connection."""
+    @property
+    def retries_when_locked(self) -> bool:
+        """Whether the session waits for a locked database in SQLite's place, as it does with a real file."""
+        return bool(self.busy_seconds)
+
+    def unregister(self) -> None:
+        """Unregister from the process, whose end need not close a connection that the program has closed."""
         self.process.sockets.pop(self._handle, None)
 
     def cut(self, reset: bool = False, silent: bool = False) -> None:
@@ -296,43 +307,49 @@ def _close_cursor(cursor: Any) -> None:
 
 def _session_of(subject: Any) -> _Session | None:
     """Return the session of a connection, cursor or blob, or None outside the simulation."""
-    return subject._tercet_session if _is_simulated() else None
+    return subject._tercet_session if _is_in_simulation() else None
 
 
-def _as_system_call(real: Any, *, checks_caller: bool = True) -> Any:
-    """Return a wrapper for the method ``real`` of a connection, cursor or blob.
+def _as_system_call(real_method: Any, *, checks_caller: bool = True) -> Any:
+    """Return a wrapper for the method ``real_method`` of a connection, cursor or blob.
 
     In a simulation, the wrapper is a system call, at which the caller can be preempted or killed, and it
-    holds the connection's lock. Outside a simulation, it only calls ``real``.
+    holds the connection's lock. Outside a simulation, it only calls ``real_method``.
 
     Args:
         checks_caller: The wrapper rejects threads and processes that may not use the connection.
     """
-    can_be_retried = real.__name__ in _RETRIED_METHODS
+    can_be_retried = real_method.__name__ in _RETRIED_METHODS
 
-    @wraps(real)
+    @wraps(real_method)
     def method(self: Any, /, *args: Any, **options: Any) -> Any:
         session = _session_of(self)
         if session is None:
-            return real(self, *args, **options)
+            return real_method(self, *args, **options)
         process = system_call()
         if checks_caller:
             session.check_caller(process)
-        # ``busy_seconds`` is set for a connection that uses a real file. SQLite's own wait for a locked
-        # database would take real time there, so it is turned off, and the session retries in virtual time
-        # instead.
-        if can_be_retried and session.busy_seconds:
-            call = session.call_until_free
+        if can_be_retried and session.retries_when_locked:
+            call = session.call_with_busy_retries
         else:
             call = session.call
-        # The call log lists the program's calls in the report of a failed test. Other runs have none.
-        log = current_kernel().call_log
+        log = current_kernel().call_log  # None, except in the run that a failure report shows
         if log is None:
-            return call(real, self, *args, **options)
-        perform = partial(call, real, self, *args, **options)
-        return log.sql_call(real.__name__, (self, *args), perform)
+            return call(real_method, self, *args, **options)
+        perform = partial(call, real_method, self, *args, **options)
+        return log.sql_call(real_method.__name__, (self, *args), perform)
 
     return method
+
+
+def _with_setter_as_system_call(attribute: Any) -> property:
+    """Return a property for an attribute of a real class, whose setter is a system call.
+
+    Reading an attribute does no I/O, but setting one such as ``autocommit`` can commit.
+    """
+    # Unlike the real methods, the real setters normally accept a call from any thread.
+    setter = _as_system_call(attribute.__set__, checks_caller=False)
+    return property(attribute.__get__, setter, attribute.__delete__)
 
 
 def _with_system_calls(real_class: type, names: str) -> Callable[[type], Any]:
@@ -350,12 +367,7 @@ def _with_system_calls(real_class: type, names: str) -> Callable[[type], Any]:
             if callable(member):
                 setattr(mixin, name, _as_system_call(member))
             else:
-                # Reading an attribute does no I/O, so the real getter is kept. But setting one such as
-                # ``autocommit`` can commit, so the setter is a system call. The real methods reject a call
-                # from another thread than the connection's, whereas the real setters normally accept it.
-                # ``checks_caller=False`` leaves out the wrapper's check of the calling thread and process.
-                setter = _as_system_call(member.__set__, checks_caller=False)
-                setattr(mixin, name, property(member.__get__, setter, member.__delete__))
+                setattr(mixin, name, _with_setter_as_system_call(member))
         return mixin
 
     return decorate
@@ -420,14 +432,16 @@ class _Blob:
     __exit__ = _blob_method("__exit__")
 
     def __contains__(self, item: object) -> bool:
-        return item in self._blob  # type: ignore[operator]  # raises the real TypeError
+        """Raise the real blob's ``TypeError``. Without this, Python would search with ``__getitem__``."""
+        return item in self._blob  # type: ignore[operator]
 
     def __enter__(self) -> _Blob:
         self._enter()
         return self
 
     def __del__(self) -> None:
-        """Drop the last reference to the real blob, which closes it, under the simulated lock."""
+        """Close the real blob under the simulated lock. Python closes it when its last reference goes."""
+        # Move that reference into a list, which the lock's holder then clears.
         last_reference = [vars(self).pop("_blob")]
         self._tercet_session.mutex.run_when_free(last_reference.clear)
 
@@ -454,7 +468,7 @@ def _split_uri(name: bytes, is_uri: bool, library: ctypes.CDLL | None) -> tuple[
     return quote(name, safe=""), ""
 
 
-def _locate(database: Any, is_uri: bool, process: Process) -> tuple[str, _Mutex]:
+def _uri_and_mutex(database: Any, is_uri: bool, process: Process) -> tuple[str, _Mutex]:
     """Translate the program's name of a database into the URI that the real SQLite must open.
 
     Args:
@@ -475,16 +489,13 @@ def _locate(database: Any, is_uri: bool, process: Process) -> tuple[str, _Mutex]
         refuse(f"SQLite's VFS {parameters['vfs']!r}", "only the default VFS is simulated")
     is_in_memory = unquote(path) in ("", ":memory:") or parameters.get("mode") == "memory"
 
-    if is_in_memory and path and parameters.get("cache") == "shared":
-        # Connections share an in-memory database if they open the same name with ``cache=shared``. Only those
-        # of one simulated process may do so, but SQLite sees a single real process. So the name gets a prefix
-        # that is unique to the simulated process. SQLite would take a prefixed ":memory:" for a file name,
-        # which ``mode=memory`` prevents.
+    is_shared_by_name = path != "" and parameters.get("cache") == "shared"
+    if is_in_memory and is_shared_by_name:
+        # Only the connections of one simulated process may share this database, so its name gets a prefix.
         cache = _SharedCache.by_process.setdefault(process, _SharedCache())
         path = cache.prefix + path
-        query = f"{query}&mode=memory"
-        # These connections share a real mutex, so they must share the simulated lock too.
-        mutex = cache.mutex
+        query = f"{query}&mode=memory"  # or SQLite would take a prefixed ":memory:" for a file name
+        mutex = cache.mutex  # these connections share a real mutex, too
     else:
         mutex = _Mutex()
 
@@ -494,18 +505,18 @@ def _locate(database: Any, is_uri: bool, process: Process) -> tuple[str, _Mutex]
     # Without the simulated VFS, a real temporary file holds the database.
     if not is_in_memory:
         simulated_path = unquote(path, errors="surrogateescape")
-        path = quote(sqlite_trusted.real_file(simulated_path))
+        path = quote(sqlite_trusted.backing_file_path(simulated_path))
     return f"file:{path}?{query}", mutex
 
 
 def _are_arguments_malformed(args: tuple[Any, ...], options: dict[str, Any]) -> bool:
     """Return whether ``connect`` has too many arguments, or has one both by position and by name."""
-    if len(args) > len(_PARAMETERS):
+    if len(args) > len(_CONNECT_PARAMETERS):
         return True
-    return any(name in options for name in _PARAMETERS[: len(args)])
+    return any(name in options for name in _CONNECT_PARAMETERS[: len(args)])
 
 
-def _restrict_to_own_file(connection: Any) -> None:
+def _disable_syncs_and_attach(connection: Any) -> None:
     """Keep a connection that uses a real file from writing other files, and from taking real time."""
     # The file is temporary, so it need not be synced. The pragma fails if a transaction is already open,
     # which is harmless.
@@ -550,16 +561,16 @@ class _ConnectionMethods:
     def __init__(self, database: Any, *args: Any, **options: Any) -> None:
         """Open a database. In a simulation, it is on the caller's simulated disk, and gets a session."""
         # For malformed arguments, the real constructor raises the usual ``TypeError``.
-        if not _is_simulated() or _are_arguments_malformed(args, options):
+        if not _is_in_simulation() or _are_arguments_malformed(args, options):
             _RealConnection.__init__(self, database, *args, **options)
             return
         # Name all arguments, so that some can be replaced below.
-        options |= dict(zip(_PARAMETERS, args, strict=False))
+        options |= dict(zip(_CONNECT_PARAMETERS, args, strict=False))
         process = system_call()
         # If the simulated VFS is unavailable, SQLite keeps the data in a real file, which faults cannot
         # affect.
         uses_real_file = sqlite_vfs.load_library() is None
-        uri, mutex = _locate(database, is_uri=options.get("uri", False), process=process)
+        uri, mutex = _uri_and_mutex(database, is_uri=options.get("uri", False), process=process)
         session = _Session(self, process, mutex, checks_thread=options.get("check_same_thread", True))
         # A program's subclass may define a ``__setattr__``, which must not see or reject this attribute.
         vars(self)["_tercet_session"] = session
@@ -568,21 +579,20 @@ class _ConnectionMethods:
             # The test's summary then tells the user that SQLite was not simulated.
             current_kernel().trusted.add("SQLite")
             # SQLite would wait for a locked database in real time. The session waits instead.
-            session.busy_seconds = options.get("timeout", _DEFAULT_TIMEOUT)
+            session.busy_seconds = options.get("timeout", _DEFAULT_BUSY_SECONDS)
             options["timeout"] = 0
 
         open_database = partial(session.call, _RealConnection.__init__, self, uri, **options)
-        # The call log lists the program's calls in the report of a failed test. Other runs have none.
-        log = current_kernel().call_log
+        log = current_kernel().call_log  # None, except in the run that a failure report shows
         if log is None:
             open_database()
         else:
             log.sql_call("connect", (self, database), open_database)
         if uses_real_file:
-            # SQLite now works on the real disk, so forbid it to attach other files, and turn its syncs off.
-            _restrict_to_own_file(self)
+            _disable_syncs_and_attach(self)
 
     def cursor(self, factory: Any = _RealCursor) -> Any:
+        """Return a new cursor. In a simulation, its default class is the stand-in."""
         if factory is _RealCursor and _session_of(self) is not None:
             factory = Cursor
         return _ConnectionMethods._cursor(self, factory)
@@ -610,7 +620,7 @@ class _ConnectionMethods:
         if session is None or is_progress_invalid:
             _RealConnection.backup(self, target, **options)
             return
-        retry_seconds = max(options.get("sleep", _DEFAULT_BACKUP_SLEEP), 0)
+        retry_seconds = max(options.get("sleep", _DEFAULT_BACKUP_SLEEP_SECONDS), 0)
         target_session = _session_of(target) if isinstance(target, _ConnectionMethods) else None
         process = system_call()
         session.check_caller(process)
@@ -621,33 +631,31 @@ class _ConnectionMethods:
         # and sleep in the callback that follows each step instead.
         options.update(sleep=0, progress=partial(_after_backup_step, progress, retry_seconds))
         copy_under_own_lock = partial(session.call, _RealConnection.backup, self, target, **options)
-        # SQLite uses both connections, so hold the target's lock too. Real connections without a session were
-        # refused above. So a target without a session is not a connection at all. In that case, take this
-        # connection's reentrant lock twice, and let the real method raise ``TypeError``.
-        outer_session = target_session or session
-        outer_session.call(copy_under_own_lock)
+        if target_session is None:  # ``target`` is no connection, so the real method raises ``TypeError``
+            session.call(copy_under_own_lock)
+        else:
+            target_session.call(copy_under_own_lock)  # SQLite uses both connections, so hold both locks
 
     def close(self) -> None:
+        """Close the connection, and end its session unless cursors remain."""
         _ConnectionMethods._close(self)
         session = _session_of(self)
         # A remaining cursor can keep the files open, so the end of the process must still close it.
         if session is not None and not session.cursors:
-            session.forget()
+            session.unregister()
 
     def __exit__(self, exception_type: Any, *details: Any) -> Any:
         """Commit or roll back at the end of a ``with`` statement."""
         session = _session_of(self)
-        # ``busy_seconds`` is set for a connection that uses a real file. SQLite's own wait for a locked
-        # database is turned off there, because it would take real time. The commit in the real ``__exit__``
-        # would thus fail at once on a locked database. So first commit through our own method, which retries
-        # in virtual time.
-        if exception_type is None and session is not None and session.busy_seconds:
+        # If the session does the waiting, the commit in the real ``__exit__`` would fail at once on a locked
+        # database. So first commit through our own method, which retries in virtual time.
+        if exception_type is None and session is not None and session.retries_when_locked:
             with suppress(sqlite3.Error):  # the C module will retry, roll back and raise
                 _ConnectionMethods.commit(self)  # type: ignore[attr-defined]
         return _ConnectionMethods._exit(self, exception_type, *details)
 
 
-class _StandIn(ABCMeta):
+class _StandInType(ABCMeta):
     """Makes ``isinstance`` and ``issubclass`` treat a stand-in as the real class.
 
     It derives from ``ABCMeta`` so that a user's class can have both a stand-in and an ABC as bases.
@@ -657,19 +665,19 @@ class _StandIn(ABCMeta):
         return cls.__subclasscheck__(type(instance))
 
     def __subclasscheck__(cls, subclass: type) -> bool:
-        if cls in (Connection, Cursor):
+        if cls in (Connection, Cursor):  # a stand-in itself, and not a program's subclass of one
             real_class = cls.__bases__[-1]
             return type.__subclasscheck__(real_class, subclass)
         return type.__subclasscheck__(cls, subclass)
 
 
-class Connection(_ConnectionMethods, sqlite3.Connection, metaclass=_StandIn):
+class Connection(_ConnectionMethods, sqlite3.Connection, metaclass=_StandInType):
     """Stands in for ``sqlite3.Connection``."""
 
     __module__ = "sqlite3"
 
 
-class Cursor(_CursorMethods, sqlite3.Cursor, metaclass=_StandIn):
+class Cursor(_CursorMethods, sqlite3.Cursor, metaclass=_StandInType):
     """Stands in for ``sqlite3.Cursor``."""
 
     __module__ = "sqlite3"
@@ -677,7 +685,7 @@ class Cursor(_CursorMethods, sqlite3.Cursor, metaclass=_StandIn):
 
 def connect(database: Any, *args: Any, **options: Any) -> Any:
     """Stand in for ``sqlite3.connect``."""
-    arguments = dict(zip(_PARAMETERS, args, strict=False)) | options
+    arguments = dict(zip(_CONNECT_PARAMETERS, args, strict=False)) | options
     factory = arguments.get("factory", Connection)
     # A program may have imported the real class before the run replaced it.
     if factory is _RealConnection:
@@ -696,7 +704,7 @@ def simulated_subclasses() -> Iterator[None]:
     for real_class, mixin in ((_RealConnection, _ConnectionMethods), (_RealCursor, _CursorMethods)):
         for subclass in real_class.__subclasses__():
             # Skip the classes that have the mixin, and those written in C, whose bases cannot be changed.
-            if issubclass(subclass, mixin) or subclass.__flags__ & _IMMUTABLE_TYPE:
+            if issubclass(subclass, mixin) or subclass.__flags__ & _IMMUTABLE_TYPE_FLAG:
                 continue
             original_bases[subclass] = subclass.__bases__
             bases = list(subclass.__bases__)

@@ -19,10 +19,10 @@ from ..kernel import current_kernel
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
-__all__ = ["authorize", "real_file"]
+__all__ = ["authorize", "backing_file_path"]
 
 
-def real_file(path: str) -> str:
+def backing_file_path(path: str) -> str:
     """Return the path of the real file that holds the database at a simulated ``path``.
 
     Both the simulated and the real file are created if they are missing.

@@ -87,24 +87,24 @@ _SECTOR_SIZE: Final = 4096
 _PATH_MAX: Final = 512
 _FILE_MODE: Final = 0o644
 _UNIX_EPOCH_MS: Final = 210_866_760_000_000  # in milliseconds since Julian day 0
-#: In place of an error code, this tells ``_callback`` to run the method for every caller.
+#: In place of an error code, this tells ``_c_callback`` to run the method for every caller.
 _ALWAYS_RUNS: Final = None
 _HIDDEN_NAME: Final = ctypes.create_string_buffer(b"hidden during a simulation")
-_UNDONE_COMMIT: Final = (
+_UNDONE_COMMIT_MESSAGE: Final = (
     "loses an SQLite commit: the power cut restored {}, so SQLite rolls the commit back. With"
     " journal_mode=DELETE, only PRAGMA synchronous=EXTRA syncs the removal of the journal. Use that, or"
     " journal_mode=WAL with synchronous=FULL"
 )
 
 
-class _Pending(threading.local):
+class _PendingError(threading.local):
     #: What a callback of this thread could not raise. While it is set, the thread's callbacks do no I/O.
     error: BaseException | None = None
     #: Whether this thread is in a call that will raise ``error``. A finalizer of the C module is not.
     is_expected = False
 
 
-pending: Final = _Pending()
+pending: Final = _PendingError()
 
 
 # -- files ----------------------------------------------------------------------------------------
@@ -126,7 +126,7 @@ def _may_act_for(process: Process) -> bool:
     return False
 
 
-def _sync_parent(path: str) -> None:
+def _sync_parent_directory(path: str) -> None:
     """Make a file's directory entry durable, by an fsync of its directory."""
     try:
         descriptor = files.open_descriptor(posixpath.dirname(path), os.O_RDONLY)
@@ -167,17 +167,22 @@ def _open_descriptor(path: str, flags: int, is_temporary: bool) -> tuple[int, in
     return descriptor, flags
 
 
+def _set_io_methods(file_address: int, methods_address: int | None) -> None:
+    """Set ``pMethods``, the first field of an ``sqlite3_file``, which points to its callbacks or is NULL."""
+    c_void_p.from_address(file_address).value = methods_address
+
+
 def _is_opened_for_rollback(flags: int) -> bool:
     """Return whether SQLite opens an existing journal for writing, which it does to roll that back."""
     return bool(flags & _OPEN_MAIN_JOURNAL and flags & _OPEN_READWRITE and not flags & _OPEN_CREATE)
 
 
-class _Shared:
+class _SharedFileState:
     """What all connections of a host to one file share."""
 
     def __init__(self) -> None:
         self.files: list[_File] = []  # one for each connection that has it open
-        self.regions: list[ctypes.Array[ctypes.c_char]] = []  # the WAL index
+        self.index_regions: list[ctypes.Array[ctypes.c_char]] = []  # the WAL index
 
 
 class _File:
@@ -196,17 +201,17 @@ class _File:
         may_be_new = flags & _OPEN_CREATE
         #: Whether the next sync also syncs the directory. The Unix VFS does that at the first sync of a new
         #: journal, so that the journal's name survives a power cut.
-        self._syncs_parent = bool(is_journal and may_be_new)
+        self._must_sync_parent = bool(is_journal and may_be_new)
         #: Whether deleting this file would commit a transaction. That holds for a new rollback journal, until
         #: ``read`` sees that SQLite uses it for a rollback.
         self._removal_commits = bool(is_rollback_journal and may_be_new)
-        self._level = _LOCK_NONE  # the level of its lock on the database; see ``lock``
+        self._lock_level = _LOCK_NONE  # on the database; see ``lock``
         self._shm_locks: dict[int, int] = {}  # the flags of this connection's locks on the WAL index, by slot
-        self._is_mapped = False  # this connection has mapped the WAL index with ``shm_map``
+        self._has_mapped_index = False  # the WAL index, with ``shm_map``
         self._shared = vfs.shared_state_of(self.node)  # common to all connections to this file
         self._shared.files.append(self)
 
-    def _others(self) -> list[_File]:
+    def _other_connections(self) -> list[_File]:
         """Return the files of the other connections to the same database."""
         return [file for file in self._shared.files if file is not self]
 
@@ -214,11 +219,7 @@ class _File:
         """Close the file, which releases its locks."""
         del _open_files[self._address]
         self._shared.files.remove(self)
-        # The last connection removes the shared state from ``_vfs.shared``. But a killed process may close
-        # its files only after a new process has opened the database, and has put fresh state there. That
-        # state must stay.
-        if not self._shared.files and self._vfs.shared.get(self.node) is self._shared:
-            del self._vfs.shared[self.node]
+        self._vfs.discard_if_unused(self.node, self._shared)
         # SQLite commits by closing its journal and then deleting it. Remember the journal, so that
         # ``_Vfs.delete`` can recognize that commit.
         if self._removal_commits:
@@ -238,7 +239,7 @@ class _File:
             data = files.begin_file_call(self._descriptor).read_at(size, offset)
         except OSError as error:
             # Since 3.34, the Unix VFS reports EIO with this code, which programs see as "database disk image
-            # is malformed". ``_callback`` turns any other error into SQLITE_IOERR_READ.
+            # is malformed". ``_c_callback`` turns any other error into SQLITE_IOERR_READ.
             if error.errno == errno.EIO and sqlite3.sqlite_version_info >= (3, 34):
                 return _IOERR_CORRUPTFS
             raise
@@ -246,7 +247,10 @@ class _File:
         return _IOERR_SHORT_READ if len(data) < size else None
 
     def write(self, buffer: int, size: int, offset: int) -> int | None:
-        """Write ``size`` bytes from the C buffer at the address ``buffer``. Continue after a short write."""
+        """Write ``size`` bytes from the C buffer at the address ``buffer``. Continue after a short write.
+
+        Return None for success, or else an SQLite result code.
+        """
         data = ctypes.string_at(buffer, size)
         written = 0
         try:
@@ -261,13 +265,15 @@ class _File:
         files.begin_file_call(self._descriptor).truncate(size)
 
     def sync(self, flags: int) -> None:
+        """Sync the file. The first sync of a new journal also syncs its directory."""
         files.begin_file_call(self._descriptor).sync()
-        if self._syncs_parent:  # this also makes the name of a new database durable
-            self._syncs_parent = False
+        if self._must_sync_parent:  # this also makes the name of a new database durable
+            self._must_sync_parent = False
             with suppress(OSError):
-                _sync_parent(self._path)
+                _sync_parent_directory(self._path)
 
     def file_size(self, result: Any) -> None:
+        """Store the file's size in ``result[0]``."""
         result[0] = files.status(self._descriptor).st_size
 
     def lock(self, level: int) -> int | None:
@@ -276,9 +282,9 @@ class _File:
         The levels are, in increasing order: NONE, SHARED (reading), RESERVED (intending to write), PENDING
         (waiting for readers to finish) and EXCLUSIVE (writing). See https://sqlite.org/lockingv3.html.
         """
-        if level <= self._level:
+        if level <= self._lock_level:
             return None
-        highest_other = max((file._level for file in self._others()), default=_LOCK_NONE)
+        highest_other = max((file._lock_level for file in self._other_connections()), default=_LOCK_NONE)
         if level == _LOCK_SHARED:
             conflicting_level = _LOCK_PENDING  # a reader can join a writer until that is about to commit
         else:
@@ -288,17 +294,19 @@ class _File:
         if level == _LOCK_EXCLUSIVE and highest_other != _LOCK_NONE:  # readers remain
             # The request fails, and SQLite will repeat it. Meanwhile, a writer gets PENDING, which keeps new
             # readers out, so that they cannot delay it forever.
-            if self._level == _LOCK_RESERVED:
-                self._level = _LOCK_PENDING
+            if self._lock_level == _LOCK_RESERVED:
+                self._lock_level = _LOCK_PENDING
             return _BUSY
-        self._level = level
+        self._lock_level = level
         return None
 
     def unlock(self, level: int) -> None:
-        self._level = min(self._level, level)
+        """Lower this connection's lock on the database to ``level``."""
+        self._lock_level = min(self._lock_level, level)
 
     def check_reserved_lock(self, result: Any) -> None:
-        result[0] = any(file._level >= _LOCK_RESERVED for file in self._shared.files)
+        """Store in ``result[0]`` whether any connection is writing to the database, or intends to."""
+        result[0] = any(file._lock_level >= _LOCK_RESERVED for file in self._shared.files)
 
     def file_control(self, operation: int, argument: int) -> int | None:
         """Handle one of SQLite's special requests. Only SQLITE_FCNTL_HAS_MOVED is supported.
@@ -332,14 +340,14 @@ class _File:
             extends: Whether to create the region if it is missing.
             result: Receives the address, or NULL if the region is missing.
         """
-        regions = self._shared.regions
-        self._is_mapped = True
-        if extends and len(regions) <= region:
+        index_regions = self._shared.index_regions
+        self._has_mapped_index = True
+        if extends and len(index_regions) <= region:
             # The regions are in memory, but the "-shm" file must grow too, so that it takes its disk space.
             self._extend_index_file((region + 1) * size)
-            while len(regions) <= region:
-                regions.append(ctypes.create_string_buffer(size))
-        result[0] = ctypes.addressof(regions[region]) if region < len(regions) else None
+            while len(index_regions) <= region:
+                index_regions.append(ctypes.create_string_buffer(size))
+        result[0] = ctypes.addressof(index_regions[region]) if region < len(index_regions) else None
 
     def _extend_index_file(self, size: int) -> None:
         """Make the file of the WAL index at least ``size`` bytes long, and create it if necessary.
@@ -353,18 +361,16 @@ class _File:
         finally:
             current_kernel().close(descriptor)
 
-    def shm_lock(self, first: int, number: int, flags: int) -> int | None:
+    def shm_lock(self, first_slot: int, slot_count: int, flags: int) -> int | None:
         """Lock or unlock a range of the WAL index's slots, which are numbered reader-writer locks.
 
         Args:
-            first: The first slot.
-            number: How many slots to lock or unlock.
             flags: Whether to unlock, to take a shared lock, or to take an exclusive one.
 
         Returns:
             None for success, or SQLITE_BUSY if a lock of another connection conflicts.
         """
-        slots = range(first, first + number)
+        slots = range(first_slot, first_slot + slot_count)
         if flags & _SHM_UNLOCK:
             for slot in slots:
                 self._shm_locks.pop(slot, None)
@@ -374,25 +380,30 @@ class _File:
         # ones.
         if not _may_act_for(self.process):
             return _IOERR
-        wants_exclusive = flags & _SHM_EXCLUSIVE
-        for other in self._others():
-            for slot, held_flags in other._shm_locks.items():
-                if slot in slots and (wants_exclusive or held_flags & _SHM_EXCLUSIVE):
-                    return _BUSY
+        if self._has_shm_conflict(slots, wants_exclusive=bool(flags & _SHM_EXCLUSIVE)):
+            return _BUSY
         self._shm_locks.update(dict.fromkeys(slots, flags))
         return None
+
+    def _has_shm_conflict(self, slots: range, wants_exclusive: bool) -> bool:
+        """Return whether another connection's lock on the WAL index prevents locking these slots."""
+        for other in self._other_connections():
+            for slot, held_flags in other._shm_locks.items():
+                if slot in slots and (wants_exclusive or held_flags & _SHM_EXCLUSIVE):
+                    return True
+        return False
 
     def shm_barrier(self) -> None:
         """Do nothing, because only one thread runs at a time."""
 
     def shm_unmap(self, deletes: int) -> None:
         """Stop using the WAL index. Its last user frees it and, if ``deletes`` is set, removes its file."""
-        was_mapped = self._is_mapped
-        self._is_mapped = False
+        was_mapped = self._has_mapped_index
+        self._has_mapped_index = False
         self._shm_locks.clear()
-        was_last_user = was_mapped and not any(file._is_mapped for file in self._shared.files)
+        was_last_user = was_mapped and not any(file._has_mapped_index for file in self._shared.files)
         if was_last_user:
-            self._shared.regions.clear()
+            self._shared.index_regions.clear()
             # SQLite also gets here when a killed process unwinds, or when the garbage collector closes the
             # connection from another process. Neither may change the disk, so the file then stays.
             if deletes and _may_act_for(self.process):
@@ -401,7 +412,7 @@ class _File:
 
 
 class _Vfs:
-    """The ``sqlite3_vfs`` of one run. Its public methods are the callbacks; None means SQLITE_OK."""
+    """The ``sqlite3_vfs`` of one run. In the methods that SQLite calls, None means SQLITE_OK."""
 
     current: _Vfs | None = None
 
@@ -409,27 +420,35 @@ class _Vfs:
         self.kernel = kernel
         self._library = library
         self.entropy = stream(kernel.sim.seed, "sqlite")  # seeds SQLite's random generator
-        self.shared: dict[Node, _Shared] = {}  # for each open file
+        self._shared_by_node: dict[Node, _SharedFileState] = {}
         #: SQLite commits by closing its rollback journal and then deleting it. This holds each journal
         #: between those two steps, by host and path, so that ``delete`` can recognize a commit.
         self.closed_journals: dict[tuple[str, str], Node] = {}
         #: The journals whose removal was a commit, but was not synced. A power cut can restore them.
-        self._committed_journals: set[Node] = set()
-        self._temporary_files = count(1)  # numbers their names
+        self._unsynced_commit_journals: set[Node] = set()
+        self._temporary_file_numbers = count(1)
 
     @property
     def process(self) -> Process:
+        """The calling process. Unlike a file, the VFS belongs to no process and acts for any caller."""
         return current_process()
 
-    def shared_state_of(self, node: Node) -> _Shared:
+    def shared_state_of(self, node: Node) -> _SharedFileState:
         """Return what the connections to a file share, and create it for the first connection."""
-        shared = self.shared.get(node)
+        shared = self._shared_by_node.get(node)
         # After a power cut, the threads of dead processes may not have closed their files yet. Their locks
         # and WAL index must not survive, so start afresh then.
         if shared is None or not any(file.process.alive for file in shared.files):
-            shared = _Shared()
-            self.shared[node] = shared
+            shared = _SharedFileState()
+            self._shared_by_node[node] = shared
         return shared
+
+    def discard_if_unused(self, node: Node, shared: _SharedFileState) -> None:
+        """Forget the state that the connections to a file have shared, if the last of them has closed it."""
+        # A killed process may close its files only after a new process has opened the database with fresh
+        # state. That state must stay.
+        if not shared.files and self._shared_by_node.get(node) is shared:
+            del self._shared_by_node[node]
 
     def _is_opening_shared_cache(self) -> bool:
         """Return whether SQLite is opening a database in shared-cache mode.
@@ -453,33 +472,31 @@ class _Vfs:
             flags: The SQLITE_OPEN_* bits that SQLite requests.
             flags_out: Unless it is NULL, it receives the bits that have taken effect.
         """
-        # SQLite finds a shared cache by the path of the database, so different hosts would get the same one.
         if flags & _OPEN_MAIN_DB and self._is_opening_shared_cache():
             refuse("SQLite's shared-cache mode", "it is simulated only for in-memory databases; use WAL")
         if name is None:
             # The Unix VFS gives its temporary files this prefix, too.
-            path = f"/tmp/etilqs_{next(self._temporary_files)}"
+            path = f"/tmp/etilqs_{next(self._temporary_file_numbers)}"
         else:
             path = os.fsdecode(name)
         descriptor, effective_flags = _open_descriptor(path, flags, is_temporary=name is None)
 
         file = _File(self, address, descriptor, path, effective_flags)
         _open_files[address] = file
-        # The structure's first field, ``pMethods``, tells SQLite which callbacks to use for the file.
-        c_void_p.from_address(address).value = ctypes.addressof(_IO_METHODS)
+        _set_io_methods(address, ctypes.addressof(_IO_METHODS))
         if flags_out:
             flags_out[0] = effective_flags
         # If a commit had deleted this journal, then a power cut has brought it back, and the rollback is
         # about to undo a committed transaction.
-        if _is_opened_for_rollback(effective_flags) and file.node in self._committed_journals:
+        if _is_opened_for_rollback(effective_flags) and file.node in self._unsynced_commit_journals:
             self._report_undone_commit(file, path)
 
     def _report_undone_commit(self, journal: _File, path: str) -> None:
         """Report that a power cut has restored the journal of a committed transaction."""
-        self._committed_journals.remove(journal.node)
+        self._unsynced_commit_journals.remove(journal.node)
         on_loss = machine_of(journal.process).disk.on_loss
         if on_loss is not None:
-            on_loss(_UNDONE_COMMIT.format(path))
+            on_loss(_UNDONE_COMMIT_MESSAGE.format(path))
 
     def delete(self, name: bytes, syncs_parent: int) -> int | None:
         """Remove a file, and sync its directory if ``syncs_parent`` is set. Return None or an error code.
@@ -498,11 +515,11 @@ class _Vfs:
         # Like the Unix VFS, test only the lowest bit of this flag.
         if syncs_parent & 1:
             try:
-                _sync_parent(path)
+                _sync_parent_directory(path)
             except OSError:
                 return _IOERR_DIR_FSYNC
         elif journal is not None:
-            self._committed_journals.add(journal)
+            self._unsynced_commit_journals.add(journal)
         return None
 
     def access(self, name: bytes, kind: int, result: Any) -> None:
@@ -533,6 +550,7 @@ class _Vfs:
         return microseconds
 
     def current_time_int64(self, result: Any) -> None:
+        """Store the host's wall time in ``result[0]``, in ms since Julian day 0."""
         result[0] = _UNIX_EPOCH_MS + environment.wall_ns() // 1_000_000
 
 
@@ -553,7 +571,9 @@ def _c_function(function: Callable[..., int], *argument_types: Any) -> int | Non
     return ctypes.cast(pointer, c_void_p).value
 
 
-def _callback(method: Callable[..., int | None], error_code: int | None, *argument_types: Any) -> int | None:
+def _c_callback(
+    method: Callable[..., int | None], error_code: int | None, *argument_types: Any
+) -> int | None:
     """Wrap a method of ``_Vfs`` or ``_File`` as a C function for SQLite, and return that function's address.
 
     The C function returns an SQLite result code, and never raises.
@@ -577,10 +597,8 @@ def _callback(method: Callable[..., int | None], error_code: int | None, *argume
             return result_at_exit
         try:
             if method is _Vfs.open:
-                # Clear the new file's ``pMethods``, or SQLite would close the file after a failure. This is
-                # needed even if the method is not called.
-                file_address = args[1]
-                c_void_p.from_address(file_address).value = None
+                # Until ``open`` succeeds, the new file must have no methods, or SQLite would close it.
+                _set_io_methods(file_address=args[1], methods_address=None)
             instance = _open_files.get(address) or _Vfs.current  # the address is that of a file or of the VFS
             if instance is not None and (always_runs or _may_act_for(instance.process)):
                 result = method(instance, *args)
@@ -646,22 +664,22 @@ class _CVfs(ctypes.Structure):
 _IO_METHODS: Final = _IoMethods(
     2,
     (
-        _callback(_File.close, _ALWAYS_RUNS),
-        _callback(_File.read, _IOERR_READ, c_void_p, c_int, c_int64),
-        _callback(_File.write, _IOERR_WRITE, c_void_p, c_int, c_int64),
-        _callback(_File.truncate, _IOERR_TRUNCATE, c_int64),
-        _callback(_File.sync, _IOERR_FSYNC, c_int),
-        _callback(_File.file_size, _IOERR_FSTAT, POINTER(c_int64)),
-        _callback(_File.lock, _IOERR, c_int),
-        _callback(_File.unlock, _ALWAYS_RUNS, c_int),
-        _callback(_File.check_reserved_lock, _IOERR, POINTER(c_int)),
-        _callback(_File.file_control, _ALWAYS_RUNS, c_int, c_void_p),
-        _callback(_File.sector_size, _ALWAYS_RUNS),
-        _callback(_File.device_characteristics, _ALWAYS_RUNS),
-        _callback(_File.shm_map, _IOERR_SHMSIZE, c_int, c_int, c_int, POINTER(c_void_p)),
-        _callback(_File.shm_lock, _ALWAYS_RUNS, c_int, c_int, c_int),
-        _callback(_File.shm_barrier, _ALWAYS_RUNS),
-        _callback(_File.shm_unmap, _ALWAYS_RUNS, c_int),
+        _c_callback(_File.close, _ALWAYS_RUNS),
+        _c_callback(_File.read, _IOERR_READ, c_void_p, c_int, c_int64),
+        _c_callback(_File.write, _IOERR_WRITE, c_void_p, c_int, c_int64),
+        _c_callback(_File.truncate, _IOERR_TRUNCATE, c_int64),
+        _c_callback(_File.sync, _IOERR_FSYNC, c_int),
+        _c_callback(_File.file_size, _IOERR_FSTAT, POINTER(c_int64)),
+        _c_callback(_File.lock, _IOERR, c_int),
+        _c_callback(_File.unlock, _ALWAYS_RUNS, c_int),
+        _c_callback(_File.check_reserved_lock, _IOERR, POINTER(c_int)),
+        _c_callback(_File.file_control, _ALWAYS_RUNS, c_int, c_void_p),
+        _c_callback(_File.sector_size, _ALWAYS_RUNS),
+        _c_callback(_File.device_characteristics, _ALWAYS_RUNS),
+        _c_callback(_File.shm_map, _IOERR_SHMSIZE, c_int, c_int, c_int, POINTER(c_void_p)),
+        _c_callback(_File.shm_lock, _ALWAYS_RUNS, c_int, c_int, c_int),
+        _c_callback(_File.shm_barrier, _ALWAYS_RUNS),
+        _c_callback(_File.shm_unmap, _ALWAYS_RUNS, c_int),
     ),
 )
 _C_NAME: Final = ctypes.create_string_buffer(NAME.encode())
@@ -670,13 +688,13 @@ _C_VFS: Final = _CVfs(
     file_size=ctypes.sizeof(c_void_p),
     path_max=_PATH_MAX,
     name=ctypes.addressof(_C_NAME),
-    open=_callback(_Vfs.open, _CANTOPEN, c_char_p, c_void_p, c_int, POINTER(c_int)),
-    delete=_callback(_Vfs.delete, _IOERR_DELETE, c_char_p, c_int),
-    access=_callback(_Vfs.access, _IOERR, c_char_p, c_int, POINTER(c_int)),
-    full_pathname=_callback(_Vfs.full_pathname, _CANTOPEN, c_char_p, c_int, c_void_p),
+    open=_c_callback(_Vfs.open, _CANTOPEN, c_char_p, c_void_p, c_int, POINTER(c_int)),
+    delete=_c_callback(_Vfs.delete, _IOERR_DELETE, c_char_p, c_int),
+    access=_c_callback(_Vfs.access, _IOERR, c_char_p, c_int, POINTER(c_int)),
+    full_pathname=_c_callback(_Vfs.full_pathname, _CANTOPEN, c_char_p, c_int, c_void_p),
     randomness=_c_function(_randomness, c_int, c_void_p),
-    sleep=_callback(_Vfs.sleep, _IOERR, c_int),
-    current_time_int64=_callback(_Vfs.current_time_int64, _IOERR, POINTER(c_int64)),
+    sleep=_c_callback(_Vfs.sleep, _IOERR, c_int),
+    current_time_int64=_c_callback(_Vfs.current_time_int64, _IOERR, POINTER(c_int64)),
 )
 _c_objects += [_IO_METHODS, _C_VFS]
 
@@ -703,7 +721,7 @@ def _default_vfs(library: ctypes.CDLL) -> _CVfs:
     return _CVfs.from_address(library.sqlite3_vfs_find(None))
 
 
-class _Assignment(NamedTuple):
+class _FieldAssignment(NamedTuple):
     """A value for a field of a real VFS."""
 
     vfs: _CVfs
@@ -711,11 +729,11 @@ class _Assignment(NamedTuple):
     value: Any
 
 
-def _isolating_assignments(library: ctypes.CDLL) -> list[_Assignment]:
+def _isolating_assignments(library: ctypes.CDLL) -> list[_FieldAssignment]:
     """Return the changes to SQLite's own VFSs that keep real files and real randomness out of a run."""
     default = _default_vfs(library)
     # SQLite seeds its random generator from the default VFS, so that must use the run's seed too.
-    assignments = [_Assignment(default, "randomness", _C_VFS.randomness)]
+    assignments = [_FieldAssignment(default, "randomness", _C_VFS.randomness)]
     # ``ATTACH 'file:name?vfs=unix'`` would open a real file. So walk the linked list of VFSs, and hide their
     # names. Threads outside the simulation still get the default one, which they need not name.
     address = ctypes.addressof(default)
@@ -723,7 +741,7 @@ def _isolating_assignments(library: ctypes.CDLL) -> list[_Assignment]:
         vfs = _CVfs.from_address(address)
         # The VFS "memdb" stays available, because it has no files and ``deserialize`` needs it.
         if ctypes.string_at(vfs.name) != b"memdb":
-            assignments.append(_Assignment(vfs, "name", ctypes.addressof(_HIDDEN_NAME)))
+            assignments.append(_FieldAssignment(vfs, "name", ctypes.addressof(_HIDDEN_NAME)))
         address = vfs.next
     return assignments
 
@@ -739,22 +757,21 @@ def activate(library: ctypes.CDLL) -> None:
     kernel = current_kernel()
     _Vfs.current = _Vfs(kernel, library)
     changes = _isolating_assignments(library)
-    originals = [_Assignment(vfs, field, getattr(vfs, field)) for vfs, field, _ in changes]
-    # Apply the changes, and reset SQLite's random generator, so that it takes its next seed from this run.
+    originals = [_FieldAssignment(vfs, field, getattr(vfs, field)) for vfs, field, _ in changes]
     _assign_and_reseed(library, changes)
     make_default = 0  # simulated connections select the VFS by its name
     library.sqlite3_vfs_register(ctypes.byref(_C_VFS), make_default)
     kernel.cleanups.append(partial(_deactivate, library, originals))
 
 
-def _deactivate(library: ctypes.CDLL, originals: list[_Assignment]) -> None:
+def _deactivate(library: ctypes.CDLL, originals: list[_FieldAssignment]) -> None:
     """Undo ``activate``. ``originals`` has the earlier values of the fields of the real VFSs."""
     library.sqlite3_vfs_unregister(ctypes.byref(_C_VFS))
     _assign_and_reseed(library, originals)
     _Vfs.current = None
 
 
-def _assign_and_reseed(library: ctypes.CDLL, assignments: list[_Assignment]) -> None:
+def _assign_and_reseed(library: ctypes.CDLL, assignments: list[_FieldAssignment]) -> None:
     """Set fields of the real VFSs, and make SQLite's random generator take a new seed from the default."""
     for vfs, field, value in assignments:
         setattr(vfs, field, value)

@@ -32,7 +32,7 @@ class Keepalive:
         #: When the probing began, or the peer last acknowledged a probe, in virtual ns.
         self._acknowledged_at = self._engine.now
         #: The number of probes in a row that have had no response.
-        self._unanswered = 0
+        self._unanswered_probes = 0
         #: Once this is set, the pending timer does nothing.
         self._is_stopped = False
         self._engine.after(settings.idle_seconds * SECOND, self._on_timer)
@@ -49,15 +49,15 @@ class Keepalive:
         """
         if self._is_stopped or self._endpoint.gone:
             return False
-        due = self._idle_since() + self._settings.idle_seconds * SECOND
+        probe_due_at = self._idle_since() + self._settings.idle_seconds * SECOND
         # The connection has been active since this timer was set, so start over.
-        if self._engine.now < due:
-            self._unanswered = 0
-            self._engine.at(due, self._on_timer)
+        if self._engine.now < probe_due_at:
+            self._unanswered_probes = 0
+            self._engine.at(probe_due_at, self._on_timer)
             return False
-        if self._unanswered >= self._settings.probes:
+        if self._unanswered_probes >= self._settings.probes:
             return self._endpoint.fail(errno.ETIMEDOUT)
-        self._probe()
+        self._send_probe()
         return False
 
     def _idle_since(self) -> int:
@@ -68,13 +68,13 @@ class Keepalive:
         # Both data and an acknowledged probe show that the peer is alive.
         return max(self._acknowledged_at, self._endpoint.last_delivery)
 
-    def _probe(self) -> None:
+    def _send_probe(self) -> None:
         """Send a probe, and set the timer for the next one."""
         # The probe is not a simulated packet: the result says at once whether the peer would acknowledge it.
         if self._endpoint.probe_peer():
             self._acknowledged_at = self._engine.now
-            self._unanswered = 0
+            self._unanswered_probes = 0
             self._engine.after(self._settings.idle_seconds * SECOND, self._on_timer)
         else:
-            self._unanswered += 1
+            self._unanswered_probes += 1
             self._engine.after(self._settings.interval_seconds * SECOND, self._on_timer)

@@ -6,6 +6,7 @@ import os
 from typing import Any
 
 from ..kernel import block, current_kernel, current_process
+from ..waiting import NEVER_READY
 
 __tracebackhide__ = True  # hide these frames in pytest tracebacks
 
@@ -24,17 +25,16 @@ def reverse_lookup_seconds(address: str) -> float:
 
 def wait_for_lookup(name: Any) -> None:
     """Block the calling thread for the duration of a lookup."""
-    _wait(lookup_seconds(name))
+    _sleep_for_lookup(lookup_seconds(name))
 
 
 def wait_for_reverse_lookup(address: str) -> None:
     """Block the calling thread for the duration of a reverse lookup."""
-    _wait(reverse_lookup_seconds(address))
+    _sleep_for_lookup(reverse_lookup_seconds(address))
 
 
-def _wait(seconds: float) -> None:
+def _sleep_for_lookup(seconds: float) -> None:
     """Block the calling thread for ``seconds`` of virtual time. A Trio task continues immediately."""
     # A Trio task that calls the blocking function shares its thread with the simulator, so it cannot wait.
     if seconds and current_kernel().thread is not None:
-        never_ready = bool  # ``bool()`` is False, so the thread sleeps for the whole time
-        block("socket.getaddrinfo", never_ready, seconds)
+        block("socket.getaddrinfo", NEVER_READY, seconds)

@@ -24,7 +24,7 @@ __all__ = ["get_option", "set_option"]
 
 #: The defaults of Linux, by level. SO_BROADCAST, SO_LINGER, SO_SNDBUF and the options of keepalive have
 #: an effect. The others are only stored.
-_NAMED_DEFAULTS: Final[dict[int, dict[str, int | bytes]]] = {
+_DEFAULTS_BY_LEVEL: Final[dict[int, dict[str, int | bytes]]] = {
     socket.SOL_SOCKET: {
         "SO_BROADCAST": 0,
         "SO_LINGER": bytes(8),
@@ -58,16 +58,15 @@ _NAMED_DEFAULTS: Final[dict[int, dict[str, int | bytes]]] = {
 def _option_names() -> dict[tuple[int, int], str]:
     """Return the names of the simulated options that this platform has, by level and number."""
     names = {}
-    for level, defaults in _NAMED_DEFAULTS.items():
+    for level, defaults in _DEFAULTS_BY_LEVEL.items():
         for name in defaults:
             if hasattr(socket, name):
                 names[level, getattr(socket, name)] = name
     return names
 
 
-_NAMES: Final = _option_names()
-#: The options whose value is 0 or 1.
-_SWITCHES: Final = frozenset(
+_OPTION_NAMES: Final = _option_names()
+_BOOLEAN_OPTIONS: Final = frozenset(
     {
         "SO_BROADCAST",
         "SO_REUSEADDR",
@@ -82,7 +81,7 @@ _C_INT: Final = struct.Struct("i")
 _BUFFER_BYTES_MIN: Final = {"SO_SNDBUF": 4608, "SO_RCVBUF": 2304}
 _BUFFER_BYTES_MAX: Final = 212_992  # net.core.wmem_max and rmem_max
 #: The largest value of each option of keepalive. TCP_KEEPALIVE is the name of TCP_KEEPIDLE on macOS.
-_KEEPALIVE_MAX: Final = {
+_KEEPALIVE_OPTION_MAX: Final = {
     "TCP_KEEPIDLE": 32_767,
     "TCP_KEEPALIVE": 32_767,
     "TCP_KEEPINTVL": 32_767,
@@ -101,7 +100,7 @@ def _has_level(transport: Transport, level: int) -> bool:
     return level == socket.IPPROTO_IP
 
 
-def _name(call: str, transport: Transport, level: int, option: int) -> str:
+def _checked_option_name(call: str, transport: Transport, level: int, option: int) -> str:
     """Return the name of an option, such as "SO_LINGER", after checking that the socket has it.
 
     Args:
@@ -115,9 +114,9 @@ def _name(call: str, transport: Transport, level: int, option: int) -> str:
         # Linux reports ENOPROTOOPT only for ``setsockopt`` on an IP socket.
         is_unsupported = transport.is_unix or call == "getsockopt"
         raise os_error(errno.EOPNOTSUPP if is_unsupported else errno.ENOPROTOOPT)
-    if (level, option) not in _NAMES:
+    if (level, option) not in _OPTION_NAMES:
         refuse(f"socket.{call}({level}, {option})", "this option is not simulated")
-    return _NAMES[level, option]
+    return _OPTION_NAMES[level, option]
 
 
 def _decode_value(name: str, value: Any) -> int | bytes:
@@ -137,23 +136,23 @@ def _decode_value(name: str, value: Any) -> int | bytes:
 
 def _effective_value(name: str, requested: Any) -> Any:
     """Return the value that Linux stores when a program sets an option. Raise EINVAL for an invalid one."""
-    if name in _SWITCHES:
+    if name in _BOOLEAN_OPTIONS:
         return 1 if requested else 0
     if name in _BUFFER_BYTES_MIN:  # the size of the send or receive buffer
         doubled = 2 * min(requested, _BUFFER_BYTES_MAX)  # Linux reserves half for itself; see socket(7)
         return max(doubled, _BUFFER_BYTES_MIN[name])
-    if name in _KEEPALIVE_MAX and not 1 <= requested <= _KEEPALIVE_MAX[name]:
+    if name in _KEEPALIVE_OPTION_MAX and not 1 <= requested <= _KEEPALIVE_OPTION_MAX[name]:
         raise os_error(errno.EINVAL)
     return requested
 
 
 def set_option(transport: Transport, level: int, option: int, value: Any) -> None:
     """Perform ``setsockopt``. ``value`` is an integer or a buffer."""
-    name = _name("setsockopt", transport, level, option)
+    name = _checked_option_name("setsockopt", transport, level, option)
     requested = _decode_value(name, value)
     transport.options[level, option] = _effective_value(name, requested)
-    # The keys of ``_KEEPALIVE_MAX`` are the options for the timing and the number of keepalive probes.
-    if name == "SO_KEEPALIVE" or name in _KEEPALIVE_MAX:
+    is_keepalive_option = name == "SO_KEEPALIVE" or name in _KEEPALIVE_OPTION_MAX
+    if is_keepalive_option:
         # The probes depend on several options together, so compute their settings anew after each change.
         transport.set_keepalive(_keepalive_settings(transport))
 
@@ -161,9 +160,9 @@ def set_option(transport: Transport, level: int, option: int, value: Any) -> Non
 def _keepalive_settings(transport: Transport) -> KeepaliveSettings | None:
     """Return the settings that a socket's options give, or None if it sends no probes."""
     # Start with the defaults, and override them with the options that the program has set.
-    values: dict[str, Any] = dict(_NAMED_DEFAULTS[socket.IPPROTO_TCP])
+    values: dict[str, Any] = dict(_DEFAULTS_BY_LEVEL[socket.IPPROTO_TCP])
     for key, value in transport.options.items():
-        name = _NAMES[key]
+        name = _OPTION_NAMES[key]
         if name == "TCP_KEEPALIVE":  # the name on macOS
             name = "TCP_KEEPIDLE"
         values[name] = value
@@ -173,21 +172,29 @@ def _keepalive_settings(transport: Transport) -> KeepaliveSettings | None:
 
 
 def get_option(transport: Transport, level: int, option: int) -> int | bytes:
-    """Perform ``getsockopt``."""
-    # These read-only options report the socket's state. All others return what was set, or their default.
+    """Perform ``getsockopt``. An option that the program has not set has its default."""
     if level == socket.SOL_SOCKET:
-        if option == socket.SO_ERROR:
-            return transport.take_error()
-        if option == socket.SO_TYPE:
-            return int(transport.type)
-        if option == socket.SO_ACCEPTCONN:
-            return int(transport.is_listening())
-        if option == getattr(socket, "SO_DOMAIN", None):
-            return int(unix_family() if transport.is_unix else socket.AF_INET)
-        if option == getattr(socket, "SO_PROTOCOL", None):
-            if transport.is_unix:
-                return 0
-            return socket.IPPROTO_TCP if transport.type == socket.SOCK_STREAM else socket.IPPROTO_UDP
-    name = _name("getsockopt", transport, level, option)
-    value: int | bytes = transport.options.get((level, option), _NAMED_DEFAULTS[level][name])
+        state = _read_only_option(transport, option)
+        if state is not None:
+            return state
+    name = _checked_option_name("getsockopt", transport, level, option)
+    value: int | bytes = transport.options.get((level, option), _DEFAULTS_BY_LEVEL[level][name])
     return value
+
+
+def _read_only_option(transport: Transport, option: int) -> int | None:
+    """Return the value of a SOL_SOCKET option that reports the socket's state, or None for other options."""
+    if option == socket.SO_ERROR:
+        return transport.take_error()  # reading it clears it
+    if option == socket.SO_TYPE:
+        return int(transport.type)
+    if option == socket.SO_ACCEPTCONN:
+        return int(transport.is_listening())
+    # Some platforms lack the next two.
+    if option == getattr(socket, "SO_DOMAIN", None):
+        return int(unix_family() if transport.is_unix else socket.AF_INET)
+    if option == getattr(socket, "SO_PROTOCOL", None):
+        if transport.is_unix:
+            return 0
+        return socket.IPPROTO_TCP if transport.type == socket.SOCK_STREAM else socket.IPPROTO_UDP
+    return None

@@ -56,7 +56,7 @@ __all__ = [
 
 _getaddrinfo_in_executor = asyncio.BaseEventLoop.getaddrinfo
 #: The seed chooses one of these durations for each lookup, so that other tasks can sometimes overtake it.
-_LOOKUP_SECONDS: Final = (0, 0, 0.0002)
+_LOOKUP_DURATIONS_SECONDS: Final = (0, 0, 0.0002)
 
 _AF_UNIX: Final = getattr(socket, "AF_UNIX", 1)
 _MSG_DONTWAIT: Final = int(getattr(socket, "MSG_DONTWAIT", 0))  # arithmetic on an ``IntFlag`` is slow
@@ -64,7 +64,7 @@ _MSG_NOSIGNAL: Final = int(getattr(socket, "MSG_NOSIGNAL", 0))
 _MSG_PEEK: Final = int(socket.MSG_PEEK)
 _SOCK_NONBLOCK: Final = getattr(socket, "SOCK_NONBLOCK", 0)
 #: The flags of ``send`` and ``recv`` that are simulated, or make no difference.
-_FLAGS: Final = sum(
+_SUPPORTED_FLAGS: Final = sum(
     getattr(socket, f"MSG_{name}", 0)
     for name in ("PEEK", "DONTWAIT", "WAITALL", "NOSIGNAL", "MORE", "CMSG_CLOEXEC")
 )
@@ -75,8 +75,16 @@ _C_INT: Final = struct.Struct("i")
 _SO_REUSEPORT: Final = getattr(socket, "SO_REUSEPORT", -1)
 _UNIX_NAME_BYTES_MAX: Final = 108
 _TYPE_MASK: Final = 0xF  # without SOCK_NONBLOCK and SOCK_CLOEXEC
-_SERVICES: Final = {"ftp": 21, "ssh": 22, "smtp": 25, "domain": 53, "http": 80, "ntp": 123, "https": 443}
-_PROTOCOLS: Final = {SOCK_STREAM: socket.IPPROTO_TCP, SOCK_DGRAM: socket.IPPROTO_UDP}
+_PORT_BY_SERVICE: Final = {
+    "ftp": 21,
+    "ssh": 22,
+    "smtp": 25,
+    "domain": 53,
+    "http": 80,
+    "ntp": 123,
+    "https": 443,
+}
+_PROTOCOL_BY_TYPE: Final = {SOCK_STREAM: socket.IPPROTO_TCP, SOCK_DGRAM: socket.IPPROTO_UDP}
 
 
 class Socket(socket.socket):
@@ -109,17 +117,18 @@ class Socket(socket.socket):
         transport = self._kernel.find(fileno)
         if not isinstance(transport, Transport):
             raise os_error(errno.ENOTSOCK)
-        #: The kernel's side of the socket. ``transport()`` looks it up again at each system call.
+        #: The kernel's side of the socket. ``begin_call`` looks it up again at each system call.
         self._transport = transport
         self._fd = fileno
 
-        has_nonblock_flag = type > 0 and type & _SOCK_NONBLOCK
+        has_nonblock_flag = type > 0 and type & _SOCK_NONBLOCK  # the default of -1 has no flags
         #: In seconds; 0 for a non-blocking socket, and None for no limit.
         self._timeout = 0.0 if has_nonblock_flag else socket.getdefaulttimeout()
         if self._timeout is not None:  # CPython implements a timeout with a non-blocking descriptor
             transport.blocking = False
 
     def __repr__(self) -> str:
+        """Return the text that CPython gives for a socket, with the addresses that it has so far."""
         state = " [closed]" if self._closed else ""
         text = f"<socket.socket{state} fd={self._fd}, family={self.family:d}, type={self.type:d}"
         text += f", proto={self.proto}"
@@ -141,7 +150,7 @@ class Socket(socket.socket):
             if is_leak:
                 warnings.warn(f"unclosed {self!r}", ResourceWarning, stacklevel=2, source=self)
 
-    def transport(self) -> Transport:
+    def begin_call(self) -> Transport:
         """Begin a system call on this socket, and return the kernel's side of it.
 
         Raises:
@@ -164,10 +173,13 @@ class Socket(socket.socket):
         return self._timeout > 0
 
     def _is_fully_blocking(self) -> bool:
-        """Return whether a call waits without a timeout. Only such a call waits again after a part."""
+        """Return whether a call waits without a timeout.
+
+        Only such a call continues after a partial transfer.
+        """
         return self._timeout is None and self._may_wait()
 
-    def _wait(self, call: str, ready: Callable[[], bool], flags: int = 0) -> None:
+    def _wait_until(self, call: str, ready: Callable[[], bool], flags: int = 0) -> None:
         """Block until ``ready()`` is true.
 
         Args:
@@ -178,7 +190,7 @@ class Socket(socket.socket):
             BlockingIOError: The socket or this call is non-blocking.
             TimeoutError: The socket's timeout has expired.
         """
-        unsupported_flags = flags & ~_FLAGS
+        unsupported_flags = flags & ~_SUPPORTED_FLAGS
         if unsupported_flags:
             refuse(call, f"the flags {unsupported_flags:#x} are not simulated")
         if ready():
@@ -188,7 +200,7 @@ class Socket(socket.socket):
         # The wait also ends if another thread closes the socket, which sets ``_fd`` to -1.
         if not block(call, lambda: self._fd < 0 or ready(), self._timeout, self._transport.changed):
             raise TimeoutError("timed out")
-        self.transport()  # raises EBADF if the socket was closed during the wait
+        self.begin_call()  # raises EBADF if the socket was closed during the wait
 
     # -- attributes and options -------------------------------------------------------------------
 
@@ -205,10 +217,13 @@ class Socket(socket.socket):
         return self._proto
 
     def fileno(self) -> int:
-        # Each run uses the same descriptors, so that of an earlier run's socket would now refer to another
-        # socket. ``check_owner`` fails the run in that case.
-        if self._fd >= 0 and self._kernel is not Kernel.current:
-            self._transport.check_owner()
+        """Return the descriptor, or -1 once closed. Fail the run if the socket is open from an earlier run.
+
+        Each run uses the same descriptors, so that socket's number would now refer to another socket.
+        """
+        is_from_earlier_run = self._kernel is not Kernel.current
+        if self._fd >= 0 and is_from_earlier_run:
+            self._transport.check_owner()  # fails the run
         return self._fd
 
     def gettimeout(self) -> float | None:
@@ -222,7 +237,7 @@ class Socket(socket.socket):
         if value is not None and value > _TIMEOUT_SECONDS_MAX:
             raise OverflowError("timeout doesn't fit into C timeval")
         # As in CPython, any timeout makes the descriptor non-blocking, and this object does the waiting.
-        self.transport().blocking = value is None
+        self.begin_call().blocking = value is None
         self._timeout = None if value is None else float(value)
 
     def getblocking(self) -> bool:
@@ -234,11 +249,11 @@ class Socket(socket.socket):
     def setsockopt(self, level: int, option: int, value: Any, length: int | None = None, /) -> None:
         if value is None:
             refuse("socket.setsockopt", "an option without a value is not simulated")
-        set_option(self.transport(), level, option, value)
+        set_option(self.begin_call(), level, option, value)
 
     def getsockopt(self, level: int, option: int, length: int | None = None, /) -> Any:
         """Return an option as an integer, or as at most ``length`` bytes."""
-        value = get_option(self.transport(), level, option)
+        value = get_option(self.begin_call(), level, option)
         raw = _C_INT.pack(value) if isinstance(value, int) else bytes(value)
         if length:
             return raw[:length]
@@ -248,20 +263,21 @@ class Socket(socket.socket):
         return number
 
     def getsockname(self) -> Any:
-        transport = self.transport()
+        transport = self.begin_call()
         return transport.path if transport.is_unix else transport.local_address()
 
     def getpeername(self) -> Any:
-        address = self.transport().peer_address()
+        address = self.begin_call().peer_address()  # raises unless it is connected
+        # The peer of a Unix socket is reported as unnamed.
         return "" if self._transport.is_unix else address
 
     # -- connections ------------------------------------------------------------------------------
 
     def bind(self, address: Any, /) -> None:
         """Bind to an IPv4 address, or create the name of a Unix socket."""
-        transport = self.transport()
+        transport = self.begin_call()
         try:
-            transport.bind(self._parse(address, creates=True))
+            transport.bind(self._parse_address(address, for_bind=True))
         except OSError as error:
             # With SO_REUSEPORT, Linux could let the sockets share the port. The simulator cannot, and
             # EADDRINUSE would look like a bug in the program.
@@ -274,22 +290,24 @@ class Socket(socket.socket):
             self._transport.path = _unix_name(address)
 
     def listen(self, backlog: int = 128, /) -> None:
-        self.transport().listen(_c_int(backlog))
+        self.begin_call().listen(_checked_c_int(backlog))
 
     def accept(self) -> tuple[Socket, Any]:
-        self._wait("socket.accept", self.transport().readable)
+        """Wait for a connection, and return a new socket for it with the peer's address."""
+        listener = self.begin_call()
+        self._wait_until("socket.accept", listener.readable)
         descriptor = self._kernel.add(self._transport.accept())
         accepted = Socket(proto=self._proto, fileno=descriptor)
         return accepted, accepted.getpeername()
 
     def connect(self, address: Any, /) -> None:
         """Start to connect, and wait for the result. A non-blocking socket raises EINPROGRESS instead."""
-        transport = self.transport()
-        transport.connect(self._parse(address))
+        transport = self.begin_call()
+        transport.connect(self._parse_address(address))
         if not self._may_wait() and not transport.writable():
             raise os_error(errno.EINPROGRESS)
         # The socket becomes writable when the attempt has ended, whether it has succeeded or failed.
-        self._wait("socket.connect", transport.writable)
+        self._wait_until("socket.connect", transport.writable)
         code = transport.take_error()
         if code:
             raise os_error(code)
@@ -305,12 +323,16 @@ class Socket(socket.socket):
         return 0
 
     def shutdown(self, how: int, /) -> None:
-        if _c_int(how) not in (socket.SHUT_RD, socket.SHUT_WR, socket.SHUT_RDWR):
+        if _checked_c_int(how) not in (socket.SHUT_RD, socket.SHUT_WR, socket.SHUT_RDWR):
             raise os_error(errno.EINVAL)
-        self.transport().shutdown(reading=how != socket.SHUT_WR, writing=how != socket.SHUT_RD)
+        ends_reading = how != socket.SHUT_WR
+        ends_writing = how != socket.SHUT_RD
+        self.begin_call().shutdown(ends_reading, ends_writing)
 
     def dup(self) -> Socket:
-        copy = Socket(proto=self._proto, fileno=self._kernel.add(self.transport()))
+        transport = self.begin_call()
+        new_descriptor = self._kernel.add(transport)
+        copy = Socket(proto=self._proto, fileno=new_descriptor)
         copy._timeout = self._timeout
         return copy
 
@@ -327,14 +349,13 @@ class Socket(socket.socket):
             self._fd = -1
             release(self._kernel, self._process, fd)
 
-    def _parse(self, address: Any, *, creates: bool = False) -> Address:
+    def _parse_address(self, address: Any, *, for_bind: bool = False) -> Address:
         """Validate an address from the program, and return the host and the port that it stands for.
 
-        Args:
-            creates: The address is for ``bind``, which creates the file of a Unix socket.
+        With ``for_bind``, this also creates the file of a Unix socket.
         """
         if self._transport.is_unix:
-            return self._parse_unix(address, creates)
+            return self._parse_unix_address(address, for_bind)
         if not isinstance(address, tuple) or len(address) != 2:
             raise TypeError(f"AF_INET address must be a pair (host, port), not {address!r}")
         host, port = address
@@ -342,27 +363,27 @@ class Socket(socket.socket):
             raise OverflowError("port must be 0-65535")
         return os.fsdecode(host), port
 
-    def _parse_unix(self, address: Any, creates: bool) -> Address:
+    def _parse_unix_address(self, address: Any, for_bind: bool) -> Address:
         """Validate the address of a Unix socket, and return the host and the port that stand for it.
 
         The simulated network knows only hosts and ports, so it represents the socket's name as a special port
-        on the loopback address. ``creates`` is true for ``bind``, which also creates the socket's file.
+        on the loopback address. With ``for_bind``, this also creates the socket's file.
         """
         is_bound = bool(self._transport.path)
-        if creates and is_bound:
+        if for_bind and is_bound:
             raise os_error(errno.EINVAL)
         name = _unix_name(address)
-        if creates and not name:
+        if for_bind and not name:
             refuse("socket.bind", "automatic names of Unix sockets are not simulated")
         # All paths to the socket's file give the same name here, and thus the same port.
-        canonical_name = unix_socket_name(os.fsdecode(name), creates=creates)
+        canonical_name = unix_socket_name(os.fsdecode(name), creates=for_bind)
         return LOOPBACK, unix_port(canonical_name)
 
     # -- data -------------------------------------------------------------------------------------
 
     def recvfrom(self, size: int, flags: int = 0, /) -> tuple[bytes, Any]:
         """Wait for data, and return at most ``size`` bytes with their sender, which is None for a stream."""
-        transport = self.transport()
+        transport = self.begin_call()
         if index(size) < 0:
             raise ValueError("negative buffersize in recv")
         # On a stream, a read of 0 bytes returns immediately. On a UDP socket, it waits for a datagram and
@@ -371,12 +392,9 @@ class Socket(socket.socket):
             return b"", None
         if transport.is_listening():
             raise os_error(errno.EINVAL if transport.is_unix else errno.ENOTCONN)
-        self._wait("socket.recv", transport.readable, flags)
+        self._wait_until("socket.recv", transport.readable, flags)
         data, sender = transport.receive(size, peek=bool(flags & _MSG_PEEK))
-        # MSG_WAITALL asks for exactly ``size`` bytes. It applies only on a blocking stream, and not together
-        # with a flag such as MSG_PEEK or MSG_DONTWAIT. MSG_NOSIGNAL means nothing for a read.
-        waits_for_all = (flags & ~_MSG_NOSIGNAL) == socket.MSG_WAITALL
-        if waits_for_all and self._is_fully_blocking() and self.type == SOCK_STREAM:
+        if _requests_full_read(flags) and self._is_fully_blocking() and self.type == SOCK_STREAM:
             data = Socket._receive_rest(self, data, size)
         return data, sender
 
@@ -391,7 +409,7 @@ class Socket(socket.socket):
         return data
 
     def recv(self, size: int, flags: int = 0, /) -> bytes:
-        if index(size) == 0:
+        if index(size) == 0:  # unlike ``recvfrom``, this consumes no datagram
             return b""
         data, _ = Socket.recvfrom(self, size, flags)
         return data
@@ -403,7 +421,8 @@ class Socket(socket.socket):
                 raise ValueError("negative buffersize in recv_into")
             if nbytes > len(view):
                 raise ValueError("buffer too small for requested bytes")
-            data, sender = Socket.recvfrom(self, nbytes or len(view), flags)
+            size = len(view) if nbytes == 0 else nbytes
+            data, sender = Socket.recvfrom(self, size, flags)
             view[: len(data)] = data
         return len(data), sender
 
@@ -439,14 +458,14 @@ class Socket(socket.socket):
 
     def send(self, data: Any, flags: int = 0, /) -> int:
         """Send data, and return how many bytes were accepted. As on Linux, a blocking socket sends all."""
-        transport = self.transport()
+        transport = self.begin_call()
         payload = bytes(memoryview(data))
-        self._wait("socket.send", transport.writable, flags)
+        self._wait_until("socket.send", transport.writable, flags)
         sent = transport.write(payload)
         # Only a fully blocking call continues after a partial write. A socket with a timeout does not,
         # because CPython gives it a non-blocking descriptor.
         while sent < len(payload) and self._is_fully_blocking() and not flags & _MSG_DONTWAIT:
-            self._wait("socket.send", transport.writable)
+            self._wait_until("socket.send", transport.writable)
             sent += transport.write(payload[sent:])
         return sent
 
@@ -473,11 +492,11 @@ class Socket(socket.socket):
             raise TypeError(f"sendto() takes 2 or 3 arguments ({len(args)} given)")
         data = bytes(memoryview(args[0]))
         flags = index(args[1]) if len(args) == 3 else 0
-        address = self._parse(args[-1])
+        address = self._parse_address(args[-1])
         if self.type == SOCK_STREAM:
             return Socket.send(self, data, flags)
-        transport = self.transport()
-        self._wait("socket.send", transport.writable, flags)
+        transport = self.begin_call()
+        self._wait_until("socket.send", transport.writable, flags)
         return transport.send_to(data, address)
 
     def sendmsg(
@@ -507,7 +526,14 @@ class Socket(socket.socket):
         return add_layers(raw, mode, size, is_duplex=True, **options)
 
     def sendfile(self, file: Any, offset: int = 0, count: int | None = None) -> int:
+        """Send a file's contents with ``send``. The base class would use ``os.sendfile``."""
         return self._sendfile_use_send(file, offset, count)  # type: ignore[attr-defined, no-any-return]
+
+
+def _requests_full_read(flags: int) -> bool:
+    """Return whether the flags of ``recv`` have MSG_WAITALL, and none that overrides it, such as MSG_PEEK."""
+    relevant_flags = flags & ~_MSG_NOSIGNAL  # this one means nothing for a read
+    return relevant_flags == socket.MSG_WAITALL
 
 
 def _unix_name(address: Any) -> str | bytes:
@@ -518,7 +544,7 @@ def _unix_name(address: Any) -> str | bytes:
     return name if name.startswith(b"\0") else os.fsdecode(name)
 
 
-def _c_int(value: int) -> int:
+def _checked_c_int(value: int) -> int:
     """Return an argument as an ``int``. Raise CPython's error if it does not fit a C ``int``."""
     if not -(1 << 31) <= index(value) < 1 << 31:
         raise OverflowError("Python int too large to convert to C int")
@@ -539,20 +565,20 @@ def _new_transport(family: int, kind: int) -> Transport:
     return transport
 
 
-def new_socket(kind: Any, *_: object, **__: object) -> socket.socket:
+def new_socket(socket_class: Any, *_: object, **__: object) -> socket.socket:
     """Stand in for ``socket.socket.__new__``, also for a program's subclasses."""
-    return _socket.socket.__new__(_simulated_class(kind))
+    return _socket.socket.__new__(_simulated_class(socket_class))
 
 
 @cache
-def _simulated_class(kind: type[socket.socket]) -> type[socket.socket]:
+def _simulated_class(socket_class: type[socket.socket]) -> type[socket.socket]:
     """Return the class to instantiate in place of ``socket.socket`` or one of its subclasses."""
-    if issubclass(kind, Socket):
-        return kind
-    if kind is Socket.__base__:  # ``socket.socket`` itself
+    if issubclass(socket_class, Socket):
+        return socket_class
+    if socket_class is Socket.__base__:  # ``socket.socket`` itself
         return Socket
     # In the new class, ``Socket`` comes between the subclass and ``socket.socket``.
-    return type(kind.__name__, (kind, Socket), {})
+    return type(socket_class.__name__, (socket_class, Socket), {})
 
 
 def socketpair(family: int | None = None, type: int = SOCK_STREAM, proto: int = 0) -> tuple[Socket, Socket]:
@@ -583,10 +609,10 @@ def getaddrinfo(host: Any, port: Any, family: int = 0, type: int = 0, proto: int
         raise socket.gaierror(socket.EAI_NONAME, f"lookup {name}: no such host")
     port_number = _port_number(port)
 
-    # There is one result for TCP and one for UDP, unless ``type`` or ``proto`` is given and excludes it.
+    # There is one result for TCP and one for UDP. A ``type`` or ``proto`` other than 0 selects among them.
     canonical_name = ""
     results = []
-    for kind, protocol in _PROTOCOLS.items():
+    for kind, protocol in _PROTOCOL_BY_TYPE.items():
         if type in (0, kind) and proto in (0, protocol):
             results.append((AF_INET, kind, protocol, canonical_name, (address, port_number)))
     return results
@@ -597,7 +623,7 @@ def _port_number(service: Any) -> int:
     try:
         port = int(service or 0)
     except ValueError:
-        port = _SERVICES.get(os.fsdecode(service), -1)  # an unknown name fails like a negative number
+        port = _PORT_BY_SERVICE.get(os.fsdecode(service), -1)  # an unknown name fails like a negative number
     if port < 0:
         raise socket.gaierror(socket.EAI_SERVICE, "Servname not supported for ai_socktype")
     return port
@@ -631,7 +657,7 @@ async def getaddrinfo_on_loop(loop: Any, host: Any, port: Any, **options: int) -
     if loop._default_executor is not None:
         return await _getaddrinfo_in_executor(loop, host, port, **options)
     # The real lookup would yield to the loop, and take a varying time. Keep both effects.
-    await asyncio.sleep(current_kernel().entropy.choice(_LOOKUP_SECONDS))
+    await asyncio.sleep(current_kernel().entropy.choice(_LOOKUP_DURATIONS_SECONDS))
     # If a fault has made the name server slow, the lookup needs a thread after all, or it would block the
     # loop.
     if lookup_seconds(host):

@@ -49,12 +49,28 @@ class _VerifyError(NamedTuple):
 
 
 #: The base class of ``ssl.SSLContext``. Its methods stay real, because a run replaces only the subclass's.
-_Context: Final[Any] = _ssl._SSLContext
+_RealContext: Final[Any] = _ssl._SSLContext
 _NO_CHECK_TIME: Final = 0x200000  # X509_V_FLAG_NO_CHECK_TIME
 _NOT_YET_VALID: Final = _VerifyError(9, "certificate is not yet valid")
 _EXPIRED: Final = _VerifyError(10, "certificate has expired")
-_HEADER_BYTES: Final = 5  # of a record: its type, version and length (RFC 8446, section 5.1)
-_HASHED_NAME: Final = re.compile(r"[0-9a-f]{8}\.r?\d+")  # the files that OpenSSL uses in a ``capath``
+_RECORD_HEADER_BYTES: Final = 5  # the type, version and length (RFC 8446, section 5.1)
+_CAPATH_FILE_NAME: Final = re.compile(r"[0-9a-f]{8}\.r?\d+")  # the files that OpenSSL uses in a ``capath``
+
+
+def _verify_flags(context: ssl.SSLContext) -> int:
+    """Return a context's X509_V_FLAG_* bits as a plain integer. ``context.verify_flags`` gives an enum."""
+    return int(_RealContext.verify_flags.__get__(context))
+
+
+def _new_session_without_date_check(context: ssl.SSLContext, /, *args: Any, **options: Any) -> Any:
+    """Call the real ``SSLContext._wrap_bio``, and return a session that ignores the dates of certificates."""
+    # A new session copies the flags of its context, so change them just while the session is created.
+    original_flags = _verify_flags(context)
+    _RealContext.verify_flags.__set__(context, original_flags | _NO_CHECK_TIME)
+    try:
+        return _RealContext._wrap_bio(context, *args, **options)
+    finally:
+        _RealContext.verify_flags.__set__(context, original_flags)
 
 
 class Session:
@@ -62,22 +78,12 @@ class Session:
 
     def __init__(self, context: ssl.SSLContext, *args: Any, **options: Any) -> None:
         """Create OpenSSL's session. The other arguments are those of ``SSLContext._wrap_bio``."""
-        # OpenSSL would check the certificates' dates on the real clock. A new session copies the flags of its
-        # context, so turn the check off in the context just while the session is created. The property
-        # ``context.verify_flags`` converts the flags to an enum. ``raw_flags`` is the descriptor of the C
-        # base class, which reads and writes them as a plain integer.
-        raw_flags = _Context.verify_flags
-        original_flags = raw_flags.__get__(context)
-        raw_flags.__set__(context, original_flags | _NO_CHECK_TIME)
-        try:
-            openssl = _Context._wrap_bio(context, *args, **options)
-        finally:
-            raw_flags.__set__(context, original_flags)
-        self._openssl = openssl  # has all other methods and attributes
+        # OpenSSL would check the dates on the real clock only, so this class checks them instead.
+        self._openssl = _new_session_without_date_check(context, *args, **options)
         self._clock = machine_of(current_process()).clock  # of the host that verifies
-        self._has_shaken_hands = False  # the handshake is complete, and its chain was accepted
+        self._is_handshake_complete = False  # and the peer's chain was accepted
         verifies_peer = context.verify_mode != ssl.CERT_NONE
-        ignores_dates = original_flags & _NO_CHECK_TIME  # the program itself has turned the check off
+        ignores_dates = _verify_flags(context) & _NO_CHECK_TIME  # the program has turned the check off
         #: The dates of the peer's certificates have yet to be checked. A client can still send its
         #: certificate after the handshake.
         self._must_check_dates = verifies_peer and not ignores_dates
@@ -95,18 +101,18 @@ class Session:
     def do_handshake(self) -> None:
         self._openssl.do_handshake()
         self._check_dates()
-        self._has_shaken_hands = True
+        self._is_handshake_complete = True
 
     def read(self, *args: Any) -> Any:
         """Decrypt data, after the handshake if necessary. A client's certificate can arrive with the data."""
-        if not self._has_shaken_hands:
+        if not self._is_handshake_complete:
             self.do_handshake()
         result = self._openssl.read(*args)
         self._check_dates()
         return result
 
     def write(self, data: Any) -> Any:
-        if not self._has_shaken_hands:
+        if not self._is_handshake_complete:
             self.do_handshake()
         return self._openssl.write(data)
 
@@ -156,14 +162,14 @@ class BlockingSession:
     """
 
     def __init__(self, context: ssl.SSLContext, sock: Socket, *args: Any, **options: Any) -> None:
-        self._socket = weakref.ref(sock)  # which owns this object
+        self._socket = weakref.ref(sock)  # weak, because the socket owns this object
         self._incoming = ssl.MemoryBIO()  # received bytes that OpenSSL has not consumed
         self._outgoing = ssl.MemoryBIO()  # bytes that OpenSSL has just produced
         self._session = Session(context, self._incoming, self._outgoing, *args, **options)
         self._unsent = bytearray()  # produced bytes that the socket has not accepted yet
         self._header = b""  # the received part of the next record's header
         self._missing_body_bytes = 0  # the bytes that the current record's body still lacks
-        self._unfinished_write: int | None = None  # the size of a write that the caller has to repeat
+        self._unfinished_write_size: int | None = None  # of a write that the caller has to repeat
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._session, name)
@@ -177,21 +183,21 @@ class BlockingSession:
 
     def do_handshake(self) -> None:
         """Perform the handshake, and send its last messages."""
-        call = self._begin("handshake")
-        self._perform(call, self._session.do_handshake)
+        operation = self._begin_operation("handshake")
+        self._retry_until_done(operation, self._session.do_handshake)
         # OpenSSL ignores that a client has left before the server could send its session tickets.
         with suppress(ConnectionError):
-            self._flush(call)
+            self._send_all(operation)
 
     def read(self, *args: Any) -> Any:
         """Decrypt data as ``Session.read`` does, and receive from the socket until there is some."""
-        call = self._begin("read")
-        result = self._perform(call, self._session.read, *args)
+        operation = self._begin_operation("read")
+        result = self._retry_until_done(operation, self._session.read, *args)
         # A read can make OpenSSL produce bytes too, such as a reply to a key update.
         # Ignore a failure to send them, because raising would lose the data that was just read. The
         # connection stays broken, so a later operation reports the failure.
         with suppress(OSError):
-            self._send(call.transport)
+            self._send_without_waiting(operation.transport)
         return result
 
     def write(self, data: Any) -> int:
@@ -200,38 +206,38 @@ class BlockingSession:
         If sending times out or would block, this raises although the data is already encrypted. As with
         OpenSSL, the caller must then repeat the call with the same data, and that call only sends the rest.
         """
-        call = self._begin("write")
-        if self._unfinished_write is None:
-            size: int = self._perform(call, self._session.write, data)
+        operation = self._begin_operation("write")
+        if self._unfinished_write_size is None:
+            size: int = self._retry_until_done(operation, self._session.write, data)
         else:
             # This is such a repetition. OpenSSL rejects it if it has less data than the first call.
-            size = self._unfinished_write
+            size = self._unfinished_write_size
             if memoryview(data).nbytes < size:
                 raise ssl.SSLError(ssl.SSL_ERROR_SSL, "[SSL: BAD_LENGTH] bad length")
-        self._unfinished_write = size  # stays set if ``_flush`` raises
-        self._flush(call)
-        self._unfinished_write = None
+        self._unfinished_write_size = size  # stays set if ``_send_all`` raises
+        self._send_all(operation)
+        self._unfinished_write_size = None
         return size
 
     def shutdown(self) -> Socket:
         """Exchange the ``close_notify`` alerts with the peer, and return the plain socket."""
-        call = self._begin("read")
-        self._perform(call, self._session.shutdown)
-        self._flush(call)
-        return call.socket
+        operation = self._begin_operation("read")  # as in CPython, a timeout is reported as that of a read
+        self._retry_until_done(operation, self._session.shutdown)
+        self._send_all(operation)
+        return operation.socket
 
-    def _begin(self, operation: str) -> _Call:
+    def _begin_operation(self, name: str) -> _Operation:
         """Begin a "handshake", "read" or "write" on the socket. Raise ``SSLError`` if that has been freed."""
         sock = self._socket()
         if sock is None:
             raise ssl.SSLError(ssl.SSL_ERROR_SSL, "Underlying socket connection gone")
-        return _Call(sock, operation)
+        return _Operation(sock, name)
 
-    def _perform(self, call: _Call, function: Callable[..., Any], *args: Any) -> Any:
+    def _retry_until_done(self, operation: _Operation, function: Callable[..., Any], *args: Any) -> Any:
         """Call a function of the TLS session until it no longer needs bytes from the peer. Return its result.
 
         Args:
-            call: The operation of the program that this is part of, with its socket and its timeout.
+            operation: The program's call that this is part of, with its socket and its timeout.
         """
         while True:
             try:
@@ -239,55 +245,54 @@ class BlockingSession:
             except ssl.SSLWantReadError:  # OpenSSL needs more bytes from the peer
                 pass
             except ssl.SSLError as error:
-                self._send_alert(call.transport, error)  # reports the failure to the peer
+                self._send_alert(operation.transport, error)
                 raise
-            # Send what OpenSSL has produced so far, and receive or wait for the peer's bytes. Then retry.
-            self._exchange(call)
+            self._send_and_receive(operation)
 
-    def _exchange(self, call: _Call) -> None:
+    def _send_and_receive(self, operation: _Operation) -> None:
         """Send what OpenSSL has produced. Then pass it received bytes, or wait until there may be some."""
-        transport = call.transport
+        transport = operation.transport
         try:
-            self._send(transport)
+            self._send_without_waiting(transport)
         except BrokenPipeError:
             # The peer has closed the connection. If it has first sent an alert with the reason, go on to read
             # that, so that the program gets the TLS error instead of EPIPE.
             if not transport.readable():
                 raise
         if transport.readable():
-            self._receive(transport)
+            self._receive_within_record(transport)
             return
 
         # Also wake up when more can be sent: the peer may need the unsent bytes before it can respond.
         def can_progress() -> bool:
             return transport.readable() or (bool(self._unsent) and transport.writable())
 
-        call.wait(can_progress, ssl.SSL_ERROR_WANT_READ)
+        operation.wait(can_progress, ssl.SSL_ERROR_WANT_READ)
 
     def _send_alert(self, transport: Transport, error: ssl.SSLError) -> None:
         """Try to send the alert with which OpenSSL notifies the peer of ``error``."""
         # The dates of certificates are checked by ``Session``, after OpenSSL has produced the end of a
         # successful handshake. If they are the cause, the peer must not receive those bytes, so discard them.
         if getattr(error, "verify_code", None) in (_EXPIRED.code, _NOT_YET_VALID.code):
-            self._outgoing.read()
+            self._outgoing.read()  # empties the buffer
         with suppress(OSError):  # the caller raises ``error``, which matters more
-            self._send(transport)
+            self._send_without_waiting(transport)
 
-    def _send(self, transport: Transport) -> None:
+    def _send_without_waiting(self, transport: Transport) -> None:
         """Send as much as the socket accepts without waiting."""
         self._unsent += self._outgoing.read()
         while self._unsent and transport.writable():
             sent = transport.write(bytes(self._unsent))
             del self._unsent[:sent]
 
-    def _flush(self, call: _Call) -> None:
+    def _send_all(self, operation: _Operation) -> None:
         """Send all bytes that OpenSSL has produced, and wait for the socket if necessary."""
-        self._send(call.transport)
+        self._send_without_waiting(operation.transport)
         while self._unsent:
-            call.wait(call.transport.writable, ssl.SSL_ERROR_WANT_WRITE)
-            self._send(call.transport)
+            operation.wait(operation.transport.writable, ssl.SSL_ERROR_WANT_WRITE)
+            self._send_without_waiting(operation.transport)
 
-    def _receive(self, transport: Transport) -> None:
+    def _receive_within_record(self, transport: Transport) -> None:
         """Pass bytes from the socket to OpenSSL, but none beyond the end of the current TLS record.
 
         Later bytes must stay in the socket. ``select`` has to report the next record, and after ``unwrap``
@@ -298,7 +303,7 @@ class BlockingSession:
         if is_in_body:
             size = self._missing_body_bytes
         else:
-            size = _HEADER_BYTES - len(self._header)
+            size = _RECORD_HEADER_BYTES - len(self._header)
         data = transport.read(size)
         # The peer has closed the connection. OpenSSL decides whether that is an error.
         if not data:
@@ -310,22 +315,22 @@ class BlockingSession:
             self._missing_body_bytes -= len(data)
             return
         self._header += data
-        if len(self._header) == _HEADER_BYTES:
+        if len(self._header) == _RECORD_HEADER_BYTES:
             # The last two bytes of the header are the length of the body.
             self._missing_body_bytes = int.from_bytes(self._header[-2:])
             self._header = b""
 
 
-class _Call:
+class _Operation:
     """One operation on a TLS socket, with its deadline. Creating it begins a system call."""
 
-    def __init__(self, sock: Socket, operation: str) -> None:
+    def __init__(self, sock: Socket, name: str) -> None:
         self.socket = sock  # kept alive during the operation
-        self.transport = Socket.transport(sock)  # the kernel's side of the socket
-        self._operation = operation  # "handshake", "read" or "write"
+        self.transport = Socket.begin_call(sock)  # the kernel's side of the socket
+        self._name = name  # "handshake", "read" or "write"
         self._timeout = sock.gettimeout()  # in seconds; None: no limit
         self._clock = machine_of(self.transport.process).clock  # measures the timeout
-        self._began = self._clock.monotonic_ns()  # on that clock
+        self._started_ns = self._clock.monotonic_ns()
 
     def wait(self, ready: Callable[[], bool], code: int) -> None:
         """Block until ``ready()`` is true, or raise ``TimeoutError`` when the operation's time is up.
@@ -341,12 +346,12 @@ class _Call:
         seconds_left = self._timeout
         # The timeout covers the whole operation, which can wait several times.
         if seconds_left is not None:
-            seconds_left -= (self._clock.monotonic_ns() - self._began) / 1e9
+            seconds_left -= (self._clock.monotonic_ns() - self._started_ns) / 1e9
         # The wait also ends if another thread closes the socket, which makes ``fileno`` return -1.
-        call = f"SSLSocket.{self._operation}"
+        call = f"SSLSocket.{self._name}"
         if not block(call, lambda: self.socket.fileno() < 0 or ready(), seconds_left, self.transport.changed):
-            raise TimeoutError(f"The {self._operation} operation timed out")
-        Socket.transport(self.socket)  # raises EBADF if the socket was closed during the wait
+            raise TimeoutError(f"The {self._name} operation timed out")
+        Socket.begin_call(self.socket)  # raises EBADF if the socket was closed during the wait
 
 
 # -- files ----------------------------------------------------------------------------------------
@@ -385,13 +390,13 @@ def load_cert_chain(
 ) -> None:
     """Stand in for ``SSLContext.load_cert_chain``."""
     with _readable_by_openssl(certfile) as certificate, _readable_by_openssl(keyfile) as key:
-        _Context.load_cert_chain(context, certificate, key, password)
+        _RealContext.load_cert_chain(context, certificate, key, password)
 
 
 def load_dh_params(context: ssl.SSLContext, path: Any, /) -> None:
     """Stand in for ``SSLContext.load_dh_params``."""
     with _readable_by_openssl(path) as parameters, harness():
-        _Context.load_dh_params(context, parameters)
+        _RealContext.load_dh_params(context, parameters)
 
 
 def load_verify_locations(
@@ -402,26 +407,29 @@ def load_verify_locations(
     OpenSSL can only read real files. It gets a temporary copy of a simulated ``cafile``, and the simulated
     files in the directory ``capath`` are loaded one by one.
     """
-    # If the directory exists on the real disk, OpenSSL can search it itself.
-    real_directory = None if capath is None else find_real_node(capath)
-    real_capath = None if real_directory is None else real_directory.real
+    real_capath = None if capath is None else _real_directory_path(capath)  # OpenSSL searches this itself
     with _readable_by_openssl(cafile) as real_cafile:
-        has_simulated_capath = capath is not None and real_directory is None
-        has_only_simulated_capath = has_simulated_capath and real_cafile is None and cadata is None
-        # The real method raises ``TypeError`` if all three locations are None, so skip it if the only
-        # location is a simulated directory.
-        if not has_only_simulated_capath:
-            _Context.load_verify_locations(context, real_cafile, real_capath, cadata)
+        has_real_location = real_cafile is not None or real_capath is not None or cadata is not None
+        # Without any argument, the real method raises ``TypeError``. That is correct only if the program has
+        # passed none, and not if it has passed just a simulated directory.
+        if has_real_location or capath is None:
+            _RealContext.load_verify_locations(context, real_cafile, real_capath, cadata)
     # Even a real directory can have further files that a program has written to the simulated disk.
     if capath is not None and os.path.isdir(capath):
         _load_simulated_certificates(context, os.fsdecode(capath))
+
+
+def _real_directory_path(path: Any) -> str | None:
+    """Return where a directory is on the real disk, or None if it is missing or only simulated."""
+    node = find_real_node(path)
+    return None if node is None else node.real
 
 
 def _load_simulated_certificates(context: ssl.SSLContext, directory: str) -> None:
     """Load the files of a ``capath`` that exist only on the simulated disk, where OpenSSL cannot see them."""
     for name in sorted(os.listdir(directory)):
         path = os.path.join(directory, name)
-        if _HASHED_NAME.fullmatch(name) and real_path_of(path) is None and os.path.isfile(path):
+        if _CAPATH_FILE_NAME.fullmatch(name) and real_path_of(path) is None and os.path.isfile(path):
             load_verify_locations(context, path)
 
 
@@ -432,7 +440,7 @@ def set_default_verify_paths(context: ssl.SSLContext) -> None:
     """
     # OpenSSL loads what it finds on the real disk. The rest of this function adds the simulated files, and
     # like OpenSSL ignores those that are missing or invalid.
-    _Context.set_default_verify_paths(context)
+    _RealContext.set_default_verify_paths(context)
     file = os.environ.get("SSL_CERT_FILE")
     directory = os.environ.get("SSL_CERT_DIR")
     with suppress(OSError):

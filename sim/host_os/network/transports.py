@@ -31,7 +31,7 @@ __all__ = ["Address", "Channel", "TcpTransport", "Transport", "UdpTransport", "c
 Address: TypeAlias = tuple[str, int]
 
 #: The SO_LINGER values, on Unix and on Windows, that make ``close`` reset the connection.
-_LINGER_TO_RESET: Final = (struct.pack("ii", 1, 0), struct.pack("HH", 1, 0))
+_LINGER_VALUES_THAT_RESET: Final = (struct.pack("ii", 1, 0), struct.pack("HH", 1, 0))
 _DATAGRAM_BYTES_MAX: Final = 65_507
 _SEND_BUFFER_BYTES: Final = 16_384  # the initial size on Linux, from which the buffer grows
 _SEGMENT_BYTES: Final = 1448  # the payload of one TCP packet on Ethernet
@@ -120,17 +120,17 @@ class TcpTransport(Transport):
 
     def __init__(self) -> None:
         super().__init__()
-        self._bound: SimListener | None = None  # holds the local address; listens if it has a backlog
+        self._listener: SimListener | None = None  # from ``bind``; listens once it has a backlog
         self._attempt: ConnectionAttempt | None = None  # exists while the socket is connecting
         self._endpoint: Endpoint | None = None  # this end of the connection, once it is established
         self._connect_error = 0  # the errno of a failed attempt, until the program has received it
         self._has_reported_error = False  # Linux reports the error of a connection only once
-        self._shut_reading = False  # after ``shutdown`` with SHUT_RD or SHUT_RDWR
-        self._shut_writing = False  # after ``shutdown`` with SHUT_WR or SHUT_RDWR
-        self._sent = 0  # the total of bytes that the program has written
-        self._received = 0  # the total of bytes that the program has read
-        self._seen = 0  # the position in the stream up to which the program knows that data has arrived
-        self._choices = current_kernel().io_choices  # random source for short reads and writes
+        self._is_reading_shut_down = False  # after ``shutdown`` with SHUT_RD or SHUT_RDWR
+        self._is_writing_shut_down = False  # after ``shutdown`` with SHUT_WR or SHUT_RDWR
+        self._bytes_written = 0  # by the program, in total
+        self._bytes_read = 0  # by the program, in total
+        self._bytes_seen = 0  # read, or shown by a peek or FIONREAD, in total
+        self._rng = current_kernel().io_choices  # random source for short reads and writes
         self._keepalive_settings: KeepaliveSettings | None = None  # None while SO_KEEPALIVE is off
         self._keepalive: Keepalive | None = None  # exists once the socket is connected too
 
@@ -144,22 +144,25 @@ class TcpTransport(Transport):
             self._keepalive = Keepalive(self._endpoint, settings)
 
     def is_listening(self) -> bool:
-        return self._bound is not None and self._bound.backlog > 0
+        return self._listener is not None and self._listener.backlog > 0
 
     def available(self) -> int:
         """Return the number of received bytes that the program has not read (FIONREAD)."""
         if self.is_listening():
             raise os_error(errno.EINVAL)
         count = 0 if self._endpoint is None else self._endpoint.available
-        self._seen = self._received + count  # the next read must not return less than this promises
+        self._bytes_seen = self._bytes_read + count  # the next read must not return less than this promises
         return count
 
     def local_address(self) -> Address:
-        bound = self._endpoint or self._bound
-        return (ANY, 0) if bound is None else _split(bound.address)
+        if self._endpoint is not None:
+            return _split_address(self._endpoint.address)
+        if self._listener is not None:
+            return _split_address(self._listener.address)
+        return ANY, 0
 
     def peer_address(self) -> Address:
-        return _split(self._connected().remote)
+        return _split_address(self._require_endpoint().remote)
 
     def take_error(self) -> int:
         """Return the errno of a failed attempt or of a broken connection, or 0. Each is returned once."""
@@ -171,41 +174,41 @@ class TcpTransport(Transport):
         return code
 
     def bind(self, address: Address) -> None:
-        if self._bound or self._endpoint or self._attempt:
+        if self._listener or self._endpoint or self._attempt:
             raise os_error(errno.EINVAL)
         # A listener with a backlog of 0 only reserves the port. ``listen`` raises the backlog later.
-        self._bound = NetworkPort(self.process, self.network).listen_now(*address, backlog=0)
-        self._bound.waiter = self.changed
+        self._listener = NetworkPort(self.process, self.network).listen_now(*address, backlog=0)
+        self._listener.waiter = self.changed  # a new connection wakes the callers that wait for this socket
 
     def listen(self, backlog: int) -> None:
         """Start to accept connections. An unbound socket first gets a free port."""
         if self._endpoint or self._attempt:
             raise os_error(errno.EINVAL)
-        if self._bound is None:
+        if self._listener is None:
             self.bind((ANY, 0))
-        assert self._bound is not None
-        self._bound.backlog = max(backlog, 0) + 1  # Linux queues one more connection than requested
+        assert self._listener is not None
+        self._listener.backlog = max(backlog, 0) + 1  # Linux queues one more connection than requested
 
     def accept(self) -> Transport:
         """Return a socket for the next connection. It inherits this listener's options."""
-        if self._bound is None or not self._bound.backlog:  # it is not listening
+        if self._listener is None or not self._listener.backlog:  # it is not listening
             raise os_error(errno.EINVAL)
         accepted = TcpTransport()
         accepted.options = dict(self.options)
         accepted.is_unix = self.is_unix
         accepted.path = self.path
         accepted.set_keepalive(self._keepalive_settings)
-        endpoint = self._bound.accept_now()
+        endpoint = self._listener.accept_now()
         # Several processes can share a listener. The connection must end with the one that accepts it.
         endpoint.move_to(accepted.process)
-        accepted._attach(endpoint)
+        accepted._attach_endpoint(endpoint)
         return accepted
 
     def move_to(self, process: Process) -> None:
         """Tie the listener, the connection or the connection attempt to the lifetime of ``process``."""
         super().move_to(process)
-        if self._bound is not None:
-            self._bound.move_to(process)
+        if self._listener is not None:
+            self._listener.move_to(process)
         if self._endpoint is not None:
             self._endpoint.move_to(process)
         if self._attempt is not None:
@@ -223,9 +226,8 @@ class TcpTransport(Transport):
         host, port = address
         ip = self._destination_of(host)
         _, source_port = self.local_address()  # 0 unless the program has bound the socket
-        # A simulated Tercet cluster needs to know whether it has clients whose requests its checkers cannot
-        # see. Tercet's own client does not use the ``socket`` module, so any connection that is made here to
-        # the cluster's client port comes from such a client. Record the port for that check.
+        # If this is a Tercet cluster's client port, the cluster learns that it has a client whose requests
+        # its checkers cannot see. Tercet's own client does not use the ``socket`` module.
         self.network.socket_api_ports.add(port)
         self._attempt = ConnectionAttempt(self.network, self.process, ip, port, source_port)
         self._attempt.waiter = self  # the attempt calls our ``fire`` when it has a result
@@ -246,10 +248,10 @@ class TcpTransport(Transport):
             self._connect_error = attempt.error
             attempt.abort()  # also resets the connection, if the attempt has already created one
         else:
-            self._attach(attempt.endpoint)
+            self._attach_endpoint(attempt.endpoint)
         return self.changed.fire()
 
-    def _attach(self, endpoint: Endpoint) -> None:
+    def _attach_endpoint(self, endpoint: Endpoint) -> None:
         """Make this socket one end of an established connection."""
         self._endpoint = endpoint
         endpoint.notify(self.changed)
@@ -257,27 +259,24 @@ class TcpTransport(Transport):
         self.set_keepalive(self._keepalive_settings)
 
     def readable(self) -> bool:
+        """Return whether a read, or ``accept`` on a listening socket, would not block."""
         if self._endpoint is not None:
-            return self._endpoint.readable or self._shut_reading
-        if self._bound is not None and self._bound.backlog:  # it is listening
-            return self._bound.readable
+            return self._endpoint.readable or self._is_reading_shut_down
+        if self._listener is not None and self._listener.backlog:  # it is listening
+            return self._listener.readable
         return self._attempt is None  # a read of an unconnected socket fails immediately
 
     def writable(self) -> bool:
+        """Return whether a write would not block. That includes a write that would fail."""
         if self._endpoint is not None:
-            return self._shut_writing or self._endpoint.poll_writable()
+            return self._is_writing_shut_down or self._endpoint.poll_writable()
         return self._attempt is None  # a write to an unconnected socket fails immediately
 
     def events(self) -> int:
         """Return the mask that Linux's ``poll`` reports for a TCP socket in this state."""
         endpoint = self._endpoint
         if endpoint is None:
-            # A listener is readable when a connection waits. A socket that is connecting reports nothing.
-            if self._attempt is not None or self.is_listening():
-                return POLLIN if self.readable() else 0
-            if self._connect_error:
-                return POLLIN | POLLOUT | POLLHUP | POLLRDHUP | POLLERR
-            return POLLOUT | POLLHUP  # it is not connected
+            return self._events_without_connection()
 
         # The connection is broken, so no call would block. POLLERR lasts until the program has the error.
         if endpoint.error:
@@ -289,15 +288,24 @@ class TcpTransport(Transport):
         events = 0
         # An event means that a call would not block. After ``shutdown``, a write fails and a read
         # returns the end of the stream, so the direction that was shut down counts as ready.
-        if self._shut_writing or endpoint.poll_writable():
+        if self._is_writing_shut_down or endpoint.poll_writable():
             events |= POLLOUT
-        if self._shut_reading or endpoint.peer_has_finished:
+        if self._is_reading_shut_down or endpoint.peer_has_finished:
             events |= POLLIN | POLLRDHUP
-            if self._shut_writing:  # both directions have ended
+            if self._is_writing_shut_down:  # both directions have ended
                 events |= POLLHUP
         elif endpoint.available:
             events |= POLLIN
         return events
+
+    def _events_without_connection(self) -> int:
+        """Return the mask for ``poll`` while the socket is listening, connecting or unconnected."""
+        # A listener is readable when a connection waits. A socket that is connecting reports nothing.
+        if self._attempt is not None or self.is_listening():
+            return POLLIN if self.readable() else 0
+        if self._connect_error:
+            return POLLIN | POLLOUT | POLLHUP | POLLRDHUP | POLLERR
+        return POLLOUT | POLLHUP
 
     def _choose_read_size(self, endpoint: Endpoint, size: int) -> int:
         """Return how many bytes a read gets, if ``size`` are both requested and available.
@@ -306,7 +314,9 @@ class TcpTransport(Transport):
         if the data has only just arrived, the seed can end the read after any packet. That exposes programs
         which expect a whole message from one ``recv``.
         """
-        if self._seen > self._received:  # a peek or FIONREAD has already shown the data to the program
+        if (
+            self._bytes_seen > self._bytes_read
+        ):  # a peek or FIONREAD has already shown the data to the program
             return size
         sender = endpoint.arriving_from(_PACKET_GAP_NS)
         if sender is None:  # the data is so old that all of its packets would have arrived by now
@@ -315,12 +325,17 @@ class TcpTransport(Transport):
         # depends on the size, so splitting such a message would make those runs differ.
         if endpoint.has_unread_handshake:
             return size
-        # ``send_ends`` has the stream positions at which the sender's latest calls of ``send`` ended. If the
-        # program has read up to the last but one, then all unread data comes from the last call.
-        is_from_one_send = len(sender.send_ends) < 2 or sender.send_ends[-2] <= self._received
-        if is_from_one_send and size <= _SEGMENT_BYTES:  # the usual case: there is only one packet
+        if size <= _SEGMENT_BYTES and self._is_unread_data_from_one_send(sender):  # it is a single packet
             return size
         return self._choose_packet_end(sender, size)
+
+    def _is_unread_data_from_one_send(self, sender: Endpoint) -> bool:
+        """Return whether the program has read everything but the data of the peer's latest ``send``."""
+        # ``send_ends`` has the stream positions at which the latest calls of ``send`` ended.
+        if len(sender.send_ends) < 2:
+            return True
+        start_of_latest_send = sender.send_ends[-2]
+        return self._bytes_read >= start_of_latest_send
 
     def _choose_packet_end(self, sender: Endpoint, size: int) -> int:
         """Return ``size``, or at random a smaller number of the unread bytes at which a packet would end.
@@ -330,11 +345,12 @@ class TcpTransport(Transport):
         is_loopback = sender.process.host is self.process.host
         segment = _LOOPBACK_SEGMENT_BYTES if is_loopback else _SEGMENT_BYTES
         # Convert the positions in the stream to offsets in the unread data.
-        send_ends = [end - self._received for end in sender.send_ends if 0 < end - self._received < size]
+        offsets = [position - self._bytes_read for position in sender.send_ends]
+        send_ends = [offset for offset in offsets if 0 < offset < size]
         has_several_packets = bool(send_ends) or size > segment
-        if has_several_packets and self._choices.random() < _SHORT_READ_PROBABILITY:
+        if has_several_packets and self._rng.random() < _SHORT_READ_PROBABILITY:
             segment_ends = range(segment, size, segment)
-            return self._choices.choice([*send_ends, *segment_ends])
+            return self._rng.choice([*send_ends, *segment_ends])
         return size
 
     def receive(self, size: int, peek: bool) -> tuple[bytes, Address | None]:
@@ -349,9 +365,9 @@ class TcpTransport(Transport):
         data = self._endpoint.receive_now(read_size, peek)
         if peek:
             # The program has now seen these bytes, so the seed must not shorten the next read.
-            self._seen = max(self._seen, self._received + len(data))
+            self._bytes_seen = max(self._bytes_seen, self._bytes_read + len(data))
         else:
-            self._received += len(data)
+            self._bytes_read += len(data)
         if not data:  # an error is reported only after the data that has arrived before it
             code = self.take_error()
             if code:
@@ -362,41 +378,47 @@ class TcpTransport(Transport):
         """Send a prefix of ``data`` without waiting, and return its length."""
         endpoint = self._endpoint
         # Linux reports the cause of a broken connection once, and EPIPE from then on.
-        if endpoint is None or endpoint.error or self._shut_writing:
+        if endpoint is None or endpoint.error or self._is_writing_shut_down:
             raise os_error(self.take_error() or errno.EPIPE)
         if is_tls_handshake(data):
             # Two runs with the same seed must have the same digest, a hash that includes the bytes that they
             # send. Encrypted bytes differ in every run, so leave this connection's bytes out of it.
             endpoint.start_tls()
-        # A real send buffer always has room for its initial size, and may or may not have grown beyond it.
-        # The seed decides, which exposes programs that ignore the result of ``send``.
-        buffer_size = self.options.get((SOL_SOCKET, SO_SNDBUF), _SEND_BUFFER_BYTES)
-        guaranteed_size = min(buffer_size, _SEND_BUFFER_BYTES)
-        if len(data) > guaranteed_size and self._choices.random() < _SHORT_WRITE_PROBABILITY:
-            accepted_size = self._choices.randrange(guaranteed_size, len(data))
-            data = data[:accepted_size]
-        sent = endpoint.try_send(data)
-        self._sent += sent
+        accepted_size = self._choose_write_size(len(data))
+        sent = endpoint.try_send(data[:accepted_size])
+        self._bytes_written += sent
         # Remember where the latest writes have ended in the stream. The peer's reads may stop at these
         # positions, because a packet ends there.
-        endpoint.send_ends.append(self._sent)
+        endpoint.send_ends.append(self._bytes_written)
         del endpoint.send_ends[:-_SEND_ENDS_MAX]
         return sent
 
+    def _choose_write_size(self, size: int) -> int:
+        """Return how many bytes of a write of ``size`` bytes the send buffer accepts.
+
+        A real buffer always has room for its initial size, and may or may not have grown beyond it. The seed
+        decides, which exposes programs that ignore the result of ``send``.
+        """
+        buffer_size = self.options.get((SOL_SOCKET, SO_SNDBUF), _SEND_BUFFER_BYTES)
+        guaranteed_size = min(buffer_size, _SEND_BUFFER_BYTES)
+        if size > guaranteed_size and self._rng.random() < _SHORT_WRITE_PROBABILITY:
+            return self._rng.randrange(guaranteed_size, size)
+        return size
+
     def shutdown(self, reading: bool, writing: bool) -> None:
         """End one or both directions of the connection. A listening socket stops listening instead."""
-        if self._bound is not None and self.is_listening():
+        if self._listener is not None and self.is_listening():
             # Servers do this to end a blocked ``accept``. With a backlog of 0, the socket is only bound.
-            self._bound.backlog = 0
+            self._listener.backlog = 0
             self.changed.fire()
             return
-        endpoint = self._connected()
+        endpoint = self._require_endpoint()
         if endpoint.gone:  # as on Linux, a connection that has already ended counts as not connected
             raise os_error(errno.ENOTCONN)
         if reading:
-            self._shut_reading = True
-        if writing and not self._shut_writing:
-            self._shut_writing = True
+            self._is_reading_shut_down = True
+        if writing and not self._is_writing_shut_down:
+            self._is_writing_shut_down = True
             endpoint.close_sending()
         self.changed.fire()
 
@@ -405,13 +427,13 @@ class TcpTransport(Transport):
         if self._attempt is not None:
             self._attempt.abort()
         if self._endpoint is not None:
-            if self.options.get((SOL_SOCKET, SO_LINGER)) in _LINGER_TO_RESET:
+            if self.options.get((SOL_SOCKET, SO_LINGER)) in _LINGER_VALUES_THAT_RESET:
                 self._endpoint.cut(reset=True)
             self._endpoint.close()
-        if self._bound is not None:
-            self._bound.close()
+        if self._listener is not None:
+            self._listener.close()
 
-    def _connected(self) -> Endpoint:
+    def _require_endpoint(self) -> Endpoint:
         """Return this end of the connection. Raise ``OSError`` (ENOTCONN) if there is none."""
         if self._endpoint is None:
             raise os_error(errno.ENOTCONN)
@@ -425,38 +447,40 @@ class UdpTransport(Transport):
 
     def __init__(self) -> None:
         super().__init__()
-        self._bound: SimDatagramSocket | None = None  # has the port and the received datagrams, once bound
+        self._bound_socket: SimDatagramSocket | None = None  # has the port and the received datagrams
 
     def local_address(self) -> Address:
         """Return the IP address and the port that ``getsockname`` reports."""
-        if self._bound is None:
+        if self._bound_socket is None:
             return ANY, 0
-        peer = self._bound.peer
-        if peer is None and self._bound.ip is None:  # it is bound to all addresses, and not connected
-            return ANY, self._bound.port
+        peer = self._bound_socket.peer
+        if peer is None and self._bound_socket.ip is None:  # it is bound to all addresses, and not connected
+            return ANY, self._bound_socket.port
         # The socket is bound to one address or is connected. Report the address from which it sends to its
         # peer.
-        return self._bound.source(peer), self._bound.port
+        return self._bound_socket.source(peer), self._bound_socket.port
 
     def peer_address(self) -> Address:
-        if self._bound is None or self._bound.peer is None:
+        if self._bound_socket is None or self._bound_socket.peer is None:
             raise os_error(errno.ENOTCONN)
-        return self._bound.peer
+        return self._bound_socket.peer
 
     def take_error(self) -> int:
-        if self._bound is None or not self._bound.refused:
+        """Return ECONNREFUSED once if an earlier datagram has found no receiver, and otherwise 0."""
+        if self._bound_socket is None or not self._bound_socket.refused:
             return 0
-        self._bound.refused = False
+        self._bound_socket.refused = False
         return errno.ECONNREFUSED
 
     def bind(self, address: Address) -> None:
-        if self._bound is not None:
+        if self._bound_socket is not None:
             raise os_error(errno.EINVAL)
-        self._bound = NetworkPort(self.process, self.network).listen_udp_now(*address)
-        self._bound.waiter = self.changed
+        self._bound_socket = NetworkPort(self.process, self.network).listen_udp_now(*address)
+        self._bound_socket.waiter = self.changed  # a datagram wakes the callers that wait for this socket
 
     def connect(self, address: Address) -> None:
-        peer = self._resolve(address)
+        """Set the default destination. This sends nothing."""
+        peer = self._resolve_destination(address)
         self._ensure_bound().peer = peer
 
     def shutdown(self, reading: bool, writing: bool) -> None:
@@ -464,13 +488,16 @@ class UdpTransport(Transport):
         self.peer_address()
 
     def readable(self) -> bool:
-        return self._bound is not None and (bool(self._bound.queue) or self._bound.refused)
+        """Return whether a read would not block, because a datagram or an error is waiting."""
+        return self._bound_socket is not None and (
+            bool(self._bound_socket.queue) or self._bound_socket.refused
+        )
 
     def available(self) -> int:
         """Return the size of the next datagram, or 0 if there is none."""
-        if self._bound is None or not self._bound.queue:
+        if self._bound_socket is None or not self._bound_socket.queue:
             return 0
-        data, _ = self._bound.queue[0]
+        data, _ = self._bound_socket.queue[0]
         return len(data)
 
     def events(self) -> int:
@@ -479,10 +506,10 @@ class UdpTransport(Transport):
         POLLERR means that an earlier datagram from this socket has found no receiver.
         """
         events = POLLOUT
-        if self._bound is not None:
-            if self._bound.queue:
+        if self._bound_socket is not None:
+            if self._bound_socket.queue:
                 events |= POLLIN
-            if self._bound.refused:
+            if self._bound_socket.refused:
                 events |= POLLERR
         return events
 
@@ -501,9 +528,9 @@ class UdpTransport(Transport):
         return data[:size], sender
 
     def write(self, data: bytes) -> int:
-        if self._bound is None or self._bound.peer is None:
+        if self._bound_socket is None or self._bound_socket.peer is None:
             raise os_error(errno.EDESTADDRREQ)
-        return self.send_to(data, self._bound.peer)
+        return self.send_to(data, self._bound_socket.peer)
 
     def send_to(self, data: bytes, address: Address) -> int:
         """Send one datagram. If an earlier one has found no receiver, raise ECONNREFUSED instead."""
@@ -513,20 +540,20 @@ class UdpTransport(Transport):
         code = self.take_error()
         if code:
             raise os_error(code)
-        target = self._resolve(address)
+        target = self._resolve_destination(address)
         self._ensure_bound().send(data, target)
         return len(data)
 
     def close(self) -> None:
-        if self._bound is not None:
-            self._bound.close()
+        if self._bound_socket is not None:
+            self._bound_socket.close()
 
     def move_to(self, process: Process) -> None:
         super().move_to(process)
-        if self._bound is not None:
-            self._bound.move_to(process)
+        if self._bound_socket is not None:
+            self._bound_socket.move_to(process)
 
-    def _resolve(self, address: Address) -> Address:
+    def _resolve_destination(self, address: Address) -> Address:
         """Return the IP address and the port of a destination. Reject one that this socket may not use."""
         host, port = address
         ip = BROADCAST if host == "<broadcast>" else self._destination_of(host)
@@ -541,10 +568,10 @@ class UdpTransport(Transport):
 
     def _ensure_bound(self) -> SimDatagramSocket:
         """Return the network's socket. First bind to a free port if necessary."""
-        if self._bound is None:
+        if self._bound_socket is None:
             self.bind((ANY, 0))
-        assert self._bound is not None
-        return self._bound
+        assert self._bound_socket is not None
+        return self._bound_socket
 
 
 class Channel(Transport):
@@ -560,6 +587,7 @@ class Channel(Transport):
         self._input_ended = False  # no more data is added to the buffer
 
     def peer_address(self) -> Address:
+        """Return a placeholder, because the ends of a socket pair are connected but have no addresses."""
         return ANY, 0
 
     def readable(self) -> bool:
@@ -577,6 +605,7 @@ class Channel(Transport):
         return events
 
     def writable(self) -> bool:
+        """Return whether a write would not block, because the peer has room or the write would fail."""
         return len(self.peer._buffer) < CAPACITY or self.peer._input_ended
 
     def receive(self, size: int, peek: bool) -> tuple[bytes, Address | None]:
@@ -619,7 +648,7 @@ def channel_pair() -> tuple[Channel, Channel]:
     return first, second
 
 
-def _split(address: str) -> Address:
+def _split_address(address: str) -> Address:
     """Convert text such as "10.0.0.1:80" into a host and a port."""
     host, _, port = address.rpartition(":")
     return host, int(port)
