@@ -179,8 +179,8 @@ net/statemachine/errors.py:
 net/statemachine/evaluator.py:
   Evaluator._fire_timer: A timer must end two leaders, which few runs draw.
   Evaluator._finish_timer: A timer must lack a thread right after an election, which few runs draw.
-  Evaluator._run_call_with_checks: A command must end two leaders before the faults heal, which few runs draw.
-  Evaluator._exceeds_quota: A command must clear a table while the database is full, which is rare.
+  Evaluator._run_retry: A command must end two leaders before the faults heal, which few runs draw.
+  Evaluator._net_growth: A command must clear a table while the database is full, which is rare.
 net/statemachine/idempotency.py:
   IdempotencyKeys._drop_outcome: It needs small ROW_BYTES_MAX and OUTCOME_BYTES_MAX and several large outcomes, which is rare.
   IdempotencyKeys._make_room_for_outcome: It needs a small OUTCOME_BYTES_MAX and several outcomes, which few runs draw.

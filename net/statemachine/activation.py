@@ -21,7 +21,6 @@ from msgspec.structs import replace
 from .codec import Codec, encode
 from .compatibility import contents_of, merged_commands, merged_events
 from .conversion import Converter, split_stamp
-from .definition import Definition
 from .layout import EVENTS, REWRITES, SCHEMAS, TIMERS, Write
 from .schema import Contents, Plan, Schema, Step, Stored
 from .shape import TABLE, Shape, as_plain
@@ -60,9 +59,8 @@ class Activation(Transaction):
         writes.append((SCHEMAS, definition.name.encode(), encode(schema)))
         writes += _delete_replaced_fields(definition.name, plan)
 
-        # This replaces ``scope.definition`` by a copy that reads the rows as ``schema`` describes them.
         self._switch_to_schema(schema, plan)
-        outcome = self._run_upgrade(self.scope.definition, plan)
+        outcome = self._run_upgrade(plan)
         # The deletions come first, because ``upgrade`` may write the same rows again.
         return replace(outcome, writes=[*writes, *outcome.writes])
 
@@ -70,8 +68,7 @@ class Activation(Transaction):
         """Make this transaction read and write the fields as the new active ``schema`` stores them."""
         writes_max = self.scope.writes_max
         if plan.moved:
-            # The items of a dict take more space as the rows of a table, so the limit on the writes is
-            # raised.
+            # A field changes between a dict and a table, and its items take more space as rows.
             writes_max *= _MOVE_WRITE_LIMIT_FACTOR
         definition = self.scope.definition.bind(schema)
         self.scope = replace(self.scope, definition=definition, writes_max=writes_max)
@@ -113,53 +110,52 @@ class Activation(Transaction):
         """
         if self.previous_schema is None:
             return []
-        group = self.scope.definition.name + REWRITES
-        writes: list[Write] = []
-        for row_key, _ in self.scope.rows[group].scan():
-            # The key of a progress row names what is being rewritten: a field, the events or the timers. The
-            # progress is void if that target is new or gone, is now stored under another name
-            # (``Stored.row``), or needs other steps.
-            target = row_key.decode()
-            before = self.previous_schema.stored.get(target)
-            after = schema.stored.get(target)
-            if before is None or after is None or before.row != after.row or before.steps != after.steps:
-                writes.append((group, row_key, None))
-        return writes
+        progress_group = self.scope.definition.name + REWRITES
+        deletions: list[Write] = []
+        for key, _ in self.scope.rows[progress_group].scan():
+            target = key.decode()  # the name of a field, "/events" or "/timers"
+            if not _is_same_rewrite(self.previous_schema.stored.get(target), schema.stored.get(target)):
+                deletions.append((progress_group, key, None))
+        return deletions
 
-    def _run_upgrade(self, definition: Definition, plan: Plan) -> Outcome:
+    def _run_upgrade(self, plan: Plan) -> Outcome:
         """Run the user's ``upgrade`` for each new version, and return the writes of the changed fields.
 
         This also fills the fields that change between a dict and a table, and stores the initial values of
         the new fields that ``upgrade`` has not used.
         """
+        new_version = self.scope.definition.schema.version
         machine = self._new_instance()
-        # A field is loaded from the rows only if the instance's ``__dict__`` lacks it. So ``upgrade`` sees
-        # the values that are put there now, and ``build_outcome`` later stores all values that it finds
-        # there.
-        fields = vars(machine)
-        for name, steps in plan.moved.items():
+        fields = vars(machine)  # ``upgrade`` sees the values that are put here, and all of them are stored
+        self._carry_over_changed_fields(fields, plan)
+        if self.previous_schema is not None:
+            for version in range(self.previous_schema.version + 1, new_version + 1):
+                machine.upgrade(version)
+        self._add_initial_values(fields, plan)
+        # The rows of the unreadable fields are deleted, so write their values even if they look unchanged.
+        return self.build_outcome(result=b"", fields=fields, replaced=plan.unreadable)
+
+    def _carry_over_changed_fields(self, fields: dict[str, Any], plan: Plan) -> None:
+        """Add to an instance's ``fields`` the old values that the new class cannot load from their rows."""
+        for name, steps in plan.moved.items():  # these change between a dict and a table
             fields[name] = self._read_moved_field(name, plan.before[name], steps)
         for name in plan.unreadable:
-            if name in definition.schema.fields:
-                # The class declares this field with a type that cannot read the stored value, so give it the
-                # value as plain data. ``build_outcome`` checks the type, and so fails unless ``upgrade`` has
-                # assigned a suitable value.
+            if name in self.scope.definition.schema.fields:
+                # The field's new type does not fit its stored value, so ``upgrade`` gets that as plain data.
+                # Unless it assigns a value of the new type, the activation fails.
                 fields[name] = self.former_value(name)
 
-        if self.previous_schema is not None:
-            for version in range(self.previous_schema.version + 1, definition.schema.version + 1):
-                machine.upgrade(version)
+    def _add_initial_values(self, fields: dict[str, Any], plan: Plan) -> None:
+        """Add to an instance's ``fields`` the initial value of each new field that ``upgrade`` has not used.
 
-        for name in definition.schema.fields:
-            is_new_and_untouched = name not in plan.before and name not in fields
-            if is_new_and_untouched:
+        A field without a row reads as the initial value of whichever class is active. Storing the value now
+        keeps a later class with another initial value from changing the state.
+        """
+        for name in self.scope.definition.schema.fields:
+            is_new_and_unused = name not in plan.before and name not in fields
+            if is_new_and_unused:
                 self._check_not_renamed(name, plan)
-                # A field without a row reads as the initial value of whichever class is active. Store that
-                # value now, so that a later class with another one does not change the state.
                 fields[name] = self.load(name)
-        # The stored rows of the unreadable fields are about to be deleted. ``replaced`` makes
-        # ``build_outcome`` write their new values even if those have the same encoding as the old ones.
-        return self.build_outcome(result=b"", fields=fields, replaced=plan.unreadable)
 
     def _check_not_renamed(self, added: str, plan: Plan) -> None:
         """Raise ``TypeError`` if ``upgrade`` has ignored both a new field and a similar removed one.
@@ -193,22 +189,18 @@ class Activation(Transaction):
             ValueError: A table is too large for a dict, which each command must be able to write whole.
         """
         definition = self.scope.definition
-        # ``_switch_to_schema`` has multiplied the limit on writes by ``_MOVE_WRITE_LIMIT_FACTOR`` for this
-        # activation only. Later commands must write the dict within the original limit. A limit of 0 means
-        # that there is none.
-        activation_bytes_max = self.scope.writes_max or inf
-        command_bytes_max = activation_bytes_max / _MOVE_WRITE_LIMIT_FACTOR
         too_large = f"the table {name} is too large for a dict: keep it a tercet.Table"
+        # This activation has a raised limit on its writes, but later commands have the normal one.
+        raised_limit = inf if self.scope.writes_max == 0 else self.scope.writes_max
+        normal_limit = raised_limit / _MOVE_WRITE_LIMIT_FACTOR
 
-        # Reject a table that is far too large without reading it. Rows take more space than the same items in
-        # a dict, so their size is compared with the higher limit. If the field is a dict, this group is
-        # empty.
+        # Reject a table that is far too large without reading it. A field that is a dict has no such rows.
         table_rows = self.scope.rows[f"{definition.name}.{stored.row}"]
-        if table_rows.size > activation_bytes_max:
+        if table_rows.size > raised_limit:
             raise ValueError(too_large)
         data = encode(self._read_plain(stored, steps))
         becomes_dict = name not in definition.tables
-        if becomes_dict and len(data) > command_bytes_max:
+        if becomes_dict and len(data) > normal_limit:
             raise ValueError(too_large)
 
         decode = Codec(definition.dict_type(name), name).decode
@@ -234,16 +226,26 @@ class Activation(Transaction):
         rows = self.scope.rows
         converter = Converter(steps, self.scope.definition.conversions)
 
-        def read(row: bytes) -> Any:
+        def convert_row(row: bytes) -> Any:
             # The stamp at the start of a row tells which of the steps it has already had.
             stamp, data = split_stamp(row)
             return converter.apply(stamp, as_plain(data))
 
         if stored.shape.kind != TABLE:
             # The row exists, because the activation that added the field has stored its initial value.
-            return read(rows[machine][stored.row.encode()])
+            return convert_row(rows[machine][stored.row.encode()])
         table = rows[f"{machine}.{stored.row}"]
-        return {decode_key(key): read(row) for key, row in table.scan()}
+        return {decode_key(key): convert_row(row) for key, row in table.scan()}
+
+
+def _is_same_rewrite(before: Stored | None, after: Stored | None) -> bool:
+    """Return whether two schemas apply the same conversion steps to the same rows of a target.
+
+    The target is a field, the events or the timers. An argument is None if its schema lacks the target.
+    """
+    if before is None or after is None:
+        return False
+    return before.row == after.row and before.steps == after.steps
 
 
 def _delete_replaced_fields(machine: str, plan: Plan) -> list[Write]:
@@ -263,9 +265,10 @@ def _delete_replaced_fields(machine: str, plan: Plan) -> list[Write]:
 
 
 def _stored_events_and_timers(new: Schema, old: Schema, contents: Contents) -> dict[str, Stored]:
-    """Return the entries of ``Schema.stored`` that make the leader rewrite old events and timers.
+    """Describe the conversions that stored events and timers need when the schema ``new`` replaces ``old``.
 
-    There is one for the events and one for the timers, each only if they may need a conversion.
+    The result is added to ``Schema.stored``, which makes the leader convert them in the background. It has
+    the key ``EVENTS`` only if events may need a conversion, and likewise ``TIMERS``.
 
     Args:
         contents: Tells which classes of event are retained.
@@ -275,8 +278,7 @@ def _stored_events_and_timers(new: Schema, old: Schema, contents: Contents) -> d
     for target, shapes in ((EVENTS, retained_events), (TIMERS, new.commands)):
         steps = _steps_after_activation(old, target, shapes, new.version)
         if steps:
-            # Only the steps matter, so the shape is a placeholder. Each event and timer records the version
-            # of the class that wrote it, which serves as its stamp.
+            # The leader uses only the steps, so the shape is a placeholder.
             entries[target] = Stored(row=target, shape=Shape("any"), stamp=new.version, steps=steps)
     return entries
 
@@ -284,7 +286,9 @@ def _stored_events_and_timers(new: Schema, old: Schema, contents: Contents) -> d
 def _steps_after_activation(
     old: Schema, target: str, shapes: Mapping[str, Shape], version: int
 ) -> tuple[Step, ...]:
-    """Return the unfinished steps of the events or the timers, plus one for the new class's conversions.
+    """Return the conversion steps that the stored events or timers need once a new class is active.
+
+    These are the unfinished steps of earlier deployments, plus one if the new class has further conversions.
 
     Args:
         old: The schema that is active so far.
@@ -292,13 +296,14 @@ def _steps_after_activation(
         shapes: The new shape of each class of event, or of the arguments of each command.
         version: The version of the new class.
     """
-    steps = old.stored[target].steps if target in old.stored else ()
-    to_convert = {}
+    unfinished_steps = old.stored[target].steps if target in old.stored else ()
+    shapes_to_convert = {}
     for name, shape in shapes.items():
-        if any(to_version > old.version for to_version in shape.conversion_versions()):
-            to_convert[name] = shape.with_conversions_after(old.version)
-    if not to_convert:
-        return steps
-    # With the new version as its stamp, the step applies to the events or timers that earlier versions have
-    # written. Its shape has one part for each class of event or command that it converts.
-    return (*steps, Step(stamp=version, shape=Shape("record", parts=to_convert)))
+        has_new_conversion = any(to_version > old.version for to_version in shape.conversion_versions())
+        if has_new_conversion:
+            shapes_to_convert[name] = shape.with_conversions_after(old.version)
+    if not shapes_to_convert:
+        return unfinished_steps
+    # A step applies to the events or timers that a version below its ``stamp`` has written.
+    new_step = Step(stamp=version, shape=Shape("record", parts=shapes_to_convert))
+    return (*unfinished_steps, new_step)

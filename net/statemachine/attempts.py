@@ -76,10 +76,11 @@ class CrashSuspect(msgspec.Struct, frozen=True):
     request: bytes = b""  # distinguishes the requests with equal calls; b"": this is not a call
 
     @property
-    def unlogged_failures(self) -> int:
-        """The number of failures that are assumed before the log records the first attempt.
+    def initial_failures(self) -> int:
+        """The number of failures with which the count of this suspect starts.
 
-        The first attempt of a call or a timer is not recorded, and its failure is what makes it a suspect.
+        A call or a timer first runs without a record in the log. It becomes a suspect only if that run may
+        have failed, so it starts with 1. Every attempt of an upgrade is recorded, so it starts with 0.
         """
         return 0 if self.is_upgrade else 1
 
@@ -92,7 +93,9 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True):
     member: int  # the ID of the member that makes the attempt, or ``_NO_MEMBER``
     time: float  # a value of ``Time.elapsed``
     is_upgrade: bool  # see ``CrashSuspect``; such a row never expires
-    request: bytes  # the only request that is blamed if the member does not respond, or ``_ALL_REQUESTS``
+    request: (
+        bytes  # the only request that is blamed_request if the member does not respond, or ``_ALL_REQUESTS``
+    )
 
     @property
     def is_given_up(self) -> bool:
@@ -107,7 +110,7 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True):
 def identify_suspect(
     machine: str, *identity: object, is_upgrade: bool = False, request: object = None
 ) -> CrashSuspect:
-    """Return the ``CrashSuspect`` for a call, a timer, an upgrade or a batch of a rewrite.
+    """Identify a call, a timer, an upgrade or a batch of a rewrite that may have crashed an earlier leader.
 
     Args:
         machine: The name of the state machine.
@@ -156,7 +159,7 @@ class Attempts:
         self.replicating_token = ""
         #: For each attempt that the leader has yet to ask about, the ID of the member that made it.
         self.members_to_ask: dict[str, int] = {}
-        #: For each attempt whose question is settled, whether its member has stopped inside the call.
+        #: For each attempt that was asked about, whether its member has stopped inside the call.
         self.crash_reports: dict[str, bool] = {}
         #: The attempts whose members did not respond when they were last asked.
         self.unanswered_tokens: set[str] = set()
@@ -170,91 +173,94 @@ class Attempts:
         return suspect.key in self._rows[suspect.group]
 
     def token(self, suspect: CrashSuspect) -> str:
-        """Return the name of the stored attempt of a suspect, in hexadecimal digits."""
+        """Return a hash that names the stored attempt of a suspect when the leader asks a member about it."""
         row = self._rows[suspect.group][suspect.key]
         return blake2b(suspect.key + row, digest_size=16).hexdigest()
 
     def decide(self, suspect: CrashSuspect, now: float) -> Decision:
-        """Return whether a suspect may run now, must wait, or is given up.
+        """Return whether a call that may have crashed an earlier leader may run, must wait, or is given up.
 
-        The leader asks again until the suspect no longer has to wait. Usually, the first call writes an
-        attempt and returns ``AWAIT_ENTRY``, and a call after that entry has taken effect returns ``RUN``.
+        The leader repeats this until the suspect no longer has to wait. Usually, the first invocation writes
+        an attempt and returns ``AWAIT_ENTRY``. Once that log entry has taken effect, the result is ``RUN``.
         """
-        is_written_by_this_leader = (suspect.group, suspect.key) in self._own_rows and self.is_recorded(
-            suspect
-        )
-        if is_written_by_this_leader:
+        row = (suspect.group, suspect.key)
+        is_recorded_by_this_leader = row in self._own_rows and self.is_recorded(suspect)
+        if is_recorded_by_this_leader:
             is_still_replicating = self.token(suspect) == self.replicating_token
             return Decision.AWAIT_ENTRY if is_still_replicating else Decision.RUN
 
         last = self._load(suspect, now)
         if last is None:
-            # The log has no attempt yet. But a call or a timer becomes a suspect only after an unrecorded
-            # attempt has failed, and ``unlogged_failures`` counts that one.
-            return self._attempt_or_give_up(suspect, now, count=0, failures=suspect.unlogged_failures)
-        if last.is_given_up:
-            # Equal calls of different requests share one row. If the call was given up only because a member
-            # did not respond, the rejection applies only to the request that this member was running. Any
-            # other request still gets an attempt.
-            if last.blames_other_request(suspect):
-                return self._attempt_for_all_requests(suspect, last, now)
-            return Decision.GIVE_UP
-        return self._decide_after_unfinished_attempt(suspect, last, now)
+            return self._attempt_or_give_up(suspect, now, count=0, failures=suspect.initial_failures)
+        if not last.is_given_up:
+            return self._decide_after_unfinished_attempt(suspect, last, now)
+        # Requests with equal calls share one row, but a rejection may apply to only one of them.
+        if last.blames_other_request(suspect):
+            return self._attempt_for_all_requests(suspect, last, now)
+        return Decision.GIVE_UP
 
     def _decide_after_unfinished_attempt(self, suspect: CrashSuspect, last: Attempt, now: float) -> Decision:
         """Decide on a suspect whose attempt ``last``, by an earlier leader, has no outcome in the log.
 
-        Either the suspect has stopped that leader, or the leader was lost for another reason. Only the member
-        that made the attempt can tell, so the decision waits for its answer. If that member stays silent, the
-        answer eventually defaults to "stopped".
+        Either the suspect has crashed that leader, or the leader was lost for another reason. Only that
+        member can tell, so the decision waits for its report. If it does not respond, ``AttemptChecks``
+        eventually reports a crash in its place.
         """
         token = self.token(suspect)
         is_member_silent = token in self.unanswered_tokens
-        # Equal calls share one row, so ``last`` may belong to another request. This request need not wait for
-        # a member that does not respond about that one.
+        # Equal calls share one row, but a silent member delays only the request that it was running.
         if is_member_silent and last.blames_other_request(suspect):
             return self._attempt_for_all_requests(suspect, last, now)
         if token not in self.crash_reports:
-            self.members_to_ask[token] = last.member  # the leader sends the question after this evaluation
+            self.members_to_ask[token] = last.member
             return Decision.AWAIT_MEMBER
 
         failures = last.failures
-        has_stopped_member = self.crash_reports[token]
-        if has_stopped_member:
+        has_crashed_member = self.crash_reports[token]
+        if has_crashed_member:
             failures += 1
-        # A member that does not respond may have crashed for an unrelated reason. If the suspect is given up
-        # now, the rejection then applies only to the request of ``last``, and not to all equal calls.
-        blamed = last.request if is_member_silent else _ALL_REQUESTS
-        return self._attempt_or_give_up(suspect, now, count=last.count, failures=failures, blamed=blamed)
+        # A silent member may have crashed for an unrelated reason, so do not reject all equal calls for that.
+        blamed_request = last.request if is_member_silent else _ALL_REQUESTS
+        return self._attempt_or_give_up(
+            suspect, now, count=last.count, failures=failures, blamed_request=blamed_request
+        )
 
     def _attempt_for_all_requests(self, suspect: CrashSuspect, last: Attempt, now: float) -> Decision:
-        """Start an attempt for a request, after the attempt of an equal call in another request has failed.
+        """Give a second request a new attempt, whose failure counts against all requests with an equal call.
 
-        The member that made the attempt ``last`` has not responded, so it may have crashed for an unrelated
-        reason. The failures of ``last`` are therefore not carried over. A second such coincidence is
-        unlikely, so if the new attempt fails too, that counts against all requests with an equal call.
+        For example, a leader has run ``reset()`` for request A in the attempt ``last``, and has not responded
+        since. It may have lost power, so request B may try ``reset()`` without the failures of A. If that
+        leader is lost too, the call is the likely cause, and no further request gets such a new start.
         """
         for_all_requests = replace(suspect, request=_ALL_REQUESTS)
-        # Restart the failures at the number with which every suspect begins.
-        failures = suspect.unlogged_failures
+        failures = suspect.initial_failures
         return self._attempt_or_give_up(for_all_requests, now, count=last.count, failures=failures)
 
     def _attempt_or_give_up(
-        self, suspect: CrashSuspect, now: float, *, count: int, failures: int, blamed: bytes = _ALL_REQUESTS
+        self,
+        suspect: CrashSuspect,
+        now: float,
+        *,
+        count: int,
+        failures: int,
+        blamed_request: bytes = _ALL_REQUESTS,
     ) -> Decision:
         """Write the next attempt of a suspect, unless it has had too many or must wait for its turn.
 
         Args:
             count: The number of attempts that the log has recorded so far.
             failures: The number of attempts that have stopped a member so far.
-            blamed: The request that is rejected if the suspect is given up.
+            blamed_request: The request that is rejected if the suspect is given up.
         """
-        # A call can end the process just after it has returned, which its member does not report as a
-        # failure. So there is also a higher limit on all attempts.
         if failures >= FAILURES_MAX or count >= ATTEMPTS_MAX:
-            # Store the rejection, so that retries get it too. Such a row names no member.
+            # Store the rejection, so that retries get it too.
             rejection = Attempt(
-                count, failures, member=_NO_MEMBER, time=now, is_upgrade=suspect.is_upgrade, request=blamed
+                count,
+                failures,
+                member=_NO_MEMBER,
+                time=now,
+                is_upgrade=suspect.is_upgrade,
+                request=blamed_request,
             )
             self._store(suspect, rejection)
             return Decision.GIVE_UP
@@ -310,6 +316,6 @@ _decode: Final = msgspec.msgpack.Decoder(Attempt).decode
 def _has_expired(attempt: Attempt, now: float) -> bool:
     """Return whether the row of an attempt is old enough to be deleted."""
     if attempt.is_upgrade:
-        return False
+        return False  # the same code would crash the leader again, and corrected code gets another row
     seconds = _REJECTION_RETENTION_SECONDS if attempt.is_given_up else _ATTEMPT_RETENTION_SECONDS
     return now >= attempt.time + seconds

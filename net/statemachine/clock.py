@@ -44,15 +44,18 @@ class LeaderClock:
     def __init__(self) -> None:
         #: The agreed wall clock minus the monotonic clock; None: not known in this term.
         self.offset: float | None = None
-        #: At the monotonic time t, the replicated time is at least ``_floor + _SLEW_RATE * t``.
-        self._floor = -inf
+        #: At the monotonic time t, the replicated time is at least ``_slewed_offset + _SLEW_RATE * t``.
+        self._slewed_offset = -inf
 
     def observe(self, elapsed: float, monotonic: float) -> None:
         """Record that the replicated time was ``elapsed`` at the local time ``monotonic``.
 
-        Followers do this too, so that they can continue from it when they become the leader.
+        If the wall clocks are behind, ``next_entry_time`` continues from this observation at ``_SLEW_RATE``.
+        Followers observe the time too, so that they can continue from it when they become the leader.
         """
-        self._floor = max(self._floor, elapsed - _SLEW_RATE * monotonic)
+        observed_offset = elapsed - _SLEW_RATE * monotonic
+        # An entry can arrive late and then shows an old time, so keep the observation that is furthest ahead.
+        self._slewed_offset = max(self._slewed_offset, observed_offset)
 
     def next_entry_time(self, last: Time, monotonic: float) -> Time:
         """Return the replicated time for the next entry.
@@ -66,7 +69,7 @@ class LeaderClock:
         """
         # This continues from the replicated times that ``observe`` has recorded, slightly slower than real
         # time, so that a wall clock which is behind can catch up.
-        by_monotonic_clock = self._floor + _SLEW_RATE * monotonic
+        by_monotonic_clock = self._slewed_offset + _SLEW_RATE * monotonic
         if self.offset is None:
             by_wall_clock = -inf
         else:

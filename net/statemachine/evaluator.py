@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Generator, Mapping, Sequence
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -61,9 +61,10 @@ TIMERS_PER_ENTRY: Final = 256
 _BLOCKED_RETRY_SECONDS: Final = 1.0
 _CRASH_REPORT_POLL_SECONDS: Final = 0.05  # while a timer waits for the member that made its last attempt
 _KEY_EXPIRY_INTERVAL_SECONDS: Final = 1
+_IMMEDIATELY: Final = 0.0  # a due time that has always passed
 _TIMER_ACTIONS: Final = (Action.RETRY_TIMERS, Action.CANCEL_TIMERS)
-#: The outcome of an action that has succeeded. Such an outcome is JSON, and this is ``None``.
-_NO_RESULT: Final = b"null"
+#: The result of a successful action that has nothing to return.
+_JSON_NULL: Final = b"null"
 _NO_SPACE: Final = Failure(NO_SPACE.code, NO_SPACE.message)
 _RESPONSE_FULL: Final = Failure(Status.RESOURCE_EXHAUSTED, RESPONSE_FULL)
 
@@ -123,10 +124,21 @@ class Batch(msgspec.Struct):
 
 
 class _SuspectTimerRange(msgspec.Struct):
-    """Bounds the timers of a state machine that an earlier leader may have run in entries that were lost."""
+    """The timers of a state machine that an earlier leader may have run in entries that were lost."""
 
-    latest_due: float  # a value of ``Time.elapsed``
-    remaining: int  # how many more timers may be among them
+    latest_due: float  # that leader cannot have run a timer that is due later, as ``Time.elapsed``
+    remaining: int  # how many more timers that leader can have run; each one that this leader fires uses one
+
+    def includes(self, timer: Timer) -> bool:
+        """Return whether the earlier leader may have run ``timer``, which is the next to fire."""
+        return self.remaining > 0 and timer.due <= self.latest_due
+
+
+class _Growth(NamedTuple):
+    """The bytes by which some writes would grow the database. A negative number means that it shrinks."""
+
+    state: int  # fields, timers and everything else except events
+    events: int
 
 
 class Evaluator:
@@ -149,38 +161,41 @@ class Evaluator:
         clock: Callable[[], float],
         member: int,
     ) -> None:
+        self._writes_max = writes_max
+        self._clock = clock
+
+        # The replicated state, including the writes that are not applied yet.
         #: The active schema of each state machine.
         self.schemas = stored_schemas(applied.groups)
         #: The replicated time of the latest entry.
         self.time = stored_time(applied.groups)
         #: The term and the number of the latest entry, which the next entry names as its predecessor.
         self.last = applied.last
-        self._writes_max = writes_max
-        self._clock = clock
         self._rows = PendingRows(applied.groups)
-        self._reported_large_fields: set[tuple[str, bytes]] = (
-            set()
-        )  # group and key of those already warned about
         self.lifecycle = Lifecycle(self._rows)
-        self._sessions: Sessions | None = None  # the first evaluation builds this index
-        self._fences: list[Fence] = []  # the locks that must still be held when the next entry is applied
-        self._next_key_expiry = 0.0  # when to look for expired idempotency keys, as ``Time.elapsed``
         self.attempts = Attempts(self._rows, member)
-        #: The state machines whose next timer or rewrite waits until an attempt has been replicated.
-        self.awaiting_attempt: set[str] = set()
-        self._suspect_ranges: dict[str, _SuspectTimerRange] = {}  # by state machine
-        self._is_next_due_outdated = False  # ``next_due`` must be computed again
-        #: By state machine: until when its first timer cannot run, as ``Time.elapsed``.
-        self._timers_paused_until: dict[str, float] = {}
-        #: By state machine: this member's class, if it has the active schema, and the rewriter of its values.
+        self._sessions: Sessions | None = None  # the first evaluation builds this index
+
+        self._fences: list[Fence] = []  # the locks that must still be held when the next entry is applied
+        self._reported_large_fields: set[tuple[str, bytes]] = set()  # the group and the key of each
+
+        # The state machines that this member can serve, by name.
         self._served: dict[str, Definition] = {}
         self._rewriters: dict[str, Rewriter] = {}
         for name, definition in definitions.items():
             # A class with another schema cannot read the rows until it has been activated.
             if definition.schema == self.schemas.get(name):
                 self._start_serving(definition)
-        #: When a timer or a rewrite is due, as ``Time.elapsed``; None: there is none. 0: not known yet.
-        self.next_due: float | None = 0.0 if self._served else None
+
+        # The schedule of the background work. Times are values of ``Time.elapsed``.
+        #: When the next timer or batch of a rewrite is due; None: there is none.
+        self.next_due: float | None = _IMMEDIATELY if self._served else None
+        self._is_next_due_outdated = False
+        #: The state machines whose next timer or rewrite waits until an attempt has been replicated.
+        self.awaiting_attempt: set[str] = set()
+        self._timers_paused_until: dict[str, float] = {}  # by state machine
+        self._suspect_ranges: dict[str, _SuspectTimerRange] = {}  # by state machine
+        self._next_key_expiry = _IMMEDIATELY  # when to look for expired idempotency keys
 
     def _start_serving(self, definition: Definition) -> None:
         """Accept calls and rewrite old values for a class whose schema is the active one."""
@@ -194,15 +209,15 @@ class Evaluator:
         return machine in self._served
 
     def evaluate(self, batch: Batch) -> UserCodeJob:
-        """Do the work for one entry: activations, due timers and rewrites, and then the requests.
+        """Do the work for one log entry: first the background work, and then the requests of ``batch``.
 
-        This stops early when the batch is closed. ``take_entry`` returns the writes afterward.
+        This yields each call of user code to the runner of the job, which sends back its outcome. It stops
+        early when the batch is closed. ``take_entry`` returns the writes afterward.
         """
         self.time = batch.time
         now = batch.time.elapsed
         if self._sessions is None:
-            # This reads all sessions, so it happens here and not in ``__init__``, which runs on the event
-            # loop.
+            # Reading all sessions is too slow for ``__init__``, which runs on the event loop.
             self._sessions = Sessions(self._rows)
         sessions = self._sessions
         sessions.expire(now)
@@ -211,18 +226,14 @@ class Evaluator:
 
         for definition in batch.activations:
             yield from self._activate(batch, definition)
-        is_timer_due = self.next_due is not None and self.next_due <= now
-        # ``awaiting_attempt`` has the state machines whose timer or rewrite could not run until an earlier
-        # entry had taken effect. ``next_due`` does not cover those.
-        if is_timer_due or self.awaiting_attempt:
+        is_work_due = self.next_due is not None and self.next_due <= now
+        if is_work_due or self.awaiting_attempt:
             yield from self._run_timers_and_rewrites(batch)
         if self.lifecycle.has_work:
-            # Delete or move some rows for an unfinished deletion, import or renaming.
             self.lifecycle.advance_operation()
 
         # The first request is served even if the timers have closed the batch, so they cannot starve it.
         for progress in batch.requests:
-            # The leader removes this many requests from its queue afterward.
             batch.started += 1
             yield from self._serve(batch, progress, sessions)
             if batch.is_closed:
@@ -246,11 +257,9 @@ class Evaluator:
             timer_due = TimerQueue(self._rows, name).next_due()
             rewrite_due = self._rewriters[name].next_due()
             if name in self.awaiting_attempt:
-                # Its work waits for an attempt to be replicated, and not for a certain time. The leader
-                # resumes it through ``awaiting_attempt``.
-                continue
+                continue  # its work has no due time: the leader resumes it once the attempt is replicated
             if timer_due is not None:
-                # A due timer may be blocked for a while, for example because the database is full.
+                # The timers may be paused for a while, for example because the database is full.
                 due_times.append(max(timer_due, self._timers_paused_until.get(name, 0.0)))
             if rewrite_due is not None:
                 due_times.append(rewrite_due)
@@ -296,10 +305,13 @@ class Evaluator:
     def _run_if_allowed(
         self, call: Transaction, suspect: CrashSuspect | None
     ) -> Generator[Transaction, Outcome | Interrupted, Outcome | Interrupted | Decision]:
-        """Run a call and return its outcome. If it is a suspect that may not run now, return the reason.
+        """Run a call and return its outcome, or return the ``Decision`` that keeps it from running.
+
+        A call that may have crashed an earlier leader runs only after the log has recorded the attempt.
+        Yielding the call makes the runner of the job run it and send back the outcome.
 
         Args:
-            suspect: Identifies the call as a suspect. With None, the call simply runs.
+            suspect: Identifies such a call. With None, the call is not under suspicion and always runs.
         """
         if suspect is None:
             return (yield call)
@@ -338,20 +350,29 @@ class Evaluator:
         if isinstance(outcome, Decision):  # the upgrade has not run yet
             batch.postponed.append(name)
             return
+        self._finish_activation(batch, definition, activation, outcome)
 
-        # An activation is exempt from the quota, as if it had freed unlimited space. Commands run only once
-        # their class is active, so rejecting it in a full database would also block the commands that free
-        # space.
+    def _finish_activation(
+        self, batch: Batch, definition: Definition, activation: Activation, outcome: Outcome | Interrupted
+    ) -> None:
+        """Add the writes of an activation to the entry, and start to serve its class ``definition``.
+
+        If the activation has failed, record the reason in ``batch.problems`` instead.
+        """
+        name = definition.name
+        # Infinite ``freed_bytes`` exempt the activation from the quota. Otherwise a full database could not
+        # activate the class whose commands would free space.
         failure = self._add_to_entry(batch, activation, outcome, freed_bytes=inf)
         if failure is not None:
             batch.problems[name] = failure.message
             return
         self.schemas[name] = activation.new_schema
         self._start_serving(definition)
-        if previous_schema is None:
+        is_new_machine = activation.previous_schema is None
+        if is_new_machine:
             # An import or a renaming may overwrite a state machine that still has only these initial rows.
             self.lifecycle.record_initial_state(name)
-        self.next_due = 0.0  # look immediately, because the new class may have timers or values to rewrite
+        self.next_due = _IMMEDIATELY  # the new class may have timers or values to rewrite
 
     def _why_unreadable(self, definition: Definition, active_schema: Schema) -> str:
         """Return why a new class cannot read the leader's rows; "" if it can.
@@ -364,7 +385,7 @@ class Evaluator:
         return why_unreadable(candidate, definition.name, active_schema, contents)
 
     def _continue_rewrite(self, batch: Batch, machine: str) -> UserCodeJob:
-        """Convert the next old values of a state machine, if its rewrite is due."""
+        """Convert some of the values that an earlier class has stored, if the next conversion is due."""
         rewriter = self._rewriters[machine]
         now = self.time.elapsed
         due = rewriter.next_due()
@@ -372,22 +393,20 @@ class Evaluator:
             return
 
         call, suspect = rewriter.next_batch(self._scope(machine), self.attempts)
-        began = self._clock()
+        started_at = self._clock()
         outcome = yield from self._run_if_allowed(call, suspect)
+        if not isinstance(outcome, Decision):
+            self._finish_rewrite_batch(batch, rewriter, call, outcome, started_at)
+            return
+
+        # The call has not run, because these conversions may have crashed an earlier leader.
         if outcome is Decision.GIVE_UP:
             error = rewriter.give_up(call)
             batch.log.record_error(call.name, error)
-        elif outcome is Decision.AWAIT_MEMBER:
-            # A member must first report on its earlier attempt to convert these values, so look again
-            # shortly.
+        elif outcome is Decision.AWAIT_MEMBER:  # that leader has yet to report whether they did
             rewriter.paused_until = now + _CRASH_REPORT_POLL_SECONDS
-        elif isinstance(outcome, Decision):
-            # The call may run only after the log has recorded its attempt. That attempt, or one of another
-            # suspect, is still being replicated. The leader evaluates ``awaiting_attempt`` again when that is
-            # done.
+        else:  # the log must first record this leader's attempt
             self.awaiting_attempt.add(machine)
-        else:
-            self._finish_rewrite_batch(batch, rewriter, call, outcome, began)
 
     def _finish_rewrite_batch(
         self,
@@ -395,44 +414,38 @@ class Evaluator:
         rewriter: Rewriter,
         call: RewriteBatch,
         outcome: Outcome | Interrupted,
-        began: float,
+        started_at: float,
     ) -> None:
         """Add the values that ``call`` has converted to the entry, and schedule the rest of the rewrite.
 
-        ``call`` itself records the conversions that raise. It fails as a whole for other reasons, such as a
-        timeout, and it is then unknown which value was at fault. So the rewrite continues with one value per
-        call. If such a call fails too, its value is recorded as failed and skipped.
-
-        Args:
-            began: The value of ``_clock`` before the call.
+        If a conversion hangs, the whole call times out, and it is unknown which value was at fault. The
+        rewrite then continues with one value per call. When such a call fails too, its value is skipped.
         """
-        if call.values_max == 1 and _has_run_and_failed(outcome):
+        has_found_faulty_value = call.values_max == 1 and _has_run_and_failed(outcome)
+        if has_found_faulty_value:
             failure = batch.log.log_and_return_failure(call, outcome)
             assert failure is not None
-            outcome = call.skip_value(
-                failure.message
-            )  # a successful outcome, which records the value as failed
+            outcome = call.skip_value(failure.message)  # a success, which counts the value as unconverted
 
         failure = self._add_to_entry(batch, call, outcome)
         if failure is not None:
-            # Nothing was written. Retry after a pause, with one value per call.
-            rewriter.slow_down(until=self.time.elapsed + _BLOCKED_RETRY_SECONDS)
+            rewriter.retry_with_one_value(at=self.time.elapsed + _BLOCKED_RETRY_SECONDS)
             return
         assert isinstance(outcome, Outcome)
-        error = rewriter.record_success(call, outcome, seconds=self._clock() - began)
-        if error:
-            batch.log.record_error(call.name, error)
+        conversion_error = rewriter.record_success(call, outcome, seconds=self._clock() - started_at)
+        if conversion_error:
+            batch.log.record_error(call.name, conversion_error)
 
     def _fire_timers(self, batch: Batch, machine: str) -> UserCodeJob:
         """Run the due timers of a state machine in order, until one must wait or the entry is full."""
         now = self.time.elapsed
-        if machine not in self._suspect_ranges:
-            # This leader fires timers of this state machine for the first time. The previous leader may have
-            # crashed in one of those that are due, so record their attempts before they run.
+        is_first_time_on_this_leader = machine not in self._suspect_ranges
+        if is_first_time_on_this_leader:
+            # One of the due timers may have crashed the previous leader.
             self._mark_due_timers_as_suspects(machine)
-        # Timers fire in order, so none runs while the first one waits, for example for free space.
         if self._timers_paused_until.get(machine, 0.0) > now:
             return
+
         scope = self._scope(machine)
         timers = TimerQueue(self._rows, machine)
         for _ in range(TIMERS_PER_ENTRY):
@@ -444,8 +457,7 @@ class Evaluator:
             if not is_handled:
                 return
             if suspect is not None:
-                # ``remaining`` starts at the most timers that the previous leader can have run in entries
-                # that were lost. When it reaches 0, timers run without the cost of recording their attempts.
+                # The previous leader can have run only so many timers. Those after them are not suspects.
                 self._suspect_ranges[machine].remaining -= 1
             if batch.is_closed:
                 return
@@ -456,6 +468,9 @@ class Evaluator:
         """Run the command of a due timer, or record why it has failed.
 
         Return whether the timer was handled. If not, it is still due, and the later timers must wait too.
+
+        Args:
+            suspect: Identifies the timer if it may have crashed an earlier leader; otherwise None.
         """
         machine = scope.definition.name
         function = scope.definition.methods.get(timer.method)
@@ -467,37 +482,32 @@ class Evaluator:
             return True
 
         call = TimerCall(scope, function, timer.arguments, timer=timer)
-        began = self._clock()
+        started_at = self._clock()
         outcome = yield from self._run_if_allowed(call, suspect)
+        if not isinstance(outcome, Decision):
+            return self._finish_timer(batch, call, outcome, started_at)
+
+        # The command has not run, because it may have crashed an earlier leader.
         if outcome is Decision.GIVE_UP:
             assert suspect is not None
             self.attempts.forget(suspect)  # so that the timer gets new attempts if an operator retries it
             given_up = unexpected_failure(f"{call.name} {GIVEN_UP}")
             self._handle_failed_timer(batch, machine, timer, given_up, is_given_up=True)
             return True
-        if outcome is Decision.AWAIT_MEMBER:
-            # A member must first report on its earlier attempt of this timer, so look again shortly.
+        if outcome is Decision.AWAIT_MEMBER:  # that leader has yet to report whether it did
             self._timers_paused_until[machine] = self.time.elapsed + _CRASH_REPORT_POLL_SECONDS
-            return False
-        if isinstance(outcome, Decision):
-            # The call may run only after the log has recorded its attempt. That attempt, or one of another
-            # suspect, is still being replicated. The leader evaluates ``awaiting_attempt`` again when that is
-            # done.
+        else:  # the log must first record this leader's attempt
             self.awaiting_attempt.add(machine)
-            return False
-        return self._finish_timer(batch, call, outcome, began)
+        return False
 
     def _finish_timer(
-        self, batch: Batch, call: TimerCall, outcome: Outcome | Interrupted, began: float
+        self, batch: Batch, call: TimerCall, outcome: Outcome | Interrupted, started_at: float
     ) -> bool:
         """Remove a timer in the same entry as the writes of its command, so that it fires exactly once.
 
         Return False if the timer is still due, because the database is full or the member could not start the
         command. If the command itself has failed, ``_handle_failed_timer`` ends, postpones or suspends the
         timer, and the result is True.
-
-        Args:
-            began: The value of ``_clock`` before the call, for the metrics.
         """
         timer = call.timer
         assert timer is not None and call.function is not None
@@ -508,7 +518,7 @@ class Evaluator:
         failure = self._add_to_entry(batch, call, outcome, freed_bytes)
         errors = 0 if failure is None else 1
         batch.log.record_metrics(
-            machine, call.function.name, calls=1, errors=errors, seconds=self._clock() - began
+            machine, call.function.name, calls=1, errors=errors, seconds=self._clock() - started_at
         )
         if failure is None:
             return True
@@ -538,19 +548,14 @@ class Evaluator:
         )
 
     def _timer_suspect(self, machine: str, timer: Timer) -> CrashSuspect | None:
-        """Return the ``CrashSuspect`` that identifies a due timer; None if no earlier leader can have run it.
+        """Identify a due timer as a possible cause of an earlier leader's crash; None if it cannot be one.
 
-        An earlier leader may have run the timer if it was already due when the leader changed, or if the log
-        has an attempt of it without an outcome.
+        It can be one if it was already due when the leader changed, or if the log has recorded an attempt to
+        run it but no outcome.
         """
-        overdue = self._suspect_ranges[machine]
-        # ``remaining`` counts down from the most timers that an earlier leader can have run in entries that
-        # were lost. Once it is 0, this leader has got past all of those.
-        was_due_for_earlier_leader = overdue.remaining > 0 and timer.due <= overdue.latest_due
+        was_due_for_earlier_leader = self._suspect_ranges[machine].includes(timer)
         if not was_due_for_earlier_leader and not self._rows[machine + ATTEMPTS]:
-            # The state machine has no recorded attempts at all, so there is no need to compute the hash that
-            # would identify one of this timer.
-            return None
+            return None  # no attempt at all is recorded, so skip the cost of hashing the timer
         suspect = identify_suspect(machine, "timer", timer.name, timer.method, timer.arguments)
         if was_due_for_earlier_leader or self.attempts.is_recorded(suspect):
             return suspect
@@ -564,8 +569,8 @@ class Evaluator:
         Args:
             is_given_up: The timer may have stopped members, so it is suspended without further retries.
         """
-        if failure.is_deliberate_rejection:  # the command has raised ``Rejected``
-            # The caller has already removed the timer's row, and it is not stored again.
+        if failure.is_deliberate_rejection:
+            # The command has raised ``Rejected``. The caller has removed the timer, and it stays removed.
             consequence = "has ended"
         else:
             now = self.time.elapsed
@@ -610,10 +615,13 @@ class Evaluator:
         else:
             text = f"the timer {name[:100]!r} has not failed, and must not fire early"
             return Failure(Status.FAILED_PRECONDITION, text)
-        return _NO_RESULT
+        return _JSON_NULL
 
     def _serve(self, batch: Batch, progress: Progress, sessions: Sessions) -> UserCodeJob:
-        """Start or continue a request. It stays incomplete if the entry fills up or a call must wait."""
+        """Start or continue a request, and append the outcomes of its calls to ``progress``.
+
+        The request stays incomplete if the entry fills up or a call must wait. A later entry continues it.
+        """
         request = progress.request
         # A change of a subscription has the action CALL too, so only its options identify it.
         is_subscription_change = request.options is not None and request.options.subscription is not None
@@ -621,20 +629,22 @@ class Evaluator:
             self._serve_without_user_code(batch, progress, sessions)
             return
 
-        outcomes = progress.outcomes  # has a list for each group of calls that has been started
+        # A request consists of groups of calls. Each group that has been started has a list of outcomes.
+        outcomes_by_group = progress.outcomes
         # An earlier entry may have ended inside the last of those groups, so resume there.
-        first_group = max(0, len(outcomes) - 1)
+        first_group = max(0, len(outcomes_by_group) - 1)
         for index in range(first_group, len(request.groups)):
             calls = request.groups[index]
-            if index == len(outcomes):
-                outcomes.append([])
-            if len(outcomes[index]) == len(calls.arguments):
+            if index == len(outcomes_by_group):
+                outcomes_by_group.append([])
+            outcomes = outcomes_by_group[index]
+            if len(outcomes) == len(calls.arguments):
                 continue  # every call of this group has an outcome
             yield from self._run_calls(batch, progress, calls, sessions)
-            if progress.wait_reason:  # the call is a suspect that may not run yet
+            if progress.wait_reason is not None:
                 return
             if batch.is_closed:
-                has_more_calls = len(outcomes[index]) < len(calls.arguments)
+                has_more_calls = len(outcomes) < len(calls.arguments)
                 has_more_groups = index + 1 < len(request.groups)
                 if has_more_calls or has_more_groups:
                     return
@@ -690,25 +700,24 @@ class Evaluator:
     def _run_calls(self, batch: Batch, progress: Progress, calls: Calls, sessions: Sessions) -> UserCodeJob:
         """Run the ``calls`` that have no outcome yet, and append their outcomes to ``progress``.
 
-        This stops early if the entry is full or a call must wait. A retry that the session recognizes gets
-        its stored outcome instead of running. The new outcomes are stored in the session, for later retries.
+        This stops early if the entry is full or a call must wait. Every call passes through this loop, so the
+        usual case, which is its last branch, is inline.
         """
         request = progress.request
-        outcomes = progress.outcomes[-1]
+        outcomes = progress.outcomes[-1]  # those of ``calls``
         scope = self._scope(calls.machine)
         function = scope.definition.methods.get(calls.method)
-        # The positions of the calls that must not run, such as retries whose outcome the session has stored.
+        # By position: the calls that must not run, such as retries whose outcome the session has stored.
         skipped = sessions.calls_to_skip(request.user.name, calls) if calls.session else {}
         progress.wait_reason = None
         first_position = len(outcomes)  # an earlier entry may have run the calls before it
         error_count = 0
-        began = self._clock()
+        started_at = self._clock()
 
         for position in range(first_position, len(calls.arguments)):
-            result: bytes | Failure | None
+            result: bytes | Failure | None  # bytes are the JSON of a return value
             if progress.is_response_full or progress.result_bytes > RESULT_BYTES_MAX:
-                # There is no room for another result, so the call fails without running. Marking it as
-                # skipped keeps the session from storing this failure, so the client can send the call again.
+                # The session does not store the failure of a skipped call, so the client can send it again.
                 result = _RESPONSE_FULL
                 skipped[position] = result
             elif position in skipped:
@@ -716,12 +725,12 @@ class Evaluator:
             elif request.options is not None or request.is_retry:  # such a request has only one call
                 result = yield from self._run_call_with_checks(batch, progress, scope, function)
                 if result is None:
-                    return  # see ``progress.wait_reason``
+                    return  # the call must wait, and ``progress.wait_reason`` is set
             elif function is None:
                 result = unknown_method(scope.definition, calls.method)
             else:
                 call = Transaction(scope, function, calls.arguments[position])
-                outcome = yield call
+                outcome = yield call  # the runner of the job runs the user's method
                 failure = self._add_to_entry(batch, call, outcome)
                 result = outcome.result if failure is None else failure  # type: ignore[union-attr]
 
@@ -732,18 +741,20 @@ class Evaluator:
             if batch.is_closed:
                 break
 
-        # The session and the metrics record only the calls that were not skipped.
+        # Record the calls that have run: in the session, for later retries, and in the metrics.
         sequences, new_outcomes = _without_skipped(calls, outcomes, first_position, skipped)
-        if new_outcomes and calls.session:
+        if not new_outcomes:
+            return
+        if calls.session:
             sessions.record(request.user.name, calls, sequences, new_outcomes, self.time.elapsed)
-        if new_outcomes and function is not None:
-            seconds = self._clock() - began
+        if function is not None:
+            seconds = self._clock() - started_at
             batch.log.record_metrics(calls.machine, function.name, len(new_outcomes), error_count, seconds)
 
     def _run_call_with_checks(
         self, batch: Batch, progress: Progress, scope: Scope, function: Function | None
     ) -> Generator[Transaction, Outcome | Interrupted, bytes | Failure | None]:
-        """Run the only call of a request that is a retry, or has options such as an idempotency key.
+        """Run the only call of a request that is a retry, or that has an idempotency key or another option.
 
         Return its JSON result or its failure. Return None, and set ``progress.wait_reason``, if it may not
         run yet. ``function`` is None if the class lacks the method.
@@ -765,33 +776,50 @@ class Evaluator:
         rejection = _why_rejected(progress, options, scope.definition, function)
         if rejection is not None:
             return rejection
-        if options.held is not None:
-            # The call requires a lock. Make the entry have no effect if that is lost before it is applied.
+        if options.held is not None:  # the call requires this lock
             self._add_fence(batch, options.held)
 
         call = Transaction(scope, function, calls.arguments[0])
-        # A client retries when it got no response, which may be because this call stopped the leader.
-        suspect = _call_suspect(request) if request.is_retry else None
-        outcome = yield from self._run_if_allowed(call, suspect)
+        result: bytes | Failure | None
+        if request.is_retry:
+            result = yield from self._run_retry(batch, progress, call)
+        else:
+            outcome = yield call
+            failure = self._add_to_entry(batch, call, outcome)
+            result = outcome.result if failure is None else failure  # type: ignore[union-attr]
+
+        if keyed_call is not None and result is not None:
+            # Store the outcome in the same entry as the writes, so that a repetition of the key gets it.
+            written_bytes = keys.record(keyed_call, result, self.time.elapsed)
+            batch.add_bytes(written_bytes)
+        return result
+
+    def _run_retry(
+        self, batch: Batch, progress: Progress, call: Transaction
+    ) -> Generator[Transaction, Outcome | Interrupted, bytes | Failure | None]:
+        """Run a call that a client retries, add its writes to the entry, and return its result or failure.
+
+        The client got no response the first time, perhaps because the call crashed the leader. So the call
+        runs only after the log has recorded the attempt. Until then, this sets ``progress.wait_reason`` and
+        returns None.
+        """
+        request = progress.request
+        outcome = yield from self._run_if_allowed(call, _call_suspect(request))
         if outcome is Decision.GIVE_UP:
             batch.log.record_error(call.name, GIVEN_UP)
             return unexpected_failure(f"{call.name} {GIVEN_UP}")
         if isinstance(outcome, Decision):
             progress.wait_reason = outcome
             return None
-        if request.is_retry and isinstance(outcome, Outcome) and outcome.timers:
-            # The earlier leader may have run this call, fired a timer that the call had set, and crashed in
-            # that timer before it replicated either of them. So the timers that the retry sets are suspects
-            # too.
-            self._mark_due_timers_as_suspects(calls.machine)
 
+        if isinstance(outcome, Outcome) and outcome.timers:
+            # The earlier leader may have survived this call, but crashed in a timer that the call had set.
+            self._mark_due_timers_as_suspects(request.groups[0].machine)
         failure = self._add_to_entry(batch, call, outcome)
-        result = outcome.result if failure is None else failure  # type: ignore[union-attr]
-        if keyed_call is not None:
-            # Store the outcome in the same entry as the writes, so that a repetition of the key gets it.
-            written_bytes = keys.record(keyed_call, result, self.time.elapsed)
-            batch.add_bytes(written_bytes)
-        return result
+        if failure is not None:
+            return failure
+        assert isinstance(outcome, Outcome)
+        return outcome.result
 
     def _change_subscription(self, batch: Batch, progress: Progress, options: Options) -> bytes | Failure:
         """Open, acknowledge or remove a named subscription, and return its position as JSON.
@@ -818,12 +846,10 @@ class Evaluator:
     def _add_to_entry(
         self, batch: Batch, call: Transaction, outcome: Outcome | Interrupted, freed_bytes: float = 0
     ) -> Failure | None:
-        """Add the writes of a call to the next entry, and return None.
+        """Add the writes of a call to the next entry, and close ``batch`` if that fills the entry.
 
-        This also counts the call toward the size of ``batch``, and closes the batch if the entry is full.
-
-        If the call has failed, or the database has no space for its writes, write nothing and return the
-        failure.
+        Return None on success. If the call has failed, or the database has no space for its writes, write
+        nothing and return the failure.
 
         Args:
             freed_bytes: What was deleted for this call besides its writes, such as the row of its timer.
@@ -833,12 +859,10 @@ class Evaluator:
             assert failure is not None
             batch.add_bytes(len(failure.message) + len(failure.exception))
             return failure
-        # ``batch.free_bytes`` is the free quota. Writes that replace rows grow the database by less than
-        # their size, but that net growth is slow to compute. So compute it only if the full size does not
-        # fit.
-        if outcome.size > batch.free_bytes and self._exceeds_quota(
-            outcome.writes, batch.free_bytes, freed_bytes
-        ):
+        # The exact check subtracts the rows that the writes replace, which is slow. Most calls do not need
+        # it.
+        may_exceed_quota = outcome.size > batch.free_bytes
+        if may_exceed_quota and self._exceeds_quota(outcome.writes, batch.free_bytes, freed_bytes):
             batch.exceeds_quota = True
             return _NO_SPACE
 
@@ -859,29 +883,38 @@ class Evaluator:
     def _warn_of_large_fields(self, batch: Batch, definition: Definition, writes: Sequence[Write]) -> None:
         """Log a warning, once per field, for each large field among the writes that should be a ``Table``."""
         for group, key, value in writes:
-            # The fields that are not tables are the rows of the group with the state machine's name.
-            if group != definition.name or not key or value is None:
+            is_ordinary_field = group == definition.name  # tables, timers and events have groups of their own
+            if not is_ordinary_field or not key or value is None:
                 continue
             if len(value) > LARGE_FIELD_BYTES and (group, key) not in self._reported_large_fields:
                 self._reported_large_fields.add((group, key))
                 batch.log.large_fields.append((f"{group}.{key.decode()}", len(value)))
 
-    def _exceeds_quota(self, writes: Sequence[Write], room: float, freed_bytes: float) -> bool:
-        """Return whether the writes would grow the database by more than ``room`` bytes.
+    def _exceeds_quota(self, writes: Sequence[Write], free_bytes: float, freed_bytes: float) -> bool:
+        """Return whether the writes of a call would grow the database by more than ``free_bytes``.
 
-        The result is False for a call that shrinks the state, even if the events that it emits take more
-        space than it frees. Otherwise a command that emits an event could not free space in a full database.
+        A call that shrinks the state is always accepted, even if the events that it emits take more space
+        than it frees. Otherwise a command that emits an event could not free space in a full database.
 
         Args:
+            free_bytes: Negative if the database is over its quota. Writes that do not grow it are accepted.
             freed_bytes: What was deleted for this call besides its writes.
         """
-        state_growth = -freed_bytes
-        event_growth = 0
+        growth = self._net_growth(writes)
+        state_growth = growth.state - freed_bytes
+        if state_growth < 0:
+            return False
+        return state_growth + growth.events > max(free_bytes, 0)
+
+    def _net_growth(self, writes: Sequence[Write]) -> _Growth:
+        """Return the size of the rows that ``writes`` store, minus that of the replaced or deleted rows."""
         # A write with the key None deletes all rows of its group.
         cleared_groups = {group for group, key, _ in writes if key is None}
+        state_growth = 0
         for group in cleared_groups:
             state_growth -= self._rows[group].size
 
+        event_growth = 0
         # If a row is written several times, only its last value takes space.
         last_values = {(group, key): value for group, key, value in writes if key is not None}
         for (group, key), value in last_values.items():
@@ -891,11 +924,7 @@ class Evaluator:
                 event_growth += growth
             else:
                 state_growth += growth
-
-        if state_growth < 0:
-            return False
-        free_bytes = max(room, 0)  # a database over its quota still accepts writes that do not grow it
-        return state_growth + event_growth > free_bytes
+        return _Growth(state=state_growth, events=event_growth)
 
 
 def _row_bytes(key: bytes, value: bytes | None) -> int:
@@ -911,22 +940,22 @@ def _has_run_and_failed(outcome: Outcome | Interrupted) -> bool:
 
 
 def _outcome_of_skipped_call(
-    batch: Batch, sessions: Sessions, calls: Calls, position: int, known: bytes | Failure
+    batch: Batch, sessions: Sessions, calls: Calls, position: int, row_key_or_failure: bytes | Failure
 ) -> bytes | Failure:
     """Return the outcome of a call that its session does not allow to run, and count its size in ``batch``.
 
+    The call adds no write to the entry. But an evaluation ends only when its batch is full, so without that
+    count, many retries could keep it running for long.
+
     Args:
         position: The index of the call in ``calls``.
-        known: What ``Sessions.calls_to_skip`` has returned for the call: either its failure, such as an
-        expired
-            session, or the key of the row that holds the outcome of its first run.
+        row_key_or_failure: For a retry, the key of the row with the outcome of its first run. Otherwise the
+            reason why the session rejects the call, such as its expiry.
     """
-    if isinstance(known, Failure):
-        batch.add_bytes(outcome_size(known))
-        return known
-    outcome, decoded_bytes = sessions.stored_outcome(key=known, sequence=calls.sequences[position])
-    # A stored outcome adds no write to the entry. But the evaluation ends only when the batch is full, so
-    # count the decoded bytes, or many retries could keep it running for long.
+    if isinstance(row_key_or_failure, Failure):
+        batch.add_bytes(outcome_size(row_key_or_failure))
+        return row_key_or_failure
+    outcome, decoded_bytes = sessions.stored_outcome(row_key_or_failure, calls.sequences[position])
     batch.add_bytes(max(decoded_bytes, outcome_size(outcome)))
     return outcome
 
@@ -971,10 +1000,10 @@ def _why_rejected(
 
 
 def _call_suspect(request: Request) -> CrashSuspect:
-    """Return the ``CrashSuspect`` for the only call of a retried request.
+    """Identify the only call of a retried request, so that the leader can count the crashes that it causes.
 
-    Calls of one user with the same method and arguments share one count of attempts. The suspect also
-    identifies the request, because some failures count against only one request (see ``attempts``).
+    Calls of one user with the same method and arguments share one count. The result also identifies the
+    request, because a crash whose cause is unknown counts against that request only (see ``attempts``).
     """
     calls = request.groups[0]
     # All retries of one request share its session and sequence number, or its idempotency key.

@@ -52,7 +52,7 @@ class _Value(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fi
     stamp: int = 0  # see ``conversion``
 
     def to_stored_bytes(self) -> bytes:
-        """Return the bytes of the row."""
+        """Return the bytes that a member stores for this value: the prefix for its stamp, then msgpack."""
         if self.raw is UNSET:
             data = msgpack.encode(json.decode(self.value))
         else:
@@ -90,13 +90,20 @@ def _value_fields(stored: bytes) -> dict[str, Any]:
         # that stamp. To preserve them, export the whole row as data without a stamp.
         stamp = 0
         data = stored
-    # Try the trip to JSON and back. If that fails or changes the bytes, ``value`` is only for human readers.
+    text = _lossless_json(data)
+    if text is not None:
+        return {"value": msgspec.Raw(text), "stamp": stamp}
+    # An import uses ``raw``, so this ``value`` is only for human readers.
+    return {"value": msgspec.Raw(complete_json(data)), "raw": data, "stamp": stamp}
+
+
+def _lossless_json(data: bytes) -> bytes | None:
+    """Return a msgpack value as JSON; None if converting that back would not give the same bytes."""
     with suppress(*_CODEC_ERRORS):
         text = json.encode(msgpack.decode(data))
-        is_lossless = msgpack.encode(json.decode(text)) == data
-        if is_lossless:
-            return {"value": msgspec.Raw(text), "stamp": stamp}
-    return {"value": msgspec.Raw(complete_json(data)), "raw": data, "stamp": stamp}
+        if msgpack.encode(json.decode(text)) == data:
+            return text
+    return None
 
 
 def _row_line(row: rpc.MachineRow) -> bytes:
@@ -142,10 +149,10 @@ class ExportWriter:
         self.row_count: int | None = None  # the total that the first response announces; None before it
 
     def add(self, response: rpc.ExportResponse) -> bytes:
-        """Return the lines for the next response."""
+        """Return the lines for the next response, preceded by the header line if it is the first."""
         lines = [_row_line(row) for row in response.rows]
         self.rows_written += len(lines)
-        if self.row_count is None:  # the first response also yields the header
+        if self.row_count is None:
             self.row_count = response.row_count
             header = _Header(
                 format="tercet-machine",
@@ -214,6 +221,7 @@ class ExportReader:
         self.checksum = checksum
 
     def _read_line(self) -> bytes:
+        """Return the next line. Raises ``DamagedExport`` if the file ends inside it, or it is too long."""
         line = self._file.readline(_LINE_BYTES_MAX)
         self._line_number += 1
         if not line.endswith(b"\n"):

@@ -54,6 +54,11 @@ class _Usage(msgspec.Struct, array_like=True):
     end: int = 0
     outcome_bytes: int = 0  # the total size of their outcomes
 
+    @property
+    def key_count(self) -> int:
+        """The number of keys that the user has."""
+        return self.end - self.first
+
 
 class _Record(msgspec.Struct, array_like=True):
     """The first use of a key."""
@@ -121,8 +126,7 @@ class IdempotencyKeys:
         self._rows.write(self._index_group, call.index_key, record_key)
         written_bytes = len(data)
 
-        key_count = usage.end - usage.first
-        if key_count > KEYS_MAX:
+        if usage.key_count > KEYS_MAX:
             self._delete_oldest_key(call.user_hash, usage)
         if usage.outcome_bytes > OUTCOME_BYTES_MAX:
             written_bytes += self._make_room_for_outcome(call.user_hash, usage, new_record_key=record_key)
@@ -153,7 +157,7 @@ class IdempotencyKeys:
 
     def _has_expired_key(self, user_hash: bytes, usage: _Usage, now: float) -> bool:
         """Return whether the oldest key of a user has expired."""
-        if usage.first >= usage.end:
+        if usage.key_count == 0:
             return False
         oldest = self._load_record(_record_key(user_hash, usage.first))
         return oldest.time + RETENTION_SECONDS <= now
@@ -164,8 +168,7 @@ class IdempotencyKeys:
 
     def _store_usage(self, user_hash: bytes, usage: _Usage) -> None:
         """Write the row of a user, or delete it if the user has no key left."""
-        has_keys = usage.first < usage.end
-        data = msgspec.msgpack.encode(usage) if has_keys else None
+        data = msgspec.msgpack.encode(usage) if usage.key_count > 0 else None
         self._rows.write(self._users_group, user_hash, data)
 
     def _load_record(self, record_key: bytes) -> _Record:
@@ -228,9 +231,10 @@ def _canonical_json(arguments: str) -> bytes:
     A retry may come from another program, which formats equal arguments differently.
     """
     try:
+        # "", "{}" and "[]" all mean that there are no arguments.
         decoded = msgspec.json.decode(arguments or "[]")
         if decoded == {}:
-            decoded = []  # both mean that there are no arguments
+            decoded = []
         return msgspec.json.encode(decoded, order="sorted")
     except (msgspec.MsgspecError, RecursionError):
         # Text that cannot be decoded is compared as it is. The call itself reports the error.
@@ -243,15 +247,15 @@ def _key_reuse_failure(call: KeyedCall, record: _Record) -> Failure:
     The call may be a retry from a program that has changed since the first call. With another key, its
     command could be applied twice, so the message must not suggest one.
     """
-    other = "other arguments" if record.method == call.method else f"the command {record.method}"
+    difference = "other arguments" if record.method == call.method else f"the command {record.method}"
     if record.outcome is None:
-        fate = "may have been applied"
+        first_result = "may have been applied"
     elif isinstance(record.outcome, Failure):
-        fate = "was rejected"
+        first_result = "was rejected"
     else:
-        fate = "was applied"
+        first_result = "was applied"
     return Failure(
         Status.INVALID_ARGUMENT,
-        f"the idempotency key {call.key!r} was already used with {other}, and that first call {fate}. "
-        "This call was not run. To get the first outcome, repeat the first call exactly",
+        f"the idempotency key {call.key!r} was already used with {difference}, and that first call "
+        f"{first_result}. This call was not run. To get the first outcome, repeat the first call exactly",
     )

@@ -127,9 +127,8 @@ class Lifecycle:
 
     def _progress_response(self, request: rpc.ManageRequest) -> rpc.ManageResponse:
         """Return the response that tells the client how far its operation has come."""
-        # The response lists the IDs of the members that have a class for this name.
-        members_with_class = list(self.deployed.get(request.machine, ()))
-        response = rpc.ManageResponse(members=members_with_class)
+        ids_of_members_with_class = list(self.deployed.get(request.machine, {}))
+        response = rpc.ManageResponse(members=ids_of_members_with_class)
         if request.id in self._completed_ids():
             response.is_done = True
             return response
@@ -152,10 +151,8 @@ class Lifecycle:
         Raises ``RpcRejected`` if the request is outdated, or if another operation is in its way.
         """
         if request.has_started:
-            # The client sets ``has_started`` once it has had a response. Its operation is now neither running
-            # nor completed, so another request has replaced it. The error is a shared instance, so clear the
-            # traceback of its last use.
-            raise SUPERSEDED.with_traceback(None)
+            # The client has seen its operation start, but it is gone, so another request has replaced it.
+            raise SUPERSEDED.with_traceback(None)  # a shared instance, so clear its last traceback
         name = request.machine
         unfinished = self.operations.get(name)
         if unfinished is not None:
@@ -177,8 +174,7 @@ class Lifecycle:
     def _start_import(self, request: rpc.ManageRequest, user: str, free_bytes: float) -> None:
         """Check the schema and the size of an export, and reserve the name for its rows."""
         imported = _decode_schema(request.schema)
-        # The schema in a file comes with a summary of its rows. With that, the deployed classes can be
-        # checked before any row has arrived.
+        # ``exported`` summarizes the file's rows, so the deployed classes can be checked before they arrive.
         summary = imported.exported or Contents()
         self._check_destination(request, imported, summary)
         if _quota_cost(request.machine, request.row_count, request.size) > free_bytes:
@@ -216,12 +212,11 @@ class Lifecycle:
             return
         if current.kind != "renamed":
             raise current.rejection(name)
-        # The operation that moves the rows is stored under the new name.
+        # The operation that moves the rows is stored under the new name, and refers back to this one.
         new_name = current.other
         renaming = self.operations.get(new_name)
-        is_still_moving = renaming is not None and renaming.kind == "rename" and renaming.other == name
-        if is_still_moving:
-            raise self.operations[new_name].rejection(new_name)
+        if renaming is not None and renaming.kind == "rename" and renaming.other == name:
+            raise renaming.rejection(new_name)
 
     def _check_destination(self, request: rpc.ManageRequest, stored: Schema, contents: Contents) -> None:
         """Raise ``RpcRejected`` unless a state may be imported or renamed to the name ``request.machine``.
@@ -296,9 +291,9 @@ class Lifecycle:
                 of imported timers are adjusted to it.
         """
         name = request.machine
-        # ``offset`` is the number of rows that precede those of this request in the file. The rows must
-        # arrive in order and only once, so it must equal the number of rows that are already stored.
-        if request.offset != self._count_exported_rows(name):
+        # ``offset`` is the number of rows that precede those of this request in the file.
+        stored_row_count = self._count_exported_rows(name)
+        if request.offset != stored_row_count:
             return  # a repeated request; the response tells the client where to continue
         groups = self._validated_rows(request, time_shift)
         size = sum(len(row.key) + len(row.value) for row in request.rows)
@@ -358,8 +353,8 @@ class Lifecycle:
     def _index_event(self, name: str, event: Event) -> None:
         """Record an imported event as the newest of its class, unless a newer one is recorded."""
         key = short_key(event.type.encode())
-        newest = self._rows[name + NEWEST_EVENTS].get(key)
-        if newest is None or msgspec.msgpack.decode(newest) < event.number:
+        encoded_newest_number = self._rows[name + NEWEST_EVENTS].get(key)
+        if encoded_newest_number is None or msgspec.msgpack.decode(encoded_newest_number) < event.number:
             self._rows.write(name + NEWEST_EVENTS, key, _encode(event.number))
 
     # ---- work that needs no client
@@ -382,7 +377,7 @@ class Lifecycle:
     def _advance_deletion(self, name: str, operation: Operation) -> None:
         """Delete some rows that a name had before ``operation``, or end that phase if none are left."""
         if self._nonempty_groups(name):
-            self._move_rows(source=name, target=None)
+            self._delete_some_rows(name)
         elif operation.kind == "delete":
             self._finish(name, operation)
         else:
@@ -393,30 +388,33 @@ class Lifecycle:
         """Move some rows to the new name, or finish the renaming if the former name has none left."""
         former_name = operation.other
         if self._nonempty_groups(former_name):
-            self._move_rows(source=former_name, target=new_name)
+            self._move_some_rows(former_name, new_name)
         else:
             self._finish(new_name, operation)
 
-    def _move_rows(self, source: str, target: str | None) -> None:
-        """Move as many rows as one entry allows from the state machine ``source`` to ``target``.
+    def _delete_some_rows(self, name: str) -> None:
+        """Delete up to ``ROWS_MAX`` rows of a state machine."""
+        for group, key, _value in self._first_rows(name):
+            self._rows.write(group, key, value=None)
 
-        If ``target`` is None, the rows are only deleted.
-        """
-        count = 0
+    def _move_some_rows(self, old_name: str, new_name: str) -> None:
+        """Move rows of a state machine to its new name: up to ``ROWS_MAX``, or about ``_MOVED_BYTES``."""
         moved_bytes = 0
-        for group in self._nonempty_groups(source):
-            suffix = group.removeprefix(source)
-            # Copy the rows, because the loop deletes them from the group.
-            rows = list(islice(self._rows[group].items(), ROWS_MAX - count))
-            for key, value in rows:
-                self._rows.write(group, key, value=None)
-                if target is not None:
-                    self._rows.write(target + suffix, key, value)
-                    # A deletion puts no value into the entry, so only the number of deleted rows is limited.
-                    moved_bytes += len(key) + len(value)
-                count += 1
-                if count == ROWS_MAX or moved_bytes >= _MOVED_BYTES:
-                    return
+        for group, key, value in self._first_rows(old_name):
+            new_group = new_name + group.removeprefix(old_name)
+            self._rows.write(group, key, value=None)
+            self._rows.write(new_group, key, value)
+            moved_bytes += len(key) + len(value)
+            if moved_bytes >= _MOVED_BYTES:
+                return
+
+    def _first_rows(self, name: str) -> list[tuple[str, bytes, bytes]]:
+        """Return the group, the key and the value of the first ``ROWS_MAX`` rows of a state machine."""
+        rows: list[tuple[str, bytes, bytes]] = []
+        for group in self._nonempty_groups(name):
+            for key, value in islice(self._rows[group].items(), ROWS_MAX - len(rows)):
+                rows.append((group, key, value))
+        return rows
 
     def _next_name_to_advance(self) -> str | None:
         """Return a name whose operation can advance without a client; None if there is none."""
@@ -451,7 +449,7 @@ class Lifecycle:
         """End an operation. After an import or a renaming, this makes the state machine available."""
         del self.operations[name]
         self._rows.write(OPERATIONS, name.encode(), value=None)
-        # The client repeats its request, which must find the operation done, and not start it again.
+        # Remember the ID, so that a repeated request finds the operation done and does not start it again.
         completed = [*self._completed_ids(), operation.id]
         self._rows.write(COMPLETED, b"", _encode(completed[-_COMPLETED_IDS_MAX:]))
         if operation.schema:  # of an import or a renaming
@@ -461,7 +459,7 @@ class Lifecycle:
 
     def _completed_ids(self) -> list[int]:
         """Return the IDs of the last completed operations, oldest first."""
-        row = self._rows[COMPLETED].get(b"")
+        row = self._rows[COMPLETED].get(b"")  # the only row of this group has an empty key
         return [] if row is None else msgspec.msgpack.decode(row, type=list[int])
 
     def _nonempty_groups(self, name: str) -> list[str]:
@@ -493,8 +491,9 @@ def _validate(request: rpc.ManageRequest) -> None:
 
 def _is_same_command(operation: Operation, request: rpc.ManageRequest) -> bool:
     """Return whether a request has the kind, the file and the former name of an operation."""
+    requested_kind = request.Kind.Name(request.kind).lower()  # such as "import" for IMPORT
     return (
-        operation.kind == request.Kind.Name(request.kind).lower()
+        operation.kind == requested_kind
         and operation.checksum == request.checksum
         and operation.other == request.source
     )
@@ -511,9 +510,9 @@ def _decode_schema(data: bytes) -> Schema:
     return schema
 
 
-def _quota_cost(name: str, rows: int, size: int) -> int:
-    """Return the bytes that the quota charges for ``rows`` rows whose keys and values total ``size``."""
-    return size + rows * (len(name) + _ROW_OVERHEAD_BYTES)
+def _quota_cost(name: str, row_count: int, size: int) -> int:
+    """Return the bytes that the quota charges for rows whose keys and values total ``size`` bytes."""
+    return size + row_count * (len(name) + _ROW_OVERHEAD_BYTES)
 
 
 def _check_members_can_decode(groups: dict[str, GroupWrites]) -> None:
@@ -564,7 +563,7 @@ def _imported_timer(row: rpc.MachineRow, shift_difference: float) -> bytes:
     if not isfinite(due):
         raise ValueError("its due time is not finite")
     if shift_difference == 0 and due > 0:
-        return row.value
+        return row.value  # no adjustment is needed
     # The index of due times sorts by the bytes of each float, which gives the wrong order if the sign bit is
     # set. So a negative due time, or -0.0, becomes 0.0.
     return _encode(replace(timer, due=max(0.0, due)))

@@ -102,7 +102,7 @@ def groups_of(machine: str, names: Iterable[str]) -> list[str]:
 
 
 def operation_log_lines(payload: bytes) -> Iterator[tuple[str, dict[str, object]]]:
-    """Yield a log line, as a message and its fields, for each operation that an applied entry starts or ends.
+    """Yield a log message and its fields for each operation that an applied entry starts, changes or ends.
 
     Args:
         payload: The encoded writes of a ``MACHINE_WRITES`` entry.
@@ -110,22 +110,29 @@ def operation_log_lines(payload: bytes) -> Iterator[tuple[str, dict[str, object]
     writes = decode_writes(payload).groups.get(OPERATIONS)
     if writes is None:
         return
-    # The leader writes the row of an operation when it starts, when it has deleted the earlier rows of its
-    # name (``is_deleting`` becomes false), and when a repeated command takes it over. A renaming has two
-    # rows: "rename" under the new name is logged, and "renamed" under the former one is not.
     for name, data in writes.put.items():
-        operation = _decode(data)
-        fields: dict[str, object] = {"machine": name.decode()}
-        if operation.user:
-            fields["requested-by"] = operation.user
-        if operation.is_deleting:
-            yield "deleting a state machine", fields
-        elif operation.kind == "import":
-            yield "importing a state machine", {**fields, "sha256": operation.checksum}
-        elif operation.kind == "rename":
-            yield "renaming a state machine", {**fields, "former-name": operation.other}
+        log_line = _progress_log_line(name.decode(), _decode(data))
+        if log_line is not None:
+            yield log_line
     for name in writes.delete:
         # An entry can both delete and put the row of a name: one operation has ended, and the next has
         # started. In that case, only the start is logged, by the loop above.
         if name not in writes.put:
             yield "finished deleting, importing or renaming a state machine", {"machine": name.decode()}
+
+
+def _progress_log_line(machine: str, operation: Operation) -> tuple[str, dict[str, object]] | None:
+    """Return the message and the fields that describe the current phase of an operation.
+
+    Return None for the "renamed" operation under a former name, because the one under the new name is logged.
+    """
+    fields: dict[str, object] = {"machine": machine}
+    if operation.user:
+        fields["requested-by"] = operation.user
+    if operation.is_deleting:  # an import or a renaming also starts by deleting the rows that its name has
+        return "deleting a state machine", fields
+    if operation.kind == "import":
+        return "importing a state machine", {**fields, "sha256": operation.checksum}
+    if operation.kind == "rename":
+        return "renaming a state machine", {**fields, "former-name": operation.other}
+    return None

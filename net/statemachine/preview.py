@@ -109,7 +109,14 @@ def _formats() -> dict[int, _Format]:
 _FORMATS: Final = _formats()
 
 
-def preview(data: bytes | msgspec.Raw, budget: int = PREVIEW_BYTES) -> tuple[str, bool]:
+class _Preview(NamedTuple):
+    """The start of a value."""
+
+    json: str
+    is_cut: bool  # a part of the value is omitted
+
+
+def preview(data: bytes | msgspec.Raw, budget: int = PREVIEW_BYTES) -> _Preview:
     """Return the start of a msgpack value as valid JSON, and whether anything is omitted.
 
     Malformed input does not raise, but is omitted entirely.
@@ -120,28 +127,29 @@ def preview(data: bytes | msgspec.Raw, budget: int = PREVIEW_BYTES) -> tuple[str
     reader = _Reader(memoryview(data), budget)
     try:
         value = reader.read(_DEPTH_MAX)
-        return msgspec.json.encode(value).decode(), reader.is_cut
+        return _Preview(msgspec.json.encode(value).decode(), reader.is_cut)
     except (LookupError, msgspec.DecodeError):
         # A ``LookupError`` means that the data ends early or has an invalid first byte.
-        return json.dumps(CUT), True
+        return _Preview(json.dumps(CUT), is_cut=True)
 
 
 def complete_json(data: bytes) -> str:
-    """Like ``preview``, but without a limit on the size or the work."""
-    budget = (len(data) + 1) * (_ELEMENT_BYTES + 1)  # suffices even if every byte is an element
-    text, _ = preview(data, budget)
-    return text
+    """Return a msgpack value as JSON, like ``preview``, but without a limit on the size or the work."""
+    # ``preview`` charges for each element, plus its bytes. At worst, every byte is an element of its own.
+    cost_per_byte_max = _ELEMENT_BYTES + 1
+    budget = (len(data) + 1) * cost_per_byte_max
+    return preview(data, budget).json
 
 
-def preview_json(text: str) -> tuple[str, bool]:
-    """Like ``preview``, for JSON. The start of a long text becomes a JSON string."""
+def preview_json(text: str) -> _Preview:
+    """Return a short JSON text unchanged, and the start of a long one as a JSON string, which is valid."""
     if len(text) <= PREVIEW_BYTES:
-        return text, False
-    return json.dumps(shorten(text), ensure_ascii=False), True
+        return _Preview(text, is_cut=False)
+    return _Preview(json.dumps(shorten(text), ensure_ascii=False), is_cut=True)
 
 
 def shorten(text: str) -> str:
-    """Return ``text`` itself, or its start and ``CUT``."""
+    """Return ``text`` if it is short, and otherwise its start followed by the marker ``CUT``."""
     return text if len(text) <= PREVIEW_BYTES else text[:PREVIEW_BYTES] + CUT
 
 
@@ -163,19 +171,19 @@ class _Reader:
         self.is_cut = False  # a part was omitted, so reading has stopped
 
     def read(self, depth: int) -> Any:
-        """Return the next value. ``depth`` is the number of nesting levels that may still be shown."""
+        """Return the next value, or the marker ``CUT`` once the budget is spent or the nesting is too deep.
+
+        Args:
+            depth: The number of nesting levels that may still be shown.
+        """
         if self.is_cut or self._budget <= 0 or depth == 0:
             self.is_cut = True
             return CUT
         self._budget -= _ELEMENT_BYTES
 
-        # The header is the first byte, which tells the format, and up to four bytes with the length.
         header_start = self._offset
-        kind, length_bytes, fixed_length = _FORMATS[self._data[header_start]]
-        body_start = header_start + 1 + length_bytes
-        # Either the first byte implies the length (``fixed_length``), or the following bytes hold it.
-        length = fixed_length + int.from_bytes(self._data[header_start + 1 : body_start])
-        self._offset = body_start
+        kind, length = self._read_header()
+        body_start = self._offset
         if kind == "array":
             return self._read_array(length, depth - 1)
         if kind == "map":
@@ -192,6 +200,19 @@ class _Reader:
         if kind == "bytes":
             return self._show_bytes(body)
         return self._show_extension(body, encoded)
+
+    def _read_header(self) -> tuple[str, int]:
+        """Move past the header of the next value, and return the kind and the length of the value.
+
+        The length counts the elements of an array or a map, and otherwise the bytes after the header.
+        """
+        # The first byte tells the format. It either implies the length, or is followed by bytes that hold it.
+        value_format = _FORMATS[self._data[self._offset]]
+        length_start = self._offset + 1
+        length_end = length_start + value_format.length_bytes
+        self._offset = length_end
+        stored_length = int.from_bytes(self._data[length_start:length_end])
+        return value_format.kind, value_format.fixed_length + stored_length
 
     def _show_text(self, body: bytes) -> str:
         if self.is_cut:

@@ -45,7 +45,7 @@ from .layout import (
 from .schema import Schema, Step
 from .shape import TABLE
 from .table_keys import decode_key
-from .transaction import Outcome, Scope, Transaction, event_readers
+from .transaction import Outcome, Scope, Transaction, event_decoders
 
 __all__ = [
     "Position",
@@ -57,13 +57,14 @@ __all__ = [
     "rewrite_position",
 ]
 
-#: A batch ends after this many values, this many bytes, or about this many seconds.
+#: A batch ends after it has converted this many values, or written this many bytes.
 VALUES_MAX: Final = 1000
 _BYTES_MAX: Final = 128 << 10
+#: The intended duration of a batch.
 _BATCH_SECONDS: Final = 0.01
 #: A leader starts with a batch of this many values, and then adapts the size to ``_BATCH_SECONDS``.
 _FIRST_BATCH_VALUES: Final = 16
-#: Values that need no conversion count this much less.
+#: A batch scans at most this many times ``VALUES_MAX`` rows, including those that need no conversion.
 _SCANNED_ROWS_PER_VALUE: Final = 8
 #: A leader counts the attempts of this many batches, which cover the lost entries of an earlier leader.
 _COUNTED_BATCHES: Final = 16
@@ -81,6 +82,11 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
     error: str = ""  # of the first failure
     is_retry: bool = False  # an earlier pass has ended, so nothing should wait for this one
 
+    @property
+    def has_first_pass_ended(self) -> bool:
+        """Whether the leader has tried to convert every value once, or has given up the rewrite."""
+        return self.is_retry or self.next_key is None
+
 
 def rewrite_position(groups: Mapping[str, Group], machine: str, target: str) -> Position:
     """Return the progress of the rewrite of ``target``, which is a key of ``Schema.stored``."""
@@ -91,17 +97,21 @@ def rewrite_position(groups: Mapping[str, Group], machine: str, target: str) -> 
     return msgspec.msgpack.decode(data, type=Position)
 
 
-def locate_values(machine: str, schema: Schema, target: str) -> tuple[str, bytes | None]:
-    """Return where the values of ``target``, a key of ``Schema.stored``, are stored.
+class Location(NamedTuple):
+    """The rows in which the values of a field, the events or the timers are stored."""
 
-    The result is a group and the key of one row in it. The key is None if the target has the whole group.
-    """
+    group: str
+    only_key: bytes | None  # of the single row of an ordinary field; None: all rows of the group
+
+
+def locate_values(machine: str, schema: Schema, target: str) -> Location:
+    """Return where the values of ``target`` are stored. It is the name of a field, "/events" or "/timers"."""
     stored = schema.stored[target]
-    if not is_field(target):  # the target is "/events" or "/timers"
-        return machine + target, None
+    if not is_field(target):
+        return Location(machine + target, only_key=None)
     if stored.shape.kind == TABLE:
-        return f"{machine}.{stored.row}", None
-    return machine, stored.row.encode()
+        return Location(f"{machine}.{stored.row}", only_key=None)
+    return Location(machine, only_key=stored.row.encode())
 
 
 def deliverable_events(
@@ -109,25 +119,19 @@ def deliverable_events(
 ) -> list[tuple[Event, str]]:
     """Return the longest prefix of ``events`` that a subscriber can receive now, each with an error or "".
 
-    A subscriber must receive events in the form of the active class. So the result normally ends before the
-    first event that the rewrite has yet to convert, and the subscriber waits. If the rewrite has already
-    failed to convert that event, waiting would not help, so the event is returned with an error.
+    After a deployment, the leader converts older events to the new class in the background. The result ends
+    before the first event that is still to be converted, and the subscriber waits. If that conversion has
+    already failed, waiting would not help, so the event is returned with an error.
     """
-    schemas = groups.get(SCHEMAS) or Group()
-    schema_row = schemas.get(machine.encode())
-    # The active version, and the steps that the rewrite has not yet applied to all events.
-    unfinished = _EventSteps(version=0, steps=()) if schema_row is None else _event_steps(schema_row)
+    active_version, pending_steps = _pending_event_steps(groups, machine)
     position = rewrite_position(groups, machine, EVENTS)
-    # ``next_key`` is None when a pass over all events has ended. ``is_retry`` is set in the later passes,
-    # which only retry the failures of the first, and also when the leader has given up the rewrite.
-    has_tried_all_events = position.is_retry or position.next_key is None
     deliverable = []
     for event in events:
-        is_old = unfinished.steps and needs_conversion(unfinished.steps, event.type, event.version)
-        if not is_old:
+        is_unconverted = pending_steps and needs_conversion(pending_steps, event.type, event.version)
+        if not is_unconverted:
             deliverable.append((event, ""))
-        elif has_tried_all_events:
-            error = f"event {event.number} of {machine} cannot be converted to version {unfinished.version}"
+        elif position.has_first_pass_ended:
+            error = f"event {event.number} of {machine} cannot be converted to version {active_version}"
             deliverable.append((event, f"{error}; the first failure is {position.error}"))
         else:
             break
@@ -141,8 +145,17 @@ class _EventSteps(NamedTuple):
     steps: tuple[Step, ...]
 
 
+def _pending_event_steps(groups: Mapping[str, Group], machine: str) -> _EventSteps:
+    """Return the active version, and the conversion steps that are not yet applied to all events."""
+    schemas = groups.get(SCHEMAS) or Group()
+    schema_row = schemas.get(machine.encode())
+    if schema_row is None:  # the state machine is not active
+        return _EventSteps(version=0, steps=())
+    return _decode_event_steps(schema_row)
+
+
 @lru_cache(64)
-def _event_steps(schema_row: bytes) -> _EventSteps:
+def _decode_event_steps(schema_row: bytes) -> _EventSteps:
     schema = msgspec.msgpack.decode(schema_row, type=Schema)
     steps = schema.stored[EVENTS].steps if EVENTS in schema.stored else ()
     return _EventSteps(schema.version, steps)
@@ -181,24 +194,27 @@ class Rewriter:
         return max(earliest, self.paused_until)
 
     def next_batch(self, scope: Scope, attempts: Attempts) -> tuple[RewriteBatch, CrashSuspect | None]:
-        """Return the batch that is due next, and the ``CrashSuspect`` under which its attempts are counted.
+        """Return the batch that is due next, and its identity if it may have crashed an earlier leader.
 
-        The second value is None if the batch cannot have stopped an earlier leader, and so may simply run.
+        With such an identity, the log must record the attempt before the batch runs. With None, it just runs.
         """
         target = min(self._due_by_target, key=lambda target: self._due_by_target[target])
         position = self._start_of_next_batch(target)
         suspect = self._batch_suspect(scope.definition, target, position)
-        # After this leader has recorded an attempt of its own, it requests the same batch again. So a
-        # recorded attempt is from an earlier leader only if this leader has not seen the batch before.
-        is_new_to_this_leader = suspect != self._last_suspect
-        if suspect is not None and is_new_to_this_leader and attempts.is_recorded(suspect):
-            # An earlier leader has attempted a batch at this position and left no outcome, so one of the next
-            # values may crash or block the member. Attempts are counted by the position at which a batch
-            # starts. A small batch could end before that value and succeed, and the count would start again
-            # at the next position. So use the largest size.
+        if suspect is not None and self._was_attempted_by_earlier_leader(suspect, attempts):
+            # One of the next values may crash the member. Crashes are counted by the position at which a
+            # batch starts. A small batch could succeed just before that value, and the count would restart.
             self._batch_size = VALUES_MAX
         self._last_suspect = suspect
-        return RewriteBatch(scope, target=target, position=position, values_max=self._batch_size), suspect
+        batch = RewriteBatch(scope, target=target, position=position, values_max=self._batch_size)
+        return batch, suspect
+
+    def _was_attempted_by_earlier_leader(self, suspect: CrashSuspect, attempts: Attempts) -> bool:
+        """Return whether an earlier leader has recorded an attempt of a batch, and left no outcome."""
+        # This leader requests a batch twice: once to record its own attempt, and then to run it. Only an
+        # attempt that exists at the first request is from an earlier leader.
+        is_first_request = suspect != self._last_suspect
+        return is_first_request and attempts.is_recorded(suspect)
 
     def _start_of_next_batch(self, target: str) -> Position:
         """Return the stored position of a target, or the start of a new pass if the last one has ended."""
@@ -211,16 +227,14 @@ class Rewriter:
         return Position(next_key=failed_key, visited=rows_before, error=position.error, is_retry=True)
 
     def _batch_suspect(self, definition: Definition, target: str, position: Position) -> CrashSuspect | None:
-        """Return the ``CrashSuspect`` that identifies a batch; None if it cannot have stopped a leader."""
+        """Identify a batch as a possible cause of an earlier leader's crash; None if it cannot be one."""
         if self._suspect_batches_left <= 0:
             # An earlier leader can have run only a few batches whose entries were lost. This leader has
             # already got past that many.
             return None
         if not definition.conversions:
             return None  # the batch only adds defaults, and runs no conversion of the user
-        # The code of the conversions is part of the identity, so a release that corrects them gets new
-        # attempts. The same code would do the same harm again, so ``is_upgrade`` keeps a rejection from
-        # expiring.
+        # A batch is treated like an upgrade: once it is given up, only corrected code may retry it.
         code = [code_identity(function) for function in definition.conversions.values()]
         return identify_suspect(self._machine, "rewrite", target, position.next_key, code, is_upgrade=True)
 
@@ -231,44 +245,43 @@ class Rewriter:
         """
         del self._due_by_target[batch.target]
         error = f"the next batch of {batch.target.lstrip('/')} {GIVEN_UP}: correct the conversions"
-        # Subscribers wait for an old event to be converted unless ``is_retry`` is set
-        # (``deliverable_events``). Set it, so that they get an error instead of waiting for a rewrite that
-        # has stopped.
-        position = replace(batch.position, error=error, is_retry=True)
-        self._rows.write(self._machine + REWRITES, batch.target.encode(), encode(position))
+        # With ``is_retry``, subscribers get an error for an old event instead of waiting for its conversion.
+        self._store_position(batch.target, replace(batch.position, error=error, is_retry=True))
         return error
 
-    def slow_down(self, until: float) -> None:
-        """Continue with a single value at a later time, after a batch that has had no effect."""
+    def retry_with_one_value(self, at: float) -> None:
+        """Schedule a batch of a single value for the time ``at``, after a batch that has had no effect."""
         self._batch_size = 1
-        self.paused_until = until
+        self.paused_until = at
 
     def record_success(self, batch: RewriteBatch, outcome: Outcome, seconds: float) -> str:
         """Store the position after a batch that took ``seconds``, and schedule the next batch.
 
-        Return the error if the batch ends a pass with failures, and otherwise "".
+        Return an error to log if the batch ends a pass that could not convert all values; otherwise "".
         """
-        now = batch.scope.time.elapsed
-        target = batch.target
+        started_at = batch.scope.time.elapsed
         self._suspect_batches_left -= 1  # only the first batches of a leader are suspects
         self._adapt_batch_size(seconds)
-        # ``now`` is the time before the batch ran. Adding twice its duration leaves a pause as long as the
-        # batch itself, so that the calls of clients get at least half of the time. Even very short batches
-        # start at least ``_BATCH_SECONDS`` apart.
-        self.paused_until = now + max(2 * seconds, _BATCH_SECONDS)
+        # Pause for as long as the batch has run, so that the calls of clients get at least half of the time.
+        seconds_between_starts = max(2 * seconds, _BATCH_SECONDS)
+        self.paused_until = started_at + seconds_between_starts
 
-        encoded_position = outcome.result
-        position = msgspec.msgpack.decode(encoded_position, type=Position)
-        has_pass_ended = position.next_key is None
-        if has_pass_ended and not position.failed:
-            self._finish_target(target)
+        position = msgspec.msgpack.decode(outcome.result, type=Position)
+        has_more_rows = position.next_key is not None
+        if has_more_rows:
+            self._store_position(batch.target, position)
             return ""
-        self._rows.write(self._machine + REWRITES, target.encode(), encoded_position)
-        if not has_pass_ended:
+        if position.failed == 0:
+            self._finish_target(batch.target)
             return ""
-        # The pass has left values that could not be converted, so another one tries them later.
-        self._due_by_target[target] = now + RETRY_SECONDS
+        # A later pass retries the values that could not be converted.
+        self._store_position(batch.target, position)
+        self._due_by_target[batch.target] = started_at + RETRY_SECONDS
         return f"{position.failed:,} stored values cannot be converted; the first is {position.error}"
+
+    def _store_position(self, target: str, position: Position) -> None:
+        """Write the progress of a rewrite to the next entry, so that a later leader can continue it."""
+        self._rows.write(self._machine + REWRITES, target.encode(), encode(position))
 
     def _adapt_batch_size(self, seconds: float) -> None:
         """Double the batch size after a fast batch, and halve it after a slow one."""
@@ -330,8 +343,8 @@ class RewriteBatch(Transaction):
         """Convert rows from ``position`` on until the batch is full. Return the writes and the new position.
 
         Args:
-            convert: Returns the new value of a row, or None if the row is current. If it raises, the row
-                stays as it is, and the position records the failure.
+            convert: Returns the new value of a row, or None if it needs no conversion. If it raises, the
+                row stays as it is, and the position records the failure.
         """
         position = self.position
         group, rows = self._remaining_rows()
@@ -339,12 +352,13 @@ class RewriteBatch(Transaction):
         written_bytes = 0
         failure_count = 0
         scanned = 0
-        # Rows that are already current are cheap, but skipping them must be bounded too.
+        # Rows that need no conversion are cheap, but skipping them must be bounded too.
         scanned_max = VALUES_MAX * _SCANNED_ROWS_PER_VALUE
         next_key = None  # stays None if the batch reaches the last row
         for key, data in rows:
             has_enough_values = len(writes) + failure_count >= self.values_max
-            if has_enough_values or written_bytes >= _BYTES_MAX or scanned >= scanned_max:
+            is_batch_full = has_enough_values or written_bytes >= _BYTES_MAX or scanned >= scanned_max
+            if is_batch_full:
                 next_key = key
                 break
             try:
@@ -399,7 +413,7 @@ class RewriteBatch(Transaction):
         return codec
 
     def _is_current(self, data: bytes) -> bool:
-        """Return whether a row of the target needs no step."""
+        """Return whether a row of the target is up to date, and so needs no conversion."""
         if is_field(self.target):
             return self._field_codec().is_current(data)
         # An event or a timer has no stamp. The version of the class that wrote it determines its steps.
@@ -411,7 +425,7 @@ class RewriteBatch(Transaction):
         return not needs_conversion(steps, timer.method, timer.version)
 
     def _converter(self) -> Callable[[bytes], bytes | None]:
-        """Return the function that converts a row of the target. It returns None if the row is current."""
+        """Return the function that converts a row of the target, or returns None for an up-to-date row."""
         if self.target == EVENTS:
             return self._convert_event
         if self.target == TIMERS:
@@ -419,7 +433,7 @@ class RewriteBatch(Transaction):
         return partial(_convert_field_value, self._field_codec())
 
     def _convert_event(self, data: bytes) -> bytes | None:
-        """Return the converted row of an event; None if it is current."""
+        """Return the converted row of an event; None if it needs no conversion."""
         if self._is_current(data):
             return None
         definition = self.scope.definition
@@ -430,12 +444,11 @@ class RewriteBatch(Transaction):
             raise TypeError(f"it would have more than {EVENT_BYTES_MAX:,} bytes as JSON")
         # Check that the class can read the result, because the old form is about to be overwritten. The class
         # has this event, because a deployment cannot remove one that still needs a conversion.
-        decode_event, _with_validators = event_readers(definition.events[event.type])
-        decode_event(text.encode())
+        event_decoders(definition.events[event.type]).without_validators(text.encode())
         return encode(replace(event, data=text, version=definition.schema.version))
 
     def _convert_timer(self, data: bytes) -> bytes | None:
-        """Return the converted row of a timer; None if it is current."""
+        """Return the converted row of a timer; None if it needs no conversion."""
         if self._is_current(data):
             return None
         definition = self.scope.definition
@@ -489,7 +502,7 @@ class TimerCall(Transaction):
 
 
 def _convert_field_value(codec: StampedCodec, data: bytes) -> bytes | None:
-    """Return the converted row of an ordinary field or of an item of a table; None if it is current."""
+    """Return the converted row of a field or of an item of a table; None if it needs no conversion."""
     if codec.is_current(data):
         return None
     value = codec.decode(data)  # this applies the steps

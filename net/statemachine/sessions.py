@@ -183,7 +183,7 @@ class Sessions:
             return dict.fromkeys(range(call_count), _MISNUMBERED)
         if session is None:
             return dict.fromkeys(range(call_count), _EXPIRED)
-        # A shortcut for the usual case, in which no number is below the floor or has a stored outcome.
+        # ``floor`` is the lowest number that may still run. Usually, all calls are new, so skip the loop.
         if min(sequences, default=0) >= session.floor and session.row_by_sequence.keys().isdisjoint(
             sequences
         ):
@@ -222,8 +222,8 @@ class Sessions:
     ) -> int:
         """Store the outcomes of calls that have just run in one new row, and return its size in bytes.
 
-        This also marks the session as used, raises its floor, and deletes the results that the client no
-        longer needs. If the user then exceeds a limit, the user's oldest sessions or outcomes are dropped.
+        This also marks the session as used, and deletes the results that the client no longer needs. If the
+        user then exceeds a limit, the user's oldest sessions or outcomes are dropped.
 
         Args:
             calls: The part of the request that contains these calls. It names the session.
@@ -233,12 +233,10 @@ class Sessions:
         session = user.sessions[calls.session]
         user.sessions.move_to_end(calls.session)
         session.last_used = now
-        # The client promises never to retry a command with a number below ``first_pending``.
+        # The client never retries a command below ``first_pending``, so the session may reject those.
         session.floor = max(session.floor, calls.first_pending)
 
-        # Delete the oldest rows of results that the client no longer needs, or that exceed the limit.
-        # Deleting a row raises the floor above its commands, so a retry of one fails instead of running
-        # again.
+        # Delete the oldest results while the client no longer needs them, or the session has too many.
         while session.result_rows:
             last_sequence_in_oldest_row, _key, _sequences = session.result_rows[0]
             may_be_retried = last_sequence_in_oldest_row >= session.floor
@@ -250,8 +248,7 @@ class Sessions:
         row = _Results(now, session.floor, sequences, outcomes)
         data = encode(row)
         if len(data) > ROW_BYTES_MAX:
-            # If the outcomes are too large, store only the numbers. A retry then fails instead of running
-            # again.
+            # Store only the sequence numbers. A retry then fails instead of running again.
             row.outcomes = None
             data = encode(row)
         self._rows.write(SESSIONS, key, data)
@@ -265,7 +262,7 @@ class Sessions:
     def _add_to_index(self, session: _Session, key: bytes, row: _Results, size: int) -> None:
         """Add a row of results with ``size`` bytes to its session and to the totals of its user."""
         last_sequence = max(row.sequences)
-        # A row can be deleted once the floor is above its last number, so the heap is ordered by that.
+        # Rows are deleted in the order of their last sequence numbers, so the heap is ordered by those.
         heappush(session.result_rows, (last_sequence, key, row.sequences))
         session.row_by_sequence |= dict.fromkeys(row.sequences, key)
         session.user.command_count += len(row.sequences)
@@ -275,11 +272,13 @@ class Sessions:
             session.user.result_bytes += size
 
     def _delete_oldest_results(self, session: _Session) -> None:
-        """Delete the oldest row of results, and raise the floor so that its commands cannot run again."""
+        """Delete a session's oldest row of results, and make the session reject its commands from now on.
+
+        Without their results, a retry of one of these commands would otherwise run it a second time.
+        """
         last_sequence, key, sequences = heappop(session.result_rows)
-        # The floor is stored in msgpack, whose integers have at most 64 bits.
-        above_row = min(last_sequence + 1, _SEQUENCE_MAX)
-        session.floor = max(session.floor, above_row)
+        first_allowed = min(last_sequence + 1, _SEQUENCE_MAX)  # msgpack cannot store a larger number
+        session.floor = max(session.floor, first_allowed)
         for sequence in sequences:
             del session.row_by_sequence[sequence]
         session.user.command_count -= len(sequences)
@@ -296,8 +295,6 @@ class Sessions:
 
     def _enforce_limits(self, user: _UserSessions) -> None:
         """Close the oldest sessions and drop the oldest outcomes until a user is within all limits."""
-        # ``commands`` counts the commands that all sessions of the user remember. Closing a session forgets
-        # its commands.
         while len(user.sessions) > SESSIONS_MAX or user.command_count > COMMANDS_MAX:
             self._close_least_recently_used(user)
         while user.result_bytes > RESULT_BYTES_MAX:

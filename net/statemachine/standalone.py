@@ -65,16 +65,17 @@ class Standalone:
         return codec.open(self._rows[codec.group].copy(), owner=self)
 
     def _reopen_tables(self, machine: Any) -> None:
-        """Show the current rows in each table. A test may have kept a reference to it."""
+        """Make each table of the instance show the current rows, without the changes that it has buffered."""
         fields = vars(machine)
         for name, codec in self._definition.tables.items():
             rows = self._rows[codec.group].copy()
+            # Reuse the ``Table`` object, because the test may have kept a reference to it.
             fields[name] = codec.open(rows, owner=self, reused=fields.get(name))
 
     def call(
         self, machine: Any, method: Method[..., Any], args: Sequence[Any], named: Mapping[str, Any]
     ) -> Any:
-        """Call a method as a client would."""
+        """Call a command or a query as a client would: its arguments and its result pass through JSON."""
         arguments = encode_arguments(method.function, args, named)
         result = self._run_method(machine, method.name, arguments)
         decode_result = json_decoder_for(method.function, "return")
@@ -84,7 +85,6 @@ class Standalone:
         """Advance the time, and fire each timer at its due time."""
         if not seconds >= 0:  # also true for NaN
             raise ValueError(f"time cannot go back: seconds must be >= 0, got {seconds}")
-        # The test may have changed fields or set timers directly since the last command or query.
         self._store_direct_changes(machine)
         end = self._time + seconds
         fired_at_this_instant = 0
@@ -113,16 +113,13 @@ class Standalone:
 
     def emitted(self, machine: Any, types: Sequence[type]) -> list[Any]:
         """Return the retained events of these types."""
-        # This also stores the events of code that the test has called directly, such as ``upgrade``.
-        self._store_direct_changes(machine)
-        # A stored event has the name of its class in ``type``, and its JSON in ``data``. ``reader`` returns
-        # the function that decodes such JSON as a given class.
-        decoders = {kind.__name__: create_decoder(msgspec.json.Decoder, kind) for kind in types}
+        self._store_direct_changes(machine)  # includes the events of a direct call of ``upgrade``
+        decoder_by_class_name = {kind.__name__: create_decoder(msgspec.json.Decoder, kind) for kind in types}
         events = []
         for row in self._rows[self._definition.name + EVENTS].values():
             event = msgspec.msgpack.decode(row, type=Event)
-            if event.type in decoders:
-                decode = decoders[event.type]
+            if event.type in decoder_by_class_name:
+                decode = decoder_by_class_name[event.type]
                 events.append(decode(event.data))
         return events
 
@@ -151,25 +148,24 @@ class Standalone:
             if transaction.has_read_time or transaction.timers:
                 self.uses_time = True
         self._apply_writes(outcome)
-        # The call has run on an instance of its own, so reload the fields of the test's instance.
+        self._reload_fields(machine)
+        return outcome.result
+
+    def _reload_fields(self, machine: Any) -> None:
+        """Give the test's instance the state that is stored in the rows."""
         vars(machine).update({field: self.load(field) for field in self._definition.scalars})
         self._reopen_tables(machine)
-        return outcome.result
 
     def _store_direct_changes(self, machine: Any) -> None:
         """Write to the rows what the test has done directly to its instance since the last command or query.
 
         It may have assigned fields, or called a plain method that sets timers or emits events.
         """
-        # This transaction runs no method. It has only collected those timers and events.
-        transaction = self.direct_transaction()
+        transaction = self.direct_transaction()  # it has collected those timers and events
         self._direct_transaction = None  # later direct changes belong to a new transaction
-        # ``build_outcome`` turns them and the changed fields into writes. No method has run, so there is no
-        # result. The ``owner`` is this object, because it, and not the transaction, has opened the instance's
-        # tables.
+        # This object, and not the transaction, has opened the instance's tables, so it is their owner.
         outcome = transaction.build_outcome(result=b"", fields=vars(machine), owner=self)
         self._apply_writes(outcome)
-        # Each table still shows the old rows plus its own changes. Make it show the new rows instead.
         self._reopen_tables(machine)
 
     def _apply_writes(self, outcome: Outcome) -> None:

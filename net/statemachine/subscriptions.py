@@ -63,7 +63,10 @@ def check_name(name: str) -> None:
 
 
 def pseudo_method_name(name: str) -> str:
-    """Return the METHOD in the key ``machine/NAME/METHOD`` of a subscription's permission and lock."""
+    """Return the name that stands for a subscription where a call has the name of its method.
+
+    The permission and the lock of the subscription use it in their key, ``machine/NAME/METHOD``.
+    """
     return f"@subscriptions/{name}"
 
 
@@ -89,6 +92,8 @@ def change_subscription(
 ) -> int | Failure:
     """Open, acknowledge or remove a subscription. Return its position, or the failure of the request.
 
+    The position is the number of the last event that the consumer has acknowledged.
+
     Args:
         held: The lock of the consumer, which the caller has checked. Only a removal comes without one.
     """
@@ -99,8 +104,7 @@ def change_subscription(
     requested_position = log.first - 1 if change.position is None else change.position
     stored = _decode(rows[group][key]) if key in rows[group] else None
 
-    # Only OPEN can create a subscription. For any other action, ``_why_not_created`` returns NOT_FOUND.
-    if stored is None:
+    if stored is None:  # OPEN creates the subscription, and any other action fails
         failure = _why_not_created(rows[group], machine, change, requested_position, log)
         if failure is not None:
             return failure

@@ -63,9 +63,7 @@ class TimerQueue:
 
     def first_due(self, now: float) -> Timer | None:
         """Return the earliest timer that is due; None if there is none. Equal times are ordered by key."""
-        # Each key of the index consists of a timer's due time, packed so that the bytes sort as
-        # the times do, and then the key of the timer's own row. Rows are sorted by key, so the first one
-        # belongs to the earliest timer.
+        # The index is sorted by key, and each key is a due time followed by the key of that timer's row.
         index_key = next(iter(self._rows[self._due_group]), None)
         if index_key is None:
             return None
@@ -136,10 +134,10 @@ class TimerQueue:
             suspend: Suspend the timer even if it has not yet failed ``TIMER_FAILURES_MAX`` times.
         """
         is_suspended = suspend or timer.failures + 1 >= TIMER_FAILURES_MAX
-        # The delay before a retry grows exponentially with the earlier failures. A suspended timer is left
-        # out of the index of due times, so it never fires. With no delay, its ``due`` records when it was
-        # suspended.
-        delay = 0.0 if is_suspended else _BACKOFF_SECONDS * _BACKOFF_FACTOR**timer.failures
+        if is_suspended:
+            delay = 0.0  # it never fires, so its ``due`` records when it was suspended
+        else:
+            delay = _BACKOFF_SECONDS * _BACKOFF_FACTOR**timer.failures
         failed = replace(
             timer,
             due=now + delay,
@@ -161,6 +159,9 @@ def _due_key(timer: Timer) -> bytes:
 
 
 def _count_key(command: str, by_name: bool) -> bytes:
-    """Return the key in ``NAME/timer-counts``. It starts as the JSON of the arguments does."""
+    """Return the key of the row that counts a command's timers with arguments by name, or by position.
+
+    The key starts like the JSON of such arguments, which is an object or an array.
+    """
     prefix = b"{" if by_name else b"["
     return prefix + short_key(command.encode())

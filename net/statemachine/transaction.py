@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from decimal import setcontext
 from functools import lru_cache
 from math import isfinite
-from typing import Any, get_origin
+from typing import Any, NamedTuple, get_origin
 
 import msgspec
 
@@ -43,7 +43,7 @@ from .layout import (
 from .models import create_decoder, has_models
 from .subscriptions import UNACKNOWLEDGED_MAX, slowest_subscription
 
-__all__ = ["Outcome", "Scope", "Transaction", "event_readers"]
+__all__ = ["Outcome", "Scope", "Transaction", "event_decoders"]
 
 #: A command deletes at most this many more old events than it emits.
 _BACKLOG_PER_CALL = 16
@@ -100,11 +100,11 @@ class Transaction(msgspec.Struct):
             return self.execute()
         except BaseException as problem:
             try:
-                # ``describe`` needs the user's method that has failed. If there is no ``function``, this
-                # transaction is an ``Activation``, which switches to a new version of the class and runs its
-                # ``upgrade`` method.
-                method = self.function.function if self.function else self.scope.definition.machine.upgrade
-                failure, trace = describe_exception(problem, method)
+                if self.function is None:  # an ``Activation``, which runs the user's ``upgrade``
+                    user_method = self.scope.definition.machine.upgrade
+                else:
+                    user_method = self.function.function
+                failure, trace = describe_exception(problem, user_method)
             except BaseException:
                 # Describing an exception runs user code too, such as its ``__str__``.
                 trace = f"{self.name} raised an exception that cannot be formatted"
@@ -130,9 +130,7 @@ class Transaction(msgspec.Struct):
         definition = self.scope.definition
         machine: Any = object.__new__(definition.machine)
         machine._transaction = self
-        # A stored record can have attributes that this version of the class lacks. To keep them when the
-        # record is written back, the codecs save the stored form of each record that a call reads in
-        # ``stored_forms``. Discard what the previous call has left there.
+        # The codecs remember the stored records that a call has read. Discard those of the previous call.
         if definition.stored_forms:
             definition.stored_forms.clear()
         return machine
@@ -160,7 +158,7 @@ class Transaction(msgspec.Struct):
         return value
 
     def former_value(self, name: str) -> Any:
-        """Implement ``StateMachine.former_value`` outside ``upgrade``."""
+        """Raise ``TypeError``. Only ``Activation``, which runs ``upgrade``, can read former values."""
         raise TypeError(f"only upgrade can call self.former_value({name!r}): test it with world.deploy")
 
     def build_outcome(
@@ -188,12 +186,10 @@ class Transaction(msgspec.Struct):
             if name in definition.scalars:
                 field = definition.scalars[name]
                 stored = None if name in replaced else rows[definition.name].get(field.row)
-                # A stored record can have attributes that this version of the class lacks. The codec gets the
-                # stored row in order to keep those.
+                # The codec needs the stored row to keep the attributes that this version of the class lacks.
                 data = field.codec.encode(value, stored)
-                # Write the field only if its encoding has changed. ``check`` raises unless the new bytes
-                # decode to an equal value. It is slow, so an unchanged field skips it too.
                 if data != stored:
+                    # This raises unless the new bytes decode to an equal value.
                     field.codec.check(value, data, self.stored_models)
                     writes.append((definition.name, field.row, data))
             elif name in definition.tables:
@@ -215,7 +211,7 @@ class Transaction(msgspec.Struct):
 
         size = 0
         for _, key, row in writes:
-            size += len(key or b"") + len(row or b"")
+            size += len(key or b"") + len(row or b"")  # a deletion has None for its row, or for both
         writes_max = self.scope.writes_max  # 0: no limit
         if writes_max > 0 and size > writes_max:
             raise self._too_large_error(writes, size)
@@ -242,7 +238,7 @@ class Transaction(msgspec.Struct):
     # ---- the time, timers and events
 
     def now(self) -> float:
-        """Implement ``StateMachine.now``."""
+        """Return the replicated time of the call's log entry in Unix seconds, for ``StateMachine.now``."""
         self._require_command("now")
         self.has_read_time = True
         return self.scope.time.elapsed - self.scope.time.shift
@@ -287,8 +283,8 @@ class Transaction(msgspec.Struct):
         function = getattr(method, "__func__", None)
         if function is None:
             function = getattr(method, "function", None)
-        # Look the command up by that function's name. If there is no function, the name "" finds nothing.
-        command = definition.methods.get(getattr(function, "__name__", ""))
+        function_name = getattr(function, "__name__", "")  # "" matches no command
+        command = definition.methods.get(function_name)
         if command is None or command.is_query:
             raise TypeError(
                 f"the timer {timer_name!r} needs a command of {definition.machine.__name__}: mark the "
@@ -326,9 +322,7 @@ class Transaction(msgspec.Struct):
         declared_class = get_origin(declared) or declared  # ``Box`` for ``Box[int]``
         if declared_class is not event_class:
             raise TypeError(_undeclared_event_message(definition, event_class))
-        # If the event contains a dataclass that was decoded from older data, an attribute may exist only as a
-        # default on its class. msgspec encodes only the attributes of the instance, so copy such defaults
-        # into it.
+        # msgspec would omit an attribute that a dataclass from older data has only as a default on its class.
         fill_defaults(event)
         data = to_json(event)
         if len(data) > EVENT_BYTES_MAX:
@@ -337,14 +331,14 @@ class Transaction(msgspec.Struct):
                 "store the data in a field and emit its key"
             )
         # Check that a subscriber will decode an equal event, and that its validators accept it.
-        read, validate = event_readers(event_class)
-        check_round_trip(event, read(data), f"the event {name}")
-        if validate is not None:
-            check_models(event, data, validate, f"the event {name}", self.stored_models)
+        decoders = event_decoders(event_class)
+        check_round_trip(event, decoders.without_validators(data), f"the event {name}")
+        if decoders.with_validators is not None:
+            check_models(event, data, decoders.with_validators, f"the event {name}", self.stored_models)
         self.events.append((name, data.decode()))
 
     def last_event(self) -> int:
-        """Implement ``StateMachine.last_event``."""
+        """Return the number of the newest event, counting those that this call has emitted; 0 if none."""
         stored_events = self.scope.rows[self.scope.definition.name + EVENTS]
         return last_event_number(stored_events) + len(self.events)
 
@@ -442,10 +436,18 @@ def _undeclared_event_message(definition: Definition, kind: type) -> str:
     return f"{kind.__name__} is not an event of {machine}: declare events = ({listed}) in the class"
 
 
+class _EventDecoders(NamedTuple):
+    """The functions that decode the JSON of one class of event."""
+
+    without_validators: Callable[[bytes], Any]
+    with_validators: Callable[[bytes], Any] | None  # None: the class contains no Pydantic model
+
+
 @lru_cache(1024)
-def event_readers(kind: type) -> tuple[Callable[[bytes], Any], Callable[[bytes], Any] | None]:
-    """Return two JSON decoders for a class of event: without validators, and with them if it has models."""
-    read = create_decoder(msgspec.json.Decoder, kind)
-    if not has_models(kind):
-        return read, None
-    return read, create_decoder(msgspec.json.Decoder, kind, validate=True)
+def event_decoders(event_class: type) -> _EventDecoders:
+    """Return the JSON decoders for a class of event."""
+    without_validators = create_decoder(msgspec.json.Decoder, event_class)
+    with_validators = None
+    if has_models(event_class):
+        with_validators = create_decoder(msgspec.json.Decoder, event_class, validate=True)
+    return _EventDecoders(without_validators, with_validators)
