@@ -474,7 +474,7 @@ def state_machine_phrases() -> list[str]:
         f"does not answer for {attempt_checks.ANSWER_SECONDS:g} seconds",
         f"share the rejection for {attempts._REJECTION_RETENTION_SECONDS:g} seconds",
         f"more than {user_code.CPU_SECONDS:g} seconds of CPU time",
-        f"in batches of about {milliseconds(rewrite._SECONDS)}",
+        f"in batches of about {milliseconds(rewrite._BATCH_SECONDS)}",
     ]
 
 
